@@ -40,15 +40,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--rounds", type=int, default=3, help="measurements of each, of which the median counts")
     parser.add_argument("--seconds", type=float, default=2.0, help="how long each takes")
     requests = parser.add_argument_group("requests", "lists with commas")
-    requests.add_argument("--kinds", type=_words, default=["put", "get", "mixed"])
+    requests.add_argument("--kinds", type=_words)
     requests.add_argument("--connections", type=_numbers, default=CONNECTIONS)
-    requests.add_argument("--at", type=_words, default=["leader", "follower"])
-    requests.add_argument("--sizes", type=_numbers, default=[100, 4 << 10, 256 << 10])
+    requests.add_argument("--at", type=_words)
+    requests.add_argument("--sizes", type=_numbers)
     options = parser.parse_args(arguments)
     if unknown := sorted(set(options.parts) - set(TABLES)):
         parser.error(f"no such part: {', '.join(unknown)}; there are {', '.join(TABLES)}")
-    if options.quick:
-        options.kinds, options.at, options.sizes = ["put", "get"], ["leader"], [100]
+    options.kinds = options.kinds or (["put", "get"] if options.quick else ["put", "get", "mixed"])
+    options.at = options.at or (["leader"] if options.quick else ["leader", "follower"])
+    options.sizes = options.sizes or ([100] if options.quick else [100, 4 << 10, 256 << 10])
     # So that the nodes end, too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     signal.signal(signal.SIGHUP, lambda *_: sys.exit(1))
