@@ -98,6 +98,7 @@ class ChangeFaults:
         self._context.harm("overtaken leader")
         self._context.trace("overtaken leader", f"node {old.node_id}")
         pairs = self._network.partition(here, there)
+        self._lengthen_log(old.process, random.choice((0, 30, 100)))
         timeout = self._context.config.election_timeout_max
         known = old.process.inside.applied
         end = self._context.timeline.now + 5 * timeout
@@ -113,6 +114,15 @@ class ChangeFaults:
                 self._network.mend(pairs)
 
         look()
+
+    def _lengthen_log(self, process: Process, count: int) -> None:
+        """Let a leader append entries. Clients wait for their answers, so they rarely add enough for a conflict."""
+
+        def ask() -> None:
+            for _ in range(count):
+                self._cluster.ask(process, "unused session", process.node.register_session(forward=False))
+
+        process.clock.enter(ask)
 
     def _snapshot_and_purge(self, process: Process) -> None:
         node = process.node
