@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -79,7 +79,7 @@ class SliceTests(SynchronousTestCase):
         self.assertLessEqual(max(turns.done.values()), 3)
 
     def test_rpcs_that_arrive_together_share_a_slice(self) -> None:
-        """Each brings an entry that may be applied; all of them hold up the reactor no longer than one would."""
+        """Each brings entries that may be applied; all of them hold up the reactor no longer than one would."""
         cluster = NodeCluster(self)
         cluster.network.default.delay = (0.01, 0.01)
         applied: list[list[str]] = []
@@ -101,14 +101,14 @@ class SliceTests(SynchronousTestCase):
         lagging = next(node_id for node_id, node in cluster.nodes.items() if node is not lead)
         commands, path = applied[lagging - 1], (lead.address, cluster.address(lagging))
         cluster.network.clog(*path)
-        for number in range(6):
-            cluster.result(lead.propose(str(number)))
+        for number in range(6):  # in pairs, because a single entry gets a turn of its own anyway
+            cluster.result(gatherResults([lead.propose(f"{number}a"), lead.propose(f"{number}b")]))
         cluster.network.unclog(*path)
         cluster.clock.rightNow += 0.01
         turn(cluster.clock)
         self.assertTrue(commands)
         self.assertLessEqual(len(commands), 3)
-        cluster.until(lambda: len(commands) == 6)
+        cluster.until(lambda: len(commands) == 12)
 
 
 class SlowDiskTests(NodeTestCase):
@@ -131,6 +131,8 @@ class SlowDiskTests(NodeTestCase):
         self.assertEqual({}, follower.machine.state)
         while syncs:
             syncs.pop(0).callback(None)
+        self.assertEqual({}, follower.machine.state, "the reply to the leader has to leave first")
+        self.cluster.clock.advance(0)
         self.assertEqual({"a": 1}, follower.machine.state)
         self.cluster.result(self.lead.propose(["set", "b", 2]))
         self.cluster.run(1.0)

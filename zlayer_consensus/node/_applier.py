@@ -97,23 +97,22 @@ class Applier(Part):
         heappush(self._waiters, (index, next(self._numbers), waiter))
         return waiter
 
-    def pump(self) -> None:
-        """Apply committed entries for one slice; the rest follows in later reactor turns."""
+    def pump(self, *, own_turn: bool = False) -> None:
+        """Apply committed entries for one slice; the rest follows in later reactor turns.
+
+        A single entry that nobody here waits for must not delay a reply that the leader waits for. So it is applied
+        after the write to the log under way, whose end pumps again, and in a reactor turn of its own.
+
+        :param own_turn: whether this is such a turn.
+        """
         if self._pumping or self._paused or self._reading or self._later or self._state.index >= self._may_apply:
             return
-        if self._preparing is None and not self._can_wait():
+        if self._preparing is not None:
+            return
+        if own_turn or self._proposals.waits or self._waiters or self._state.index + 1 < self._may_apply:
             self._run(self._slice)
-
-    def _can_wait(self) -> bool:
-        """Return whether a single entry should wait for the end of a write to the log, which pumps again.
-
-        The leader waits for that write, and applying the entry first would delay it. Nobody here waits for the entry.
-        """
-        return (
-            not (self._proposals.waits or self._waiters)
-            and self._state.index + 1 == self._may_apply
-            and self._core.durable < self._core.last.index
-        )
+        elif self._core.durable >= self._core.last.index:
+            self._later = self._clock.callLater(0, self._next_slice)
 
     def _run(self, work: Callable[..., object], *args: object) -> None:
         """Call ``work``, which applies entries. If it fails, the node stops."""
@@ -252,7 +251,7 @@ class Applier(Part):
 
     def _next_slice(self) -> None:
         self._later = None
-        self.pump()
+        self.pump(own_turn=True)
 
     def _progress(self) -> None:
         """Announce the applied index to waiting callers and to subscribers."""
