@@ -62,6 +62,8 @@ class Counted:
         self.cluster = DiskCluster(test, application=lambda: (KeyValueMachine(),))
         self.cluster.types = TYPES
         self.leader = self.cluster.begin(1, 2, 3)
+        # As quick as a local network, on which the leader spares a follower most messages.
+        self.cluster.network.default.delay, self.cluster.step = (0.0001, 0.0003), 0.0005
         self._seen: Counter[str] = Counter()
         self._relevant: dict[Any, str] = {}
         """Which counter a function belongs to, by its code; empty for none."""

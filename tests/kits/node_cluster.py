@@ -107,6 +107,8 @@ class NodeCluster:
         """By how many seconds the wall clocks are ahead of the time."""
         self.network = MemoryNetwork(self.clock, self.random)
         self.network.default.delay = (0.001, 0.003)
+        self.step = 0.005
+        """Seconds that pass at a time while :meth:`until` waits."""
         # Nothing to be learnt where time is made by hand, and many calls.
         self.settings = {"loop_probe_interval_ms": 0, **settings}
         self.nodes: dict[int, ConsensusNode] = {}
@@ -189,10 +191,10 @@ class NodeCluster:
 
     def until(self, condition: Callable[[], bool], seconds: float = 30.0) -> None:
         """Let time pass until ``condition`` holds."""
-        for _ in range(round(seconds / 0.005)):
+        for _ in range(round(seconds / self.step)):
             if condition():
                 return
-            self.clock.advance(0.005)
+            self.clock.advance(self.step)
         self.test.fail(f"not within {seconds} s: {condition}")
 
     def outcome(self, waiting: Deferred[T], seconds: float = 30.0) -> T | Failure:

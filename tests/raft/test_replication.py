@@ -71,7 +71,7 @@ class CommitTests(TestCase):
         done = 0
         for number in range(30):
             c[1 + number % 3].hold_disk = True
-            c[1].write(b"%d" % number)
+            c[1].write(b"%d" % number, seconds=0.01)
             c[1 + number % 3].hold_disk = False
             done = len(c[1].commands)
         c.restart()

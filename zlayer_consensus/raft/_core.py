@@ -101,6 +101,7 @@ class RaftCore:
         leader = s.leader
         if leader is not None:
             due = min(due, leader.heartbeat_due, leader.commit_notice_due, leader.flush_due)
+            due = min(due, leader.commit_streak.ends_at, leader.round_streak.ends_at)
             if leader.transfer is not None:
                 due = min(due, leader.transfer.deadline)
         elif _election.awaits_leader(s):
@@ -482,6 +483,7 @@ class RaftCore:
             return
         upto = min(upto, s.snapshot.last.index)
         if s.leader is not None:
+            _replication.stop_sparing(s, s.leader)  # or a spared peer would need the snapshot
             pins = [p.pinned for p in s.leader.peers.values() if p.pinned]
             if pins and s.log.bytes_after(min(pins)) <= s.config.max_pinned_log_bytes:
                 upto = min(upto, *pins)

@@ -22,9 +22,11 @@ from ._replication import (
     send_append,
     send_heartbeat,
     send_round,
+    stop_sparing,
     sync_peers,
 )
 from ._state import State
+from ._thrift import Streak
 from ._types import Entry, EntryKind, LogId, NewEntry, Role
 
 __all__ = [
@@ -64,6 +66,7 @@ def tick_leader(s: State, leader: LeaderState) -> None:
     """Do what is due: heartbeats, quorum and disk checks, commit notices, leadership transfer."""
     if leader.transfer is not None:
         _changes.tick_transfer(s, leader, leader.transfer)
+    _end_streaks(s, leader)
     if s.now >= leader.flush_due:
         leader.flush_due = math.inf
         replicate_all(s)
@@ -89,6 +92,17 @@ def tick_leader(s: State, leader: LeaderState) -> None:
     _changes.promote_ready(s, leader)
     _changes.raise_levels(s, leader)
     _changes.hand_over_if_full(s, leader)
+
+
+def _end_streaks(s: State, leader: LeaderState) -> None:
+    """Turn to the spared peers, if the clients pause or the majority has stopped answering quickly."""
+    if s.now >= leader.commit_streak.ends_at:
+        stop_sparing(s, leader)
+    if s.now >= leader.round_streak.ends_at:
+        leader.round_streak = Streak()
+        if leader.open_reads:
+            send_round(s, leader)
+            _reads.assign(s, leader)
 
 
 def _sole_voter(s: State) -> bool:
@@ -276,6 +290,8 @@ def advance_commit(s: State) -> None:
         return
     s.commit = s.out.commit = index
     leader.commit_notice_due = s.now + s.config.heartbeat_interval / 4  # the next append most likely comes first
+    if index == s.log.last.index:
+        leader.commit_streak.extend(s.now, [peer for peer, reached in match.items() if reached < index])
     if not leader.ready and index >= leader.first_index:
         leader.ready = True
         _reads.open_waiting(s, leader)

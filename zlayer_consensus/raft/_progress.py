@@ -12,6 +12,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from ._effects import Token
+from ._thrift import Streak
 from ._types import FeatureLevels, LogId
 
 __all__ = ["LeaderState", "PeerProgress", "PendingChange", "PendingRead", "Progress", "ProgressState", "Transfer"]
@@ -40,6 +41,8 @@ class Progress:
     inflight_bytes: int = 0
     last_append: float = 0.0
     """When the last append was sent."""
+    last_read: float = -math.inf
+    """When the peer last asked for a read index that a client waits for."""
     reading: bool = False
     """Whether entries for the peer are being read from the store."""
     paused: bool = False
@@ -163,6 +166,8 @@ class LeaderState:
     commit_notice_due: float = math.inf
     flush_due: float = math.inf
     """When to send entries that wait to be sent together with others."""
+    commit_streak: Streak = field(default_factory=Streak)
+    round_streak: Streak = field(default_factory=Streak)
     waiting_reads: list[PendingRead] = field(default_factory=list)
     """Reads that still need a heartbeat round."""
     open_reads: deque[tuple[int, int, list[PendingRead]]] = field(default_factory=deque)

@@ -16,7 +16,7 @@ from ._follower import follow_commit
 from ._messages import ReadIndexReply, ReadIndexRequest
 from ._progress import LeaderState, PendingRead
 from ._quorum import agreed_index, has_quorum
-from ._replication import send_round
+from ._replication import replicate, send_round
 from ._state import State
 
 __all__ = ["assign", "cancel", "confirm", "on_read_index_lost", "on_read_index_reply", "open_waiting", "read"]
@@ -58,7 +58,7 @@ def add(s: State, leader: LeaderState, pending: PendingRead, patient: bool) -> N
 def open_waiting(s: State, leader: LeaderState) -> None:
     """Begin a heartbeat round for waiting reads, unless enough rounds are in progress."""
     if leader.ready and leader.waiting_reads and len(leader.open_reads) < _OPEN_ROUNDS:
-        send_round(s, leader)
+        send_round(s, leader, leader.round_streak.spared)
         assign(s, leader)
 
 
@@ -75,6 +75,8 @@ def confirm(s: State, leader: LeaderState) -> None:
     acknowledged = {peer: p.round_acked for peer, p in leader.peers.items() if p.trusted}
     acknowledged[s.node_id] = leader.round
     confirmed = agreed_index(s.membership, acknowledged)
+    if leader.confirmed < confirmed == leader.round:
+        leader.round_streak.extend(s.now, [peer for peer, reached in acknowledged.items() if reached < confirmed])
     count_elapsed(s, leader, confirmed)
     while leader.open_reads and leader.open_reads[0][0] <= confirmed:
         _, index, reads = leader.open_reads.popleft()
@@ -88,6 +90,10 @@ def confirm(s: State, leader: LeaderState) -> None:
 def on_read_index(s: State, token: Token, sender: int, message: ReadIndexRequest) -> None:
     """Handle a follower's request for a read index (H-75)."""
     leader = s.leader
+    if leader is not None and not message.patient and (p := leader.peers.get(sender)) is not None:
+        p.last_read = s.now
+        if sender in leader.commit_streak.spared:
+            replicate(s, sender, p)
     if leader is None or message.term > s.term:
         s.answer(token, ReadIndexReply(s.term, message.context, 0, s.repair))
     elif leader.ready and _acknowledges(leader, sender, message) and has_quorum(s.membership, {s.node_id, sender}):

@@ -9,13 +9,14 @@ them in their reserves. So the reserves only need room for the entries that were
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from ._effects import LogRead, SendSnapshot
 from ._messages import AppendRequest, HeartbeatRequest
 from ._progress import LeaderState, Progress, ProgressState
 from ._quorum import has_quorum
 from ._state import State
+from ._thrift import Streak
 from ._types import Entry, EntryKind, LogId, NewEntry, make_entries
 
 __all__ = [
@@ -27,12 +28,17 @@ __all__ = [
     "replicate_all",
     "send_heartbeat",
     "send_round",
+    "stop_sparing",
     "sync_peers",
 ]
 
 _CONFIG = int(EntryKind.CONFIG)
 _PACE = 0.005
 """Least seconds between appends that are not full, while others are in flight, so that new entries travel together."""
+_SPARED_SECONDS = 0.025
+_SPARED_ENTRIES = 64
+_SPARED_BYTES = 64 << 10
+"""A spared peer gets an append after so many seconds, or as soon as so many entries or bytes wait for it."""
 
 
 def look_for_space(s: State, leader: LeaderState) -> None:
@@ -99,7 +105,7 @@ def replicate(s: State, peer: int, p: Progress) -> None:
             _start_snapshot(s, peer, p)
         return
     config = s.config
-    while _has_room(s, p):
+    while _has_room(s, p) and not _is_spared(s, peer, p):
         prev = s.log.id_at(p.next - 1)
         if prev is None:
             _start_snapshot(s, peer, p)
@@ -136,6 +142,28 @@ def _has_room(s: State, p: Progress) -> bool:
     return False
 
 
+def _is_spared(s: State, peer: int, p: Progress) -> bool:
+    """Return whether the entries for a peer may wait for more, because a majority commits quickly without it.
+
+    A learner has to catch up before it can be promoted, and the reads of a follower's clients wait for its entries.
+    """
+    if s.leader is None or peer not in s.leader.commit_streak.spared or p.state is not ProgressState.REPLICATE:
+        return False
+    if peer not in s.membership.voters or s.now < p.last_read + s.config.heartbeat_interval:
+        return False
+    waiting = s.log.last.index + 1 - p.next
+    if s.now >= p.last_append + _SPARED_SECONDS or waiting >= min(_SPARED_ENTRIES, s.config.max_payload_entries):
+        return False
+    entries = s.log.entries(p.next, s.log.last.index, waiting, _SPARED_BYTES)
+    return entries is not None and len(entries) == waiting and len(entries[0].raw) < _SPARED_BYTES
+
+
+def stop_sparing(s: State, leader: LeaderState) -> None:
+    """End the streak of commits, and send the entries that were held back."""
+    leader.commit_streak = Streak()
+    replicate_all(s)
+
+
 def send_append(s: State, peer: int, p: Progress, prev: LogId, entries: Sequence[Entry]) -> None:
     """Send one append, and record it as in flight.
 
@@ -170,12 +198,16 @@ def _start_snapshot(s: State, peer: int, p: Progress) -> None:
     s.out.snapshots += (SendSnapshot(peer, s.term, p.stream),)
 
 
-def send_round(s: State, leader: LeaderState) -> int:
-    """Begin a new heartbeat round; return its number."""
+def send_round(s: State, leader: LeaderState, spared: Collection[int] = ()) -> int:
+    """Begin a new heartbeat round; return its number.
+
+    :param spared: the peers that get it only if it tells them of a commit.
+    """
     leader.round += 1
     leader.commit_notice_due = math.inf
     for peer, progress in leader.peers.items():
-        send_heartbeat(s, leader, peer, progress)
+        if peer not in spared or progress.commit_sent < min(progress.match, s.commit):
+            send_heartbeat(s, leader, peer, progress)
     return leader.round
 
 

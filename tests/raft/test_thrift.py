@@ -1,0 +1,175 @@
+"""While a majority answers quickly, the other peers get fewer messages. Nobody waits long because of that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+from unittest import TestCase
+
+from tests.kits.core_cluster import Cluster, Node
+from tests.kits.core_scripts import led
+from zlayer_consensus.raft import AppendRequest, HeartbeatRequest, Role
+
+MOMENT = 0.0051
+"""Just over the time after which the leader turns to all peers."""
+
+
+def write(leader: Node, count: int, *, every: float = 0.001, size: int = 1) -> dict[int, int]:
+    """Write one command after the other; return the greatest lag of each peer, in entries."""
+    lags = dict.fromkeys(leader.core.progress(), 0)
+    for _ in range(count):
+        leader.write(bytes(size))
+        assert leader.core.commit == leader.core.last.index, "a commit had to wait"
+        lags = {peer: max(lags[peer], p.lag) for peer, p in leader.core.progress().items()}
+        leader.cluster.advance(every)
+    return lags
+
+
+def read(node: Node, count: int) -> None:
+    """Read once in each millisecond."""
+    for _ in range(count):
+        node.input("read", token := object())
+        node.cluster.settle()
+        assert node.reads[token] <= len(node.machine), "a read had to wait"
+        node.cluster.advance(0.001)
+
+
+def over_slow_links(c: Cluster, begin: Callable[[], object]) -> None:
+    """Begin something every 4 ms, and deliver each message only after the next has begun."""
+    for _ in range(20):
+        under_way = list(c.wire)
+        begin()
+        c.deliver(*under_way)
+        c.sync()
+        c.sleep(0.004)
+        c[1].input("tick")
+
+
+def sparing_3(**settings: Any) -> tuple[Cluster, Node]:
+    """Return a cluster whose leader holds entries back from node 3."""
+    c, leader = led(3, **settings)
+    assert write(leader, 20) == {2: 0, 3: 12}
+    return c, leader
+
+
+class AppendTests(TestCase):
+    def test_only_a_majority_gets_each_entry_at_once(self) -> None:
+        for size in (2, 3, 4, 5):
+            with self.subTest(size=size):
+                _, leader = led(size)
+                self.assertEqual(list(write(leader, 100).values()).count(0), size // 2)
+
+    def test_the_others_get_a_batch_every_25_ms(self) -> None:
+        c, leader = sparing_3()
+        c.delivered.clear()
+        self.assertLessEqual(write(leader, 100)[3], 25)
+        self.assertEqual(c.delivered[AppendRequest], 100 + 4)
+
+    def test_nobody_is_spared_between_slower_writes(self) -> None:
+        _, leader = led(3)
+        self.assertEqual(write(leader, 30, every=MOMENT), {2: 0, 3: 0})
+
+    def test_nobody_is_spared_if_commits_are_frequent_but_slow(self) -> None:
+        c, leader = led(3, max_payload_entries=10)
+
+        sizes = iter([10] * 15 + [1] * 5)  # full appends leave at once, so that commits are 4 ms apart
+
+        def begin() -> None:
+            leader.propose(*[b"a"] * next(sizes))
+            self.assertEqual(len(c.sent(AppendRequest, target=3)), len(c.sent(AppendRequest, target=2)))
+
+        over_slow_links(c, begin)
+
+    def test_a_spared_peer_gets_its_entries_before_they_are_purged(self) -> None:
+        c, leader = sparing_3(max_in_snapshot_log_to_keep=0)
+        leader.snapshot()
+        c.advance(MOMENT)
+        self.assertEqual((c[3].commands, c[3].disk.snapshot), (leader.commands, None))
+
+    def test_many_or_large_entries_do_not_wait(self) -> None:
+        for size, lag in ((1, 63), (20_000, 3), (100_000, 0)):
+            with self.subTest(size=size):
+                _, leader = led(3)
+                self.assertEqual(write(leader, 100, every=0, size=size)[3], lag)
+
+    def test_everybody_has_everything_soon_after_the_last_write(self) -> None:
+        c, leader = sparing_3()
+        c.advance(MOMENT)
+        self.assertEqual(c[3].commands, leader.commands)
+
+    def test_a_spared_peer_takes_over_from_a_stalled_disk(self) -> None:
+        for stalled in (1, 2):
+            with self.subTest(stalled=stalled):
+                c, leader = sparing_3()
+                c[stalled].hold_disk = True
+                leader.write(b"next")
+                self.assertNotIn(b"next", leader.commands)
+                c.advance(MOMENT)
+                self.assertIn(b"next", leader.commands)
+                self.assertEqual(write(leader, 30)[3], 0)
+
+    def test_a_follower_that_serves_reads_is_not_spared(self) -> None:
+        c, leader = sparing_3()
+        read(c[3], 1)
+        self.assertEqual(write(leader, 100)[3], 0)
+        self.assertGreater(write(leader, 200)[3], 0, "its clients have stopped reading")
+
+    def test_a_learner_is_not_spared(self) -> None:
+        _, leader = led(3, 4)
+        self.assertEqual(write(leader, 30)[4], 0)
+
+    def test_leadership_can_go_to_a_spared_peer(self) -> None:
+        c, leader = sparing_3()
+        leader.input("transfer", "t", 3)
+        c.advance(MOMENT)
+        self.assertIs(c[3].role, Role.LEADER)
+
+    def test_the_loss_of_the_leader_loses_nothing_and_takes_one_election_timeout(self) -> None:
+        c, leader = sparing_3()
+        leader.crash()
+        c.advance(c.config.election_timeout_max)
+        self.assertEqual([len(c[2].commands), len(c[3].commands)], [20, 20])
+
+
+class ReadTests(TestCase):
+    def test_only_a_majority_confirms_each_read(self) -> None:
+        for size in (2, 3, 4, 5):
+            with self.subTest(size=size):
+                c, leader = led(size)
+                read(leader, 10)
+                c.delivered.clear()
+                read(leader, 20)
+                self.assertEqual(c.delivered[HeartbeatRequest], 20 * (size // 2))
+
+    def test_a_spared_peer_takes_over_from_a_silent_one(self) -> None:
+        c, leader = led(3)
+        read(leader, 10)
+        c.isolate(2)
+        leader.input("read", "r")
+        c.settle()
+        self.assertNotIn("r", leader.reads)
+        c.advance(MOMENT)
+        self.assertIn("r", leader.reads)
+        read(leader, 20)
+
+    def test_nobody_is_spared_if_confirmations_are_frequent_but_slow(self) -> None:
+        c, leader = led(3)
+
+        def begin() -> None:
+            leader.input("read", object())
+            self.assertEqual(len(c.sent(HeartbeatRequest, target=3)), len(c.sent(HeartbeatRequest, target=2)))
+
+        over_slow_links(c, begin)
+
+    def test_a_spared_peer_still_gets_the_regular_heartbeats(self) -> None:
+        c, leader = led(3)
+        c[3].changes.clear()
+        read(leader, 3500)
+        self.assertEqual(c[3].changes, [])
+
+    def test_a_spared_peer_hears_of_a_commit_with_the_next_read(self) -> None:
+        c, leader = led(3)
+        read(leader, 10)
+        leader.write(b"a")
+        read(leader, 1)
+        self.assertEqual(c[3].commands, [b"a"])

@@ -1,0 +1,49 @@
+"""Thrifty replication: while a majority keeps answering quickly, the leader sends fewer messages to the other peers.
+
+A message costs nearly the same with one small entry as with thirty. So the peers that the last commit did not need get
+their entries in batches, and those that the last read did not need get only the regular heartbeats. The idea is that of
+Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments" (2013).
+
+Safety does not depend on this: Raft allows any message to be late or lost.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+
+__all__ = ["Streak"]
+
+_QUICK = 0.005
+"""The most seconds between two decisions of a streak. If a member of the majority stalls, clients lose this time."""
+_LONG_ENOUGH = 8
+"""From so many decisions on, a streak spares peers. Shorter bursts would save little."""
+
+
+@dataclass(slots=True)
+class Streak:
+    """Decisions that follow each other quickly: commits, or confirmations of heartbeat rounds.
+
+    Only decisions that leave nothing undecided count. Over slow links, others can follow each other quickly although
+    each took long.
+    """
+
+    length: int = 0
+    last_at: float = -math.inf
+    spared: Collection[int] = ()
+    """The peers whose messages may wait."""
+    ends_at: float = math.inf
+    """When the leader has to send what it has held back, and to begin a new streak. Each decision postpones this."""
+
+    def extend(self, now: float, unneeded: Collection[int]) -> None:
+        """Record a decision.
+
+        :param unneeded: the peers without which it was reached.
+        """
+        if now - self.last_at > _QUICK and self.length < _LONG_ENOUGH:
+            self.length = 0
+        self.length += 1
+        self.last_at = now
+        if self.length >= _LONG_ENOUGH:
+            self.spared, self.ends_at = unneeded, now + _QUICK
