@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from random import Random
 from unittest import TestCase
 
 from tests.kits.core_cluster import Cluster, Node, member
@@ -297,6 +298,20 @@ class RemovalTests(TestCase):
         self.assertIsNone(leader.core.next_wake)
         c.leader().write(b"after", seconds=0.5)
         self.assertEqual(c.leader().commands, [b"meanwhile", b"after"])
+
+    def test_h42_a_leader_that_removes_itself_under_load_has_a_successor_at_once(self) -> None:
+        """H-42: entries after C_new could give another voter a longer log than the heir, who would then lose."""
+        for seed in range(20):
+            c, leader = led(3)
+            random = Random(seed)
+            leader.change("go", voters(2, 3))
+            accepted = 0
+            while c.wire:
+                accepted += leader.propose(b"meanwhile") is not None
+                c.deliver(random.choice(c.wire))
+                c.sync()
+            self.assertEqual(len(c.leader().commands), accepted)
+            self.assertEqual(len(leader.commands), accepted, "no outcome is unknown")
 
     def test_h42_the_leader_does_not_count_itself_in_the_new_configuration(self) -> None:
         """H-42: of {2,3} both have to have it; the leader and one of them are no majority."""

@@ -366,7 +366,8 @@ class RaftCore:
 
         def run() -> None:
             leader = s.leader
-            if leader is None:
+            # A leader that is about to resign appends nothing more, so that its heir has the longest log (H-42).
+            if leader is None or s.node_id not in s.membership.all_voters:
                 s.out.refused += (Refused(None, s.not_leader()),)
             elif leader.transfer is not None:
                 s.out.refused += (Refused(None, TransferInProgress(leader.transfer.target)),)
