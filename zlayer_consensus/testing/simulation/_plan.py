@@ -136,6 +136,17 @@ class Knobs:
             )
         return cut
 
+    def quickened(self, random: Random) -> Knobs:
+        """Draw whether links, disks and clients are so quick that leaders spare some followers.
+
+        Only short runs can be: the others would have too many operations.
+        """
+        if self.duration > 1.0 or self.voters < 3 or random.random() > 0.4:
+            return self
+        config = attrs.evolve(self.config, max_payload_entries=300, log_cache_bytes=8 << 20)
+        quick = attrs.evolve(self, delay=(0.0, 0.0001), disk_latency=0.00002, think_time=0.001)
+        return attrs.evolve(quick, config=config, loss=0.0, reply_loss=0.0, straggle=0.0)
+
     @classmethod
     def draw(cls, random: Random) -> Knobs:
         """Draw all settings."""
@@ -307,7 +318,7 @@ class Plan:
         """Draw the plan of a seed."""
         knobs = Knobs.draw(Random(f"{seed} knobs")).watched(Random(f"{seed} watch"))
         knobs = knobs.buffered(Random(f"{seed} buffer")).valued(Random(f"{seed} values"))
-        knobs = knobs.cut(Random(f"{seed} pieces"))
+        knobs = knobs.cut(Random(f"{seed} pieces")).quickened(Random(f"{seed} quick"))
         random = Random(f"{seed} faults")
         kinds = {name: weight * random.choice((0, 0, 0.3, 1, 3)) for name, weight in KINDS.items()}
         if not any(kinds.values()):
