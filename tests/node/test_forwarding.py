@@ -12,6 +12,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from zlayer_consensus.errors import (
+    ClusterMismatch,
     DeadlineExceeded,
     DomainError,
     InvalidMessage,
@@ -390,17 +391,15 @@ class ForwardingTests(NodeTestCase):
         self.assertGreaterEqual(node.machine.state.get("n", 0), found[int])
         self.assertLessEqual(node.machine.state.get("n", 0), found[int] + found[OutcomeUnknown])
 
-    def test_refusals_keep_their_meaning(self) -> None:
-        """What is wrong with the message is told as it is; that somebody else answers is a change of leaders.
-
-        A node that has just started may not be known to the leader yet. Its clients can go to the leader.
-        """
+    def test_a_refusal_is_definite_only_if_no_copy_of_the_request_can_succeed(self) -> None:
+        """J-44: who answers at an address, and whom that node trusts, can change between two copies."""
         watched, node = self.watch(), self.follower
         for error, told in (
             (InvalidMessage("no"), InvalidMessage),
-            (TargetMismatch(1, 2), NotLeader),
-            (PeerRefused("it may be a copy"), NotLeader),
-            (SenderUnconfirmed(2, "it does not answer"), NotLeader),
+            (TargetMismatch(1, 2), OutcomeUnknown),
+            (ClusterMismatch("ours", "theirs"), OutcomeUnknown),
+            (PeerRefused("it may be a copy"), OutcomeUnknown),
+            (SenderUnconfirmed(2, "it does not answer"), OutcomeUnknown),
         ):
             self.hold(watched).errback(error)
             self.cluster.error(node.propose(["set", "x", 1]), told)

@@ -17,14 +17,13 @@ from twisted.python.failure import Failure
 from .. import _cbor
 from ..errors import (
     ConsensusError,
+    InvalidMessage,
     NodeStopped,
     NotLeader,
     OutcomeUnknown,
     Overloaded,
-    PeerRefused,
     PeerUnreachable,
     ResultUnavailable,
-    SenderUnconfirmed,
 )
 from ..network import (
     MAX_FORWARDED,
@@ -270,13 +269,12 @@ class ForwardClient(Part):
     def _meaning(self, failure: Failure) -> ConsensusError:
         """Return the error for the caller of a forwarded request that got no reply."""
         error = failure.value
-        unsent = isinstance(error, PeerUnreachable) and not error.sent
-        if unsent or isinstance(error, SenderUnconfirmed) or type(error) is PeerRefused:
+        if isinstance(error, PeerUnreachable) and not error.sent:
             return self._book.not_leader()  # nothing has happened; the caller can ask the leader itself
-        if isinstance(error, Overloaded | NotLeader | OutcomeUnknown | PeerRefused):
+        if isinstance(error, Overloaded | NotLeader | OutcomeUnknown | InvalidMessage):
             return error  # refused before anything happened, or already unknown
-        # Even if the leader says that it does not run, or that this node was removed: another copy of the request may
-        # have arrived before that.
+        # Other refusals depend on the moment: on who runs at the leader's address, and on what it knows of this node.
+        # Another copy of the request may arrive at a better one.
         return OutcomeUnknown(f"the request was forwarded to the leader, and then: {error}")
 
     def _trusted(self, error: ConsensusError) -> ConsensusError:

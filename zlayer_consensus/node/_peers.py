@@ -154,7 +154,7 @@ class Peers(Part):
             self._lost_data(node_id)
         if isinstance(error, TargetMismatch):
             reason = f"node {error.expected} answers there, not node {node_id}"
-            failure = Failure(PeerUnreachable(address, reason, sent=False))
+            failure = Failure(PeerUnreachable(address, reason, sent=True))
             error = failure.value
         if isinstance(error, PeerUnreachable | PeerRefused):
             self._book.unreachable(node_id)
