@@ -15,6 +15,7 @@ from tests.mutants.__main__ import main
 from tests.mutants._patch import PATCHES, BadPatch, Mutant, load, load_all
 from tests.mutants._report import DOCUMENT, MARKER, line, write_table
 from tests.mutants._runner import ROOT, SIMULATE, Result, RunFailed, run
+from tests.mutants.reseed import REGRESSIONS
 
 # A simulator whose seed 3 fails when the bug is there.
 STAND_IN = """
@@ -79,7 +80,7 @@ class PatchTests(_OwnTree):
         self.assertEqual(large, {})
 
     def test_each_fits_the_present_code_and_changes_what_it_does(self) -> None:
-        for mutant in load_all().values():
+        for mutant in (*load_all().values(), *load_all(REGRESSIONS).values()):
             with tempfile.TemporaryDirectory() as directory:
                 for path in mutant.paths:
                     copy = Path(directory) / path
