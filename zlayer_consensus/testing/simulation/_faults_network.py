@@ -161,7 +161,8 @@ class NetworkFaults:
     def taken_address(self, random: Random) -> None:
         """Let another node answer at the address of one that is down. It must do nothing that the other was asked."""
         hosts = [host for host in self._cluster.hosts.values() if host.process is not None and host.attic is None]
-        if len(hosts) < 2:
+        # A founder rightly refuses to bootstrap if another node answers at a listed address.
+        if len(hosts) < 2 or any(host.founder and not host.has_belonged for host in self._cluster.hosts.values()):
             return
         host, other = random.sample(hosts, 2)
         host.kill()

@@ -93,6 +93,8 @@ class Host:
     ) -> None:
         self.node_id = node_id
         self.founder = founder
+        self.has_belonged = False
+        """Whether its node has ever completed a bootstrap or a join."""
         self.called = node_id
         """The id in its configuration. The successor of a node that has lost its disk gets another one."""
         self.addresses = [f"node{node_id}:1"]
@@ -283,6 +285,7 @@ class Host:
         """
         if self.attic is not None and "directory_outdated" not in self.expects:
             raise self._checker.violated("amnesia", f"node {self.node_id} was let in with an empty disk")
+        self.has_belonged = True
         if self.called != self.node_id and self.starts == 1:
             self._context.count("lost disk replaced")
 

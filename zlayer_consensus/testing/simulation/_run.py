@@ -286,5 +286,8 @@ class _Leftovers:
 
     def __call__(self, event: LogEvent) -> None:
         failure = event.get("log_failure")
-        if event.get("log_level") is LogLevel.critical and failure is not None:
+        if event.get("log_level") is not LogLevel.critical or failure is None:
+            return
+        # The collector closes the coroutines of a dead process, and one may pass its lock on to a closed one.
+        if failure.getErrorMessage() != "cannot reuse already awaited coroutine":
             self._found.append(failure.getTraceback())
