@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from unittest import TestCase
 
 from tests.kits.core_cluster import Cluster, Node, member
@@ -175,6 +176,32 @@ class ClaimTests(TestCase):
         c[2].propose(b"y")
         c.advance(1)
         self.assertEqual([node.commands for node in c.nodes.values()], [[b"x", b"y"]] * 3)
+
+    def test_a_stranger_does_not_cost_a_member_what_the_true_leader_has_sent(self) -> None:
+        """After a restart, a member does not know who leads its term, and perhaps not what is committed."""
+        for knows_commit, forges in product((False, True), repeat=2):
+            with self.subTest(knows_commit=knows_commit, forges=forges):
+                c = Cluster(3)
+                leader = c.elect(1, settle=knows_commit)
+                leader.write(*[b"x"] * knows_commit)
+                c[3].restart()
+                last = c[3].core.last
+                self.assertEqual((leader.core.commit, c[3].core.commit > 1), (last.index, knows_commit))
+                forged = (Entry.make(last.index + 1, 1, EntryKind.COMMAND, b"forged"),) if forges else ()
+                self.assertTrue(c.ask(3, STRANGER, AppendRequest(1, 1, 0, last, forged, 0)).success)
+                c.ask(3, 1, HeartbeatRequest(1, 0, 9))
+                self.assertEqual((c[3].core.leader_id, c[3].core.last), (1, last))
+
+    def test_the_entries_of_a_stranger_go_even_if_it_has_fallen_silent(self) -> None:
+        c, last = self.c, self.leader.core.last
+        forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, b"forged")
+        c.isolate(3)
+        for _ in range(2):
+            c.ask(3, STRANGER, AppendRequest(2, 1, 0, last, (forged,), 0))
+            c.advance(c.config.election_timeout_max)
+        self.assertIsNone(c[3].core.leader_id)
+        c.ask(3, 2, HeartbeatRequest(2, 0, 1))
+        self.assertEqual(c[3].core.last, last)
 
     def test_the_time_of_a_stranger(self) -> None:
         """Two years in one heartbeat would end all client sessions."""

@@ -13,7 +13,7 @@ from ._elapsed import MAX_STEP_MS, advance
 from ._membership import Membership
 from ._messages import AppendRequest, HeartbeatReply, HeartbeatRequest
 from ._state import State
-from ._strangers import drop_pretender, is_member
+from ._strangers import is_member, note_leader
 from ._types import MAX_INDEX, Entry, EntryKind, Role, unpack_elapsed
 
 __all__ = [
@@ -64,11 +64,10 @@ def check_append(s: State, message: AppendRequest) -> None:
 def _follow(s: State, sender: int, term: int) -> None:
     """Accept ``sender`` as the leader of ``term``, which is the current one or newer."""
     if term > s.term or s.leader_id != sender:
-        if term == s.term and s.leader_id is not None:
-            if s.role is Role.LEADER or is_member(s, s.leader_id):
-                raise s.broken(f"nodes {s.leader_id} and {sender} both lead in term {term}")  # H-05
-            drop_pretender(s)
+        if term == s.term and s.leader_id is not None and (s.role is Role.LEADER or is_member(s, s.leader_id)):
+            raise s.broken(f"nodes {s.leader_id} and {sender} both lead in term {term}")  # H-05
         s.become_follower(term, sender, "newer_term", sender)
+        note_leader(s, sender)
     s.leader_contact = s.now
     s.election_deadline = s.now + s.random_timeout()
 

@@ -100,6 +100,9 @@ class State:
         self.unsettled = True
         """Whether there is more to do for the configuration when the commit index next rises."""
         self.leader_id: int | None = None
+        self.stranger_claim = 0, 0, 0
+        """``(term, node id, index)`` of the last stranger that this member has followed. The index is the last one of
+        this term that the log had before, or 0."""
         self.leader_contact = float("-inf")
         self.election_deadline = now
         self.campaign = 0

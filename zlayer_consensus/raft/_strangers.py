@@ -13,7 +13,7 @@ from ._messages import AppendRequest, HeartbeatRequest, Request
 from ._state import State
 from ._types import Role
 
-__all__ = ["MAX_LEAP", "check_claim", "check_request", "drop_pretender", "is_member"]
+__all__ = ["MAX_LEAP", "check_claim", "check_request", "is_member", "note_leader"]
 
 MAX_LEAP = 1 << 32
 """The most terms that a stranger can be ahead. At one election in a second, they last for 136 years."""
@@ -67,13 +67,21 @@ def _check_committed(s: State, sender: int, index: int, term: int) -> None:
         raise InvalidMessage(f"node {sender} is no member, and contradicts the committed entry {index}")
 
 
-def drop_pretender(s: State) -> None:
-    """Undo what a stranger did as the leader of the current term, because a member leads it.
+def note_leader(s: State, leader_id: int) -> None:
+    """Record that this member begins to follow a node in the current term.
 
-    Its entries go, since those of the true leader can have the same positions.
+    If a stranger has claimed the term and a member leads it, the stranger's entries go: those of the true leader can
+    have the same positions. Entries from before the claim stay, because the true leader may have counted them.
     """
-    first = s.log.first_of(s.term)
-    if first is not None:
-        s.truncate(first - 1)
-    s.verified = s.commit
-    s.drop_inbox()
+    term, stranger, kept = s.stranger_claim
+    if (term, stranger) == (s.term, leader_id):
+        return
+    if not is_member(s, leader_id):
+        s.stranger_claim = s.term, leader_id, s.log.last.index if s.log.last.term == s.term else 0
+    elif term == s.term and stranger:
+        first = s.log.first_of(term)
+        if first is not None and kept < s.log.last.index:
+            s.truncate(max(first - 1, kept))
+        s.verified = s.commit
+        s.drop_inbox()
+        s.stranger_claim = 0, 0, 0
