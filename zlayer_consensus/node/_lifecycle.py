@@ -108,7 +108,12 @@ class Lifecycle:
         work = Deferred.fromCoroutine(coroutine)
         if work.called:
             return work
-        outer: Deferred[Any] = Deferred(lambda _: work.cancel())
+
+        def cancel(_: object) -> None:
+            work.cancel()
+            ended(Failure(CancelledError()))  # a coroutine that is running at this moment does not end at once
+
+        outer: Deferred[Any] = Deferred(cancel)
         self._tasks.add(outer)
 
         def ended(result: Any) -> None:
@@ -222,7 +227,7 @@ class Lifecycle:
         return done
 
     def _begin_to_leave(self) -> None:
-        if self._leaving is None:
+        if self._leaving is None and self.running:  # it may have failed at the very end of its start
             self._leaving = Deferred.fromCoroutine(self._leave())
             _ = self._leaving.addBoth(self._has_left)
 
