@@ -141,6 +141,8 @@ class MemoryNetwork:
         """Called with the address of the called node, the envelope and the request, when a request arrives."""
         self.request: Any = None
         """The request that belongs to the outcome in the present call of ``watch``."""
+        self.addressee = 0
+        """The id of the node for which this request was meant."""
         self.troubles = 0
         """How many messages were lost, held, doubled or late, requests and replies."""
         self._random = random
@@ -347,7 +349,7 @@ class MemoryNetwork:
         def answer(result: Any) -> None:
             if self._services.get(target, (None,))[0] is service:
                 if self.watch is not None:
-                    self.request = request
+                    self.request, self.addressee = request, envelope.target_id
                     self.watch("error" if isinstance(result, Failure) else "reply", source, target, result)
                     if target not in self._services:  # `watch` has killed this process
                         return

@@ -47,6 +47,11 @@ class Cluster:
         successor.upgraded, successor.holds_back = host.upgraded, host.holds_back
         return successor
 
+    @property
+    def founded(self) -> bool:
+        """Whether all founders have completed their bootstrap."""
+        return all(host.has_belonged for host in self.hosts.values() if host.founder)
+
     def leaders(self) -> list[Host]:
         """Return the hosts whose nodes lead, the newest term first."""
         found = [

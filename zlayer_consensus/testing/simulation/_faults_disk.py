@@ -239,6 +239,9 @@ class DiskFaults:
         host = self.lossy(random)
         if host is None or host.when_down is not None or host.node_id + 1000 in self._cluster.hosts:
             return
+        member = self._quorums.committed().members.get(host.node_id)
+        if member is not None and member.peer_address not in host.addresses:
+            return  # the leader does not know where the machine is, so an operator has to replace the member
         old, new = host.node_id, host.node_id + 1000
         self._quorums.lose(old, "lost")
         self._context.harm("lost disk")

@@ -162,7 +162,7 @@ class NetworkFaults:
         """Let another node answer at the address of one that is down. It must do nothing that the other was asked."""
         hosts = [host for host in self._cluster.hosts.values() if host.process is not None and host.attic is None]
         # A founder rightly refuses to bootstrap if another node answers at a listed address.
-        if len(hosts) < 2 or any(host.founder and not host.has_belonged for host in self._cluster.hosts.values()):
+        if len(hosts) < 2 or not self._cluster.founded:
             return
         host, other = random.sample(hosts, 2)
         host.kill()

@@ -92,7 +92,8 @@ class StrangerFaults:
     def last_terms(self, random: Random) -> None:
         """A member names a term near the highest one. All follow it, and the cluster goes on from there."""
         processes = self._processes()
-        if len(processes) < 2:
+        # A founder without a configuration rightly refuses to vote in such a term.
+        if len(processes) < 2 or not self._cluster.founded:
             return
         self._context.harm("last terms")
         request = VoteRequest(MAX_TERM - _LEFT, NO_LOG, 1, transfer=True)

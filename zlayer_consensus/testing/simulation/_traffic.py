@@ -59,6 +59,8 @@ class Traffic:
 
     def _watch(self, kind: str, source: str, target: str, message: Any) -> None:
         sender, receiver = node_at(source), node_at(target)
+        if kind == "reply" and self._hosts[receiver].process is None and self._network.addressee in self._hosts:
+            receiver = self._network.addressee  # the caller may have found that node at this address
         self._recorder.message(kind, sender, receiver, message)
         if kind == "request" and isinstance(message, DigestRequest):
             self._context.count("digest verdict" if message.index else "digest request")
