@@ -82,6 +82,12 @@ members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.
         arguments = ["-n", "zconsensus", "--config", "node.toml", *options]
         return ForkedNode(str(self.directory), arguments, str(self.output), str(self.errors))
 
+    def start_afresh(self) -> subprocess.Popen[bytes]:
+        """Starts the node in a new interpreter, which has only the modules that it imports itself."""
+        with self.output.open("wb") as output, self.errors.open("wb") as errors:
+            command = [*TWISTD, "-n", "zconsensus", "--config", "node.toml"]
+            return subprocess.Popen(command, cwd=self.directory, env=child_environment(), stdout=output, stderr=errors)
+
     def run(self, *options: str) -> subprocess.CompletedProcess[str]:
         """Runs the node in the foreground; it is expected to end by itself."""
         process = self.start(*options)
@@ -93,9 +99,9 @@ members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.
         return subprocess.CompletedProcess([], code, self.output.read_text(), self.errors.read_text())
 
     @contextmanager
-    def running(self, path: str = "/ready") -> Iterator[ForkedNode]:
+    def running(self, path: str = "/ready", *, forked: bool = True) -> Iterator[ForkedNode | subprocess.Popen[bytes]]:
         """Runs the node in the foreground, and waits for a 200 at a path; stops it at the end."""
-        process = self.start()
+        process = self.start() if forked else self.start_afresh()
         try:
             deadline = time.monotonic() + PATIENCE
             while self.get(path)[0] != 200:
@@ -171,6 +177,16 @@ class ProcessTests(SynchronousTestCase):
         """The choice of the reactor is twistd's, also when our modules are what is loaded next."""
         done = self.node().twistd("--reactor=poll", "-n", "zconsensus", "--config", "node.toml", "--check")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
+
+    def test_pyopenssl_is_loaded_only_if_it_may_be_needed(self) -> None:
+        for application, loaded in (("kv", False), ("tests.kits.application:Total", True)):
+            node = self.node()
+            node.write(1, application=application)
+            node.twistd("--help")  # the first twistd imports all plugins, to make their cache
+            with node.running(forked=False) as process:
+                for path in ("/v1/status", "/metrics", "/ui/"):
+                    self.assertEqual(node.get(path)[0], 200)
+                self.assertEqual("/cryptography/" in Path(f"/proc/{process.pid}/maps").read_text(), loaded)
 
     def test_address_in_use(self) -> None:
         """Whichever listener it is: nothing is written, the log is never opened."""

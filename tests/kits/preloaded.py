@@ -34,6 +34,7 @@ def _preload() -> None:
         "zlayer_consensus.daemon._node_service",
         "zlayer_consensus.daemon.service",
         "zlayer_consensus.kv.disk",
+        "zlayer_consensus.tls._credentials",
     ):
         import_module(name)
     list(getPlugins(IServiceMaker))

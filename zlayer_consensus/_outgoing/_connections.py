@@ -5,10 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Hashable
 from copy import copy
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
-from OpenSSL import SSL
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.endpoints import TCP4ClientEndpoint, TCP6ClientEndpoint
@@ -20,8 +19,11 @@ from twisted.web.client import URI, HTTPConnectionPool
 from twisted.web.iweb import IAgentEndpointFactory
 from zope.interface import implementer
 
-from ..tls import ClientTls, PeerTls, secured, tls_reason
+from ..tls import is_tls_error, secured
 from ._names import NamedEndpoint, Names
+
+if TYPE_CHECKING:
+    from ..tls import ClientTls, PeerTls
 
 __all__ = ["Endpoints", "cause_of", "make_pool", "reason_of"]
 
@@ -147,7 +149,9 @@ def cause_of(failure: Failure) -> Any:
 def reason_of(failure: Failure) -> str:
     """Return the reason of a failure, as a clause."""
     error = cause_of(failure)
-    if isinstance(error, SSL.Error) and not isinstance(error, SSL.SysCallError):
+    if is_tls_error(error):
+        from ..tls import tls_reason
+
         return tls_reason(error)
     if isinstance(error, ConnectError) and error.osError:
         return os.strerror(error.osError)

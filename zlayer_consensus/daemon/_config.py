@@ -13,7 +13,7 @@ import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from urllib.parse import unquote_to_bytes
 
 import attrs
@@ -24,9 +24,11 @@ from ..errors import ConfigError, StorageError
 from ..raft import default_name, name_rule
 from ..storage import Identity, RealFileSystem
 from ..storage.log.identity import read_identity
-from ..tls import ListenerTls, PeerTls
 from ._advertised import is_for_this_machine, mismatch, remote_and_loopback
 from ._clients import Client, Clients, Right
+
+if TYPE_CHECKING:
+    from ..tls import ListenerTls, PeerTls
 
 __all__ = [
     "BackupConfig",
@@ -37,7 +39,9 @@ __all__ = [
     "Sources",
     "StorageConfig",
     "load_config",
+    "may_use_tls",
     "parse_config",
+    "read_config",
     "sample_config",
 ]
 
@@ -49,7 +53,7 @@ _PORT_OF_ENDPOINT = re.compile(r"tcp6?:(?:port=)?(-?[0-9]+)(?::|$)")
 _PLAIN_ENDPOINT = re.compile(r"(?:haproxy:)*(?:tcp6?|unix|systemd)(?::|$)")
 _DOTTED = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 _MISSING: Any = object()
-_Tls = TypeVar("_Tls", bound=ListenerTls)
+_Tls = TypeVar("_Tls", bound="ListenerTls")
 _MONSTERS = {
     "a number of more than 1000 digits": re.compile(r"(?<![0-9_])[0-9][0-9_]{1000}"),
     "a key of more than 50 parts": re.compile(r"(?<![\w-])(?:[\w-]++[ \t]*\.[ \t]*){50}"),
@@ -227,6 +231,14 @@ def load_config(path: str, environment: Mapping[str, str] = os.environ, *, with_
     :param with_keys: False if the configuration is only to call nodes. Its listeners then cannot be used.
     :raises ConfigFileError: if the file cannot be read, or a setting has an error.
     """
+    return parse_config(*read_config(path, environment), with_keys=with_keys)
+
+
+def read_config(path: str, environment: Mapping[str, str] = os.environ) -> tuple[dict[str, Any], Sources]:
+    """Return the settings of a file and the environment, for :func:`parse_config` to check.
+
+    :raises ConfigFileError: if the file cannot be read.
+    """
     try:
         with open(path, "rb") as file:
             document = _toml(file.read().decode())
@@ -241,7 +253,14 @@ def load_config(path: str, environment: Mapping[str, str] = os.environ, *, with_
     variables = _override(document, environment)
     sources = Sources(path, variables)
     _check_extent(sources, "", document, 0)
-    return parse_config(document, sources, with_keys=with_keys)
+    return document, sources
+
+
+def may_use_tls(document: Mapping[str, Any]) -> bool:
+    """Return whether a node with these unchecked settings may use TLS, itself or in an application of its own."""
+    node = document.get("node")
+    has_application = isinstance(node, dict) and node.get("application", "kv") != "kv"
+    return has_application or document.get("tls", {}) not in ({}, {"peer": {"insecure": True}})
 
 
 def _toml(text: str) -> dict[str, Any]:
@@ -334,8 +353,7 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
     peer_tls, client_tls = tls.table("peer"), tls.table("client")
     tls.finish()
     secure_peer = _peer_tls(peer_tls, listen, endpoints["peer"], with_keys)
-    listener = partial(ListenerTls, with_key=with_keys)
-    secure_client = _tls(client_tls, listener, ("certificate", "key")) if client_tls.keys() else None
+    secure_client = _client_tls(client_tls, with_keys)
 
     clients = _clients(client_tables, secure_client is not None and bool(secure_client.authority))
     members, join, existing = _cluster(cluster)
@@ -581,6 +599,8 @@ def _peer_tls(table: _Table, listen: _Table, endpoint: str, with_key: bool) -> P
     insecure = table.get("insecure")
     if insecure is _MISSING or insecure is False:
         if table.keys() not in ([], ["insecure"]):
+            from ..tls import PeerTls
+
             return _tls(table, partial(PeerTls, with_key=with_key), ("certificate", "key", "authority"))
         if not is_for_this_machine(endpoint):
             rule = (
@@ -593,6 +613,14 @@ def _peer_tls(table: _Table, listen: _Table, endpoint: str, with_key: bool) -> P
     elif table.keys() != ["insecure"]:
         table.refuse("insecure", insecure, "contradicts the other keys of this table; remove it or them")
     return None
+
+
+def _client_tls(table: _Table, with_key: bool) -> ListenerTls | None:
+    if not table.keys():
+        return None
+    from ..tls import ListenerTls
+
+    return _tls(table, partial(ListenerTls, with_key=with_key), ("certificate", "key"))
 
 
 def _tls(table: _Table, kind: Callable[[str, str, str], _Tls], required: tuple[str, ...]) -> _Tls:

@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from twisted.internet.tcp import Connection
-from twisted.protocols.tls import BufferingTLSTransport, TLSMemoryBIOProtocol
+from twisted.python.reflect import requireModule
 
 __all__ = ["send_now"]
+
+_TLS: Any = requireModule("twisted.protocols.tls")
+"""None in a process without pyOpenSSL."""
 
 
 def send_now(transport: Any, data: bytes) -> None:
@@ -20,7 +23,7 @@ def send_now(transport: Any, data: bytes) -> None:
     No protocol hears from its transport during the call, except that it should pause. What cannot be sent, also because
     the connection is broken, is left to the event loop, and so is everything on transports other than TCP and TLS.
     """
-    if isinstance(transport, BufferingTLSTransport):
+    if _TLS is not None and isinstance(transport, _TLS.BufferingTLSTransport):
         _encrypt_and_send(transport, data)
         return
     if isinstance(transport, Connection) and _keeps_nothing(transport):
@@ -42,11 +45,11 @@ def _keeps_nothing(transport: Connection) -> bool:
     return bool(transport.connected and not (kept or transport.TLS))
 
 
-def _encrypt_and_send(transport: BufferingTLSTransport, data: bytes) -> None:
+def _encrypt_and_send(transport: Any, data: bytes) -> None:
     if getattr(transport._aggregator, "_buffer", True):
         transport.write(data)
         return
-    TLSMemoryBIOProtocol.write(transport, data)  # the subclass would keep it for the next turn
+    _TLS.TLSMemoryBIOProtocol.write(transport, data)  # the subclass would keep it for the next turn
     wire = transport.transport
     if isinstance(wire, Connection) and wire.connected and not (wire.disconnecting or wire.producerPaused):
         wire.doWrite()

@@ -4,10 +4,14 @@
     whom a certificate belongs to, and whether its holder may speak for a member: one check for every transport.
 ``_credentials``
     certificate, key and authority, read from files that may be replaced while the node runs.
+``_transports``
+    whether a connection uses TLS, and who is at its other end.
 ``_files``
     reads these files, and those with clients' tokens.
 ``_authority``
     makes an authority and certificates, for trials and small clusters.
+
+Only ``_credentials`` and ``_authority`` need pyOpenSSL and cryptography, which a node without TLS does not load.
 """
 
 from lazy_loader import attach_stub

@@ -8,9 +8,7 @@ from ._credentials import (
     HandshakeFailed as HandshakeFailed,
     ListenerTls as ListenerTls,
     PeerTls as PeerTls,
-    certified_name as certified_name,
     refuses_certificate as refuses_certificate,
-    secured as secured,
     tls_reason as tls_reason,
 )
 from ._files import (
@@ -21,4 +19,9 @@ from ._identity import (
     MEMBER_URI as MEMBER_URI,
     member_of as member_of,
     speaks_for as speaks_for,
+)
+from ._transports import (
+    certified_name as certified_name,
+    is_tls_error as is_tls_error,
+    secured as secured,
 )

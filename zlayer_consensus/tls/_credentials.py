@@ -40,9 +40,7 @@ __all__ = [
     "HandshakeFailed",
     "ListenerTls",
     "PeerTls",
-    "certified_name",
     "refuses_certificate",
-    "secured",
     "tls_reason",
 ]
 
@@ -411,29 +409,6 @@ class ClientTls:
         if depth == 0 and not _names(found := certificate.to_cryptography(), connection.wanted):
             raise HandshakeFailed(f"the certificate of {describe(found)} is not for {connection.wanted}")
         return True
-
-
-def certified_name(transport: Any) -> str | None:
-    """Return the name in the certificate of the member at the other end of a connection.
-
-    :param transport: the transport of a protocol.
-    :return: the name; empty if nobody has proved it with :class:`PeerTls`; None without TLS, where nobody can.
-    """
-    if not isinstance(transport, TLSMemoryBIOProtocol):
-        return None
-    connection: object = transport.getHandle()  # None as soon as the connection is lost
-    return connection.certified if isinstance(connection, _Connection) else ""
-
-
-def secured(transport: Any) -> Deferred[None]:
-    """Wait until the handshake of a connection is complete; fail if it fails.
-
-    Cancelling ends the wait only: the handshake goes on, and others may wait for it.
-
-    :param transport: the transport of a protocol, with or without TLS.
-    """
-    connection: object = transport.getHandle() if isinstance(transport, TLSMemoryBIOProtocol) else None
-    return connection.secured() if isinstance(connection, _Connection) else succeed(None)
 
 
 def tls_reason(error: SSL.Error) -> str:

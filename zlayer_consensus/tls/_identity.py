@@ -8,8 +8,10 @@ not count, since members move.
 from __future__ import annotations
 
 import json
+from typing import TYPE_CHECKING
 
-from cryptography import x509
+if TYPE_CHECKING:
+    from cryptography import x509
 
 __all__ = ["MEMBER_URI", "describe", "member_of", "speaks_for"]
 
@@ -19,6 +21,8 @@ MEMBER_URI = "zconsensus://member/"
 
 def member_of(certificate: x509.Certificate) -> str:
     """Return the name of the member that a certificate belongs to, or an empty string if it is no member's."""
+    from cryptography import x509
+
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):

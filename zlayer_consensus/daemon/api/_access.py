@@ -11,7 +11,6 @@ from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
 import attrs
-from cryptography.x509.oid import NameOID
 from twisted.logger import Logger, LogLevel
 from twisted.web.iweb import IRequest
 
@@ -178,5 +177,7 @@ def _certified(transport: Any) -> str:
     certificate = getattr(transport, "getPeerCertificate", lambda: None)()
     if certificate is None:
         return ""
+    from cryptography.x509.oid import NameOID
+
     names = certificate.to_cryptography().subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(names[0].value) if len(names) == 1 else ""

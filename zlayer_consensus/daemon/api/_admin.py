@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 import time
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.web.iweb import IRequest
 
@@ -13,13 +13,15 @@ from ..._addresses import address_rule
 from ..._version import VERSION
 from ...kv import KeyValueMachineBase
 from ...network import LimitedSite
-from ...tls import ListenerTls
 from .._backups import ScheduledBackups
 from .._clients import Clients, Right
 from .._gc import CollectorStats
 from ._access import may
 from ._http import ApiError, Options, bad, integer_field, invalid_field, json_fields, read_json, reply_json
 from ._surroundings import Surroundings
+
+if TYPE_CHECKING:
+    from ...tls import ListenerTls
 
 __all__ = ["AdminApi"]
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import attrs
 
 from ..._histogram import Histogram
 from ...network import LimitedSite, Traffic
-from ...tls import ListenerTls
 from .._backups import ScheduledBackups
 from .._gc import CollectorStats
+
+if TYPE_CHECKING:
+    from ...tls import ListenerTls
 
 __all__ = ["Surroundings"]
 

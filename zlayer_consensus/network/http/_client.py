@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from treq.client import HTTPClient
 from twisted.internet.defer import Deferred, fail
@@ -27,12 +27,14 @@ from ..._outgoing import (
     reason_of,
 )
 from ...errors import ConsensusError, PeerUnreachable
-from ...tls import PeerTls
 from .._codec import PROTOCOL_VERSION, UNDERSTOOD, decode_answer, encode_request
 from .._errors import MAX_ERROR_BYTES
 from .._schema import ENDPOINTS, Endpoint
 from ..interfaces import Envelope, INetwork, RpcReply, RpcRequest
 from ._headers import CBOR, PROTOCOL_HEADER, STREAM, identity_headers, parse_versions
+
+if TYPE_CHECKING:
+    from ...tls import PeerTls
 
 __all__ = ["HttpNetwork"]
 
