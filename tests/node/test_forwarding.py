@@ -109,6 +109,14 @@ class ForwardingTests(NodeTestCase):
         watched.answer = once
         return held
 
+    def test_the_leader_holds_no_entries_back_from_a_follower_that_forwards(self) -> None:
+        cluster, node = self.cluster, self.follower
+        cluster.network.default.delay, cluster.step = (0.0001, 0.0001), 0.0001
+        cluster.network.link(node.address, self.lead.address).delay = (0.0005, 0.0005)  # no majority needs it
+        for number in range(30):
+            index, _ = cluster.result(node.propose_with_index(["set", "x", number]))
+            self.assertEqual(node.metrics().last.index, index)
+
     def test_thousands_at_once(self) -> None:
         """H-88, A-28: all are done, in order, in full batches of which one is under way at a time."""
         watched, node = self.watch(), self.follower

@@ -114,6 +114,12 @@ class AppendTests(TestCase):
         self.assertEqual(write(leader, 100)[3], 0)
         self.assertGreater(write(leader, 200)[3], 0, "its clients have stopped reading")
 
+    def test_a_follower_that_forwards_proposals_is_not_spared(self) -> None:
+        c, leader = sparing_3()
+        leader.core.forwarded(3, c.now)
+        self.assertEqual(write(leader, 100)[3], 0)
+        self.assertGreater(write(leader, 200)[3], 0, "its clients have stopped writing")
+
     def test_a_learner_is_not_spared(self) -> None:
         _, leader = led(3, 4)
         self.assertEqual(write(leader, 30)[4], 0)

@@ -165,6 +165,10 @@ class Driver(Part):
         told(effects.proposed or refusal or InvariantBroken("the core neither took nor refused a proposal"))
         return effects
 
+    def forwarded(self, peer: int) -> None:
+        """A peer has forwarded proposals. This has no effects, so it needs no step."""
+        self._core.forwarded(peer, self._clock.seconds())
+
     def read(self, token: Deferred[int], *, patient: bool = False) -> None:
         """Ask for a read index (§6.4).
 

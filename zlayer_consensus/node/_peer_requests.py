@@ -195,6 +195,7 @@ class PeerRequests(Part):
         if isinstance(request, StatusRequest):
             return succeed(self._status.answer(request))
         if isinstance(request, ProposeRequest):
+            self._driver.forwarded(sender)
             return self._forwarded.propose(envelope, request)
         if isinstance(request, OperateRequest):
             return Deferred.fromCoroutine(self._forwarded.operate(envelope, request))

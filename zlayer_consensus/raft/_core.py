@@ -378,6 +378,12 @@ class RaftCore:
 
         return self._step(now, run)
 
+    def forwarded(self, peer: int, now: float) -> None:
+        """Record that a peer has forwarded proposals of its clients. For a while, it gets all entries at once."""
+        leader = self._s.leader
+        if leader is not None and (progress := leader.peers.get(peer)) is not None:
+            progress.last_client = now
+
     def change_membership(self, token: Token, change: MembershipChange, time_ms: int, now: float) -> Effects:
         """Change the membership; ``Done(token, position of the final configuration)`` follows once it is committed."""
         return self._step(now, _changes.change_membership, self._s, token, change, time_ms)

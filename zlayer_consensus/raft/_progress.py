@@ -41,8 +41,8 @@ class Progress:
     inflight_bytes: int = 0
     last_append: float = 0.0
     """When the last append was sent."""
-    last_read: float = -math.inf
-    """When the peer last asked for a read index that a client waits for."""
+    last_client: float = -math.inf
+    """When the peer last asked for something that one of its clients waits for: a read index, or a proposal."""
     reading: bool = False
     """Whether entries for the peer are being read from the store."""
     paused: bool = False

@@ -91,7 +91,7 @@ def on_read_index(s: State, token: Token, sender: int, message: ReadIndexRequest
     """Handle a follower's request for a read index (H-75)."""
     leader = s.leader
     if leader is not None and not message.patient and (p := leader.peers.get(sender)) is not None:
-        p.last_read = s.now
+        p.last_client = s.now
         if sender in leader.commit_streak.spared:
             replicate(s, sender, p)
     if leader is None or message.term > s.term:

@@ -145,11 +145,12 @@ def _has_room(s: State, p: Progress) -> bool:
 def _is_spared(s: State, peer: int, p: Progress) -> bool:
     """Return whether the entries for a peer may wait for more, because a majority commits quickly without it.
 
-    A learner has to catch up before it can be promoted, and the reads of a follower's clients wait for its entries.
+    A learner has to catch up before it can be promoted. The reads of a follower's clients wait for its entries. And a
+    follower that forwards proposals is at work anyway, so it completes a majority more cheaply than another one.
     """
     if s.leader is None or peer not in s.leader.commit_streak.spared or p.state is not ProgressState.REPLICATE:
         return False
-    if peer not in s.membership.voters or s.now < p.last_read + s.config.heartbeat_interval:
+    if peer not in s.membership.voters or s.now < p.last_client + s.config.heartbeat_interval:
         return False
     waiting = s.log.last.index + 1 - p.next
     if s.now >= p.last_append + _SPARED_SECONDS or waiting >= min(_SPARED_ENTRIES, s.config.max_payload_entries):
