@@ -154,6 +154,7 @@ class NodeConfig:
     :param name: this node's name, or empty if the file has none.
     :param data_dir: absolute path of the data directory.
     :param application: ``kv`` or ``package.module:attribute``.
+    :param busy_poll: whether a busy event loop polls for a moment before it sleeps.
     :param peer_endpoint, client_endpoint: Twisted endpoint descriptions to listen on.
     :param peer_address, client_address: ``host:port`` at which others reach this node.
     :param allowed_hosts: other DNS names at which clients reach this node.
@@ -176,6 +177,7 @@ class NodeConfig:
     name: str
     data_dir: str
     application: str
+    busy_poll: bool
     peer_endpoint: str
     client_endpoint: str
     peer_address: str
@@ -343,6 +345,7 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
     if application != "kv" and not _DOTTED.fullmatch(application):
         node.refuse("application", application, 'must be "kv" or "package.module:attribute"')
     cluster_name = node.text("cluster_name", ConsensusConfig().cluster_name)
+    busy_poll = node.flag("busy_poll", default=True)
     node.finish()
 
     endpoints = {name: _endpoint(listen, name) for name in ("peer", "client")}
@@ -376,6 +379,7 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
         name=name,
         data_dir=data_dir,
         application=application,
+        busy_poll=busy_poll,
         peer_endpoint=endpoints["peer"],
         client_endpoint=endpoints["client"],
         peer_address=peer,
@@ -527,11 +531,11 @@ class _Table:
             self.refuse(key, value, f"must be between {low} and {high}")
         return value
 
-    def flag(self, key: str) -> bool:
-        """Return a boolean, by default False."""
+    def flag(self, key: str, *, default: bool = False) -> bool:
+        """Return a boolean."""
         value = self.get(key)
         if value is _MISSING:
-            return False
+            return default
         if not isinstance(value, bool):
             self.refuse(key, value, "must be true or false")
         return value
@@ -849,6 +853,8 @@ data_dir = "data"
 # cluster_name = "zlayer"
 # "kv", or "package.module:attribute" for an application of your own.
 # application = "kv"
+# A busy node polls for up to 1 ms before it sleeps, and so answers sooner. Say false if it has a CPU quota.
+# busy_poll = true
 
 [listen]
 # Twisted endpoints at which this node listens.

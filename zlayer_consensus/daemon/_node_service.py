@@ -42,6 +42,7 @@ from ._gc import CollectorStats, collect_periodically, tune_collector
 from ._listen import listen
 from ._log import observer_for, shows_on_stderr
 from ._openness import MajorityRule
+from ._polling import install_busy_polling
 from .api._surroundings import Surroundings
 
 __all__ = ["NodeService"]
@@ -199,6 +200,8 @@ class NodeService(Service):
         client = client_root(node, self._application, config, clients, self._reactor, around)
         tune_collector(collector_stats)
         sys.setswitchinterval(_SWITCH_SECONDS)
+        if config.busy_poll:
+            install_busy_polling(self._reactor)
         self._regular.append(collect_periodically(self._reactor))
         await node.start()
         gc.freeze()  # the recovered state lives as long as the node: full collections need not look at it

@@ -32,6 +32,7 @@ def run(
     listen: Mapping[str, Any] | None = None,
     tls: Mapping[str, Mapping[str, Any]] | None = None,
     clients: Mapping[str, Mapping[str, Any]] | None = None,
+    busy_poll: bool = True,
     log_level: str | None = "info",
     log_format: str = "text",
 ) -> None:
@@ -55,6 +56,7 @@ def run(
     :param tls: certificates for ``peer`` and ``client``, as in the tables ``[tls.peer]`` and ``[tls.client]`` of a
         configuration file (:doc:`/security`). Only nodes that are all on one machine may do without.
     :param clients: the clients and their rights, as in the tables ``[clients.NAME]``. None lets everybody do anything.
+    :param busy_poll: whether a busy reactor polls for a moment before it sleeps; see :ref:`busy-polling`.
     :param log_level: the lowest level that is logged. None leaves logging to the program.
     :param log_format: ``text``, or ``json`` for one JSON object per line.
     :raises TypeError: if ``application`` is not an :class:`~zlayer_consensus.Application`, or was created without the
@@ -82,8 +84,7 @@ def run(
     except ConfigError as error:
         say(str(error))
         raise SystemExit(int(ExitCode.CONFIGURATION)) from None
-    if config is not None:
-        settings = attrs.evolve(settings, consensus=config)
+    settings = attrs.evolve(settings, consensus=config or settings.consensus, busy_poll=busy_poll)
     foreground = {"nodaemon": True}
     observer = None if log_level is None else observer_for(foreground, settings.log, reactor)
     if observer is not None:

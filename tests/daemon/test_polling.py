@@ -1,0 +1,123 @@
+"""Busy polling saves a busy event loop its sleeps, and costs little where it does not help."""
+
+from __future__ import annotations
+
+import math
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.test_packaging import run_python
+from zlayer_consensus.daemon._polling import BusyPoller
+
+US, MS = 1e-6, 1e-3
+EVENTS = [(7, 1)]
+
+
+class Loop:
+    """An event loop on a simulated processor."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.next_event = math.inf
+        self.yield_takes = 2 * US
+        self.sleeps = 0
+        self.polled = 0.0
+        """Seconds of busy polling."""
+        self.poller = BusyPoller(self, lambda: self.now, self._give_way)
+
+    def poll(self, timeout: float, _most: int) -> list[tuple[int, int]]:
+        if timeout and self.now < self.next_event:
+            self.sleeps += 1
+            self.now = min(self.next_event, self.now + timeout if timeout > 0 else math.inf)
+        return EVENTS if self.now >= self.next_event else []
+
+    def _give_way(self) -> None:
+        self.now += self.yield_takes
+        self.polled += self.yield_takes
+
+    def run(self, turns: int, work: float, *waits: float) -> Loop:
+        """Work and wait for an event by turns. Sleeps and polling are counted anew."""
+        self.sleeps, self.polled = 0, 0.0
+        for turn in range(turns):
+            self.now += work
+            self.next_event = self.now + waits[turn % len(waits)]
+            assert self.poller.poll(-1, 10) == EVENTS
+        return self
+
+
+def busy() -> Loop:
+    return Loop().run(100, 300 * US, 300 * US)
+
+
+class PollerTests(SynchronousTestCase):
+    def test_a_busy_loop_does_not_sleep_between_quick_events(self) -> None:
+        self.assertEqual(busy().run(100, 300 * US, 300 * US).sleeps, 0)
+
+    def test_an_idle_loop_never_polls(self) -> None:
+        self.assertEqual(Loop().run(300, 1 * MS, 200 * US, 200 * US, 200 * MS).polled, 0)
+
+    def test_polling_ends_with_the_work(self) -> None:
+        self.assertLess(busy().run(100, 100 * US, 200 * MS).polled, 1.1 * MS)
+
+    def test_polling_takes_at_most_three_times_as_long_as_the_work(self) -> None:
+        for wait in (100 * US, 290 * US, 310 * US, 900 * US):
+            with self.subTest(wait=wait):
+                self.assertLessEqual(Loop().run(1000, 100 * US, wait).polled, 3 * 1000 * 100 * US)
+
+    def test_polling_becomes_rare_if_it_is_often_in_vain(self) -> None:
+        loop = busy().run(5000, 1 * MS, 200 * US, 2 * MS)
+        self.assertLess(loop.polled, loop.now / 300)
+
+    def test_polling_becomes_rare_if_others_need_the_processor(self) -> None:
+        loop = busy()
+        loop.yield_takes = 4 * MS
+        self.assertLess(loop.run(20_000, 300 * US, 300 * US).polled, loop.now / 100)
+        loop.yield_takes = 2 * US
+        loop.run(2000, 300 * US, 300 * US)
+        self.assertEqual(loop.run(100, 300 * US, 300 * US).sleeps, 0, "the others have ended")
+
+    def test_one_slow_event_among_many_does_not_end_polling(self) -> None:
+        self.assertLess(busy().run(1000, 300 * US, *[300 * US] * 49, 3 * MS).sleeps, 50)
+
+    def test_timers_are_on_time(self) -> None:
+        for timeout in (0, 400 * US, 1 * MS, 50 * MS):
+            with self.subTest(timeout=timeout):
+                loop = busy()
+                loop.next_event, began = math.inf, loop.now
+                self.assertEqual(loop.poller.poll(timeout, 10), [])
+                self.assertAlmostEqual(loop.now - began, timeout, delta=3 * US)
+
+
+PROGRAM = """
+import time
+from unittest import mock
+from twisted.internet import {module}
+{module}.install()
+from twisted.internet import reactor
+with mock.patch("os.sched_yield") as gave_way:
+    from zlayer_consensus.daemon._polling import install_busy_polling
+install_busy_polling(reactor)
+
+def work(turns):
+    end = time.perf_counter() + 0.01
+    while time.perf_counter() < end:
+        pass
+    if gave_way.called or not turns:
+        reactor.stop()
+    else:
+        reactor.callLater(0.005, work, turns - 1)
+
+reactor.callLater(0, work, 50)
+reactor.run()
+print(gave_way.called)
+"""
+
+
+class ReactorTests(SynchronousTestCase):
+    def test_the_default_reactor_polls(self) -> None:
+        """This fails if Twisted changes the private attribute."""
+        self.assertEqual(run_python(PROGRAM.format(module="default")), "True\n")
+
+    def test_other_reactors_work_as_before(self) -> None:
+        for module in ("pollreactor", "asyncioreactor"):
+            self.assertEqual(run_python(PROGRAM.format(module=module)), "False\n")

@@ -1,0 +1,100 @@
+"""Busy polling: a busy event loop asks for the next event again and again for a moment, before it goes to sleep.
+
+A single request passes through several processes, and each of them waits for the one before. A processor that has gone
+to sleep meanwhile takes tens of microseconds to wake up, and has lost its caches, above all in a virtual machine. Linux
+polls for the same reason before it halts a virtual processor (``cpuidle-haltpoll``).
+
+A library must not spend the processor time of a program that embeds it in this way; a daemon may.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+__all__ = ["BusyPoller", "install_busy_polling"]
+
+_WINDOW: Final = 0.001
+"""Seconds for which the loop polls at a time, at the most."""
+_EARNED: Final = 3
+"""Seconds of waiting that a second of work pays for. So the loop polls only while it works a quarter of the time."""
+_LEAST: Final = 0.01
+"""The credit that polling needs. The heartbeats of an idle node do not earn so much."""
+_MOST: Final = 0.03
+"""The limit of the credit, which ends polling soon after the work."""
+_WORTHWHILE: Final = 16
+"""Polling pays if so many windows have brought an event for each one that has not."""
+_LONGEST_PAUSE: Final = 1.0
+
+
+class BusyPoller:
+    """Stands in for the ``select.epoll`` of a reactor.
+
+    Two rules limit the cost. The loop earns credit by working, and spends it by waiting, whether it polls or sleeps.
+    And it pauses, longer and longer, while too many windows end without an event. So does a window in which another
+    process has kept the processor: Linux runs a thread that wakes up at once, but one that has yielded has to wait.
+
+    :param epoll: the reactor's own.
+    :param seconds: returns monotonic seconds.
+    :param give_way: lets the other threads and processes run that wait for this processor.
+    """
+
+    def __init__(
+        self,
+        epoll: Any,
+        seconds: Callable[[], float] = time.perf_counter,
+        give_way: Callable[[], object] = os.sched_yield,
+    ) -> None:
+        self._epoll = epoll
+        self._seconds = seconds
+        self._give_way = give_way
+        self._credit = 0.0
+        self._woke = seconds()
+        self._hits = 0
+        """How many windows in a row have brought an event."""
+        self._pause = _WINDOW
+        self._paused_until = 0.0
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._epoll, name)
+
+    def poll(self, timeout: float, most: int) -> Any:
+        """Return up to ``most`` events; wait for the first one at most ``timeout`` seconds, or for ever if it is -1."""
+        if not timeout:
+            return self._epoll.poll(0, most)
+        began = self._seconds()
+        credit = min(self._credit + _EARNED * (began - self._woke), _MOST)
+        events = None
+        if credit >= _LEAST and began >= self._paused_until:
+            events = self._poll_busily(began, timeout if 0 < timeout < _WINDOW else _WINDOW, most)
+            if not events and timeout > 0:
+                timeout = max(began + timeout - self._seconds(), 0)
+        events = events or self._epoll.poll(timeout, most)
+        self._woke = self._seconds()
+        self._credit = max(credit - (self._woke - began), 0.0)
+        return events
+
+    def _poll_busily(self, began: float, window: float, most: int) -> Any:
+        poll, seconds = self._epoll.poll, self._seconds
+        while not (events := poll(0, most)):
+            self._give_way()
+            if (now := seconds()) >= began + window:
+                if now >= began + _WINDOW:
+                    self._missed(now)
+                return None
+        self._hits += 1
+        return events
+
+    def _missed(self, now: float) -> None:
+        self._pause = _WINDOW if self._hits >= _WORTHWHILE else min(2 * self._pause, _LONGEST_PAUSE)
+        self._paused_until = now + self._pause
+        self._hits = 0
+
+
+def install_busy_polling(reactor: Any) -> None:
+    """Let a reactor poll while it is busy. Only Twisted's default reactor on Linux can; others stay as they are."""
+    # Twisted may rename the attribute. Then the loop always sleeps, and a test fails.
+    if type(reactor).__name__ == "EPollReactor" and hasattr(reactor, "_poller"):
+        reactor._poller = BusyPoller(reactor._poller)
