@@ -1,7 +1,7 @@
 """``python -m tests.bench [PART ...]``: measure clusters of real nodes on this machine; ``make bench`` does it.
 
 The parts are requests of clients; proposals in the process of the leader; clusters of three, five and seven nodes;
-numbers of keys and of entries; idle nodes; and kills of the leader.
+numbers of keys and of entries; idle nodes; and kills of the leader. Last come the goals that they reach or miss.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from ._clusters import Etcd, HttpCluster, ZLayer
+from ._goals import judge
 from ._idle import measure_idle
 from ._lost_leader import measure_lost_leaders
 from ._machine import describe
-from ._measure import Row
+from ._measure import OURS, Row
 from ._propose import measure_proposals, missing_pysyncobj
-from ._report import TABLES, cells, save
+from ._report import GOALS, TABLES, Column, cells, save
 from ._requests import CONNECTIONS, cases, measure_requests
 from ._sizes import measure_entries, measure_keys, measure_nodes
 
@@ -37,8 +38,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--save", action="store_true", help="put the results into docs/benchmark")
     parser.add_argument("--against", metavar="DIRECTORY", help="another checkout, to measure its nodes in the same run")
-    parser.add_argument("--rounds", type=int, default=3, help="measurements of each, of which the median counts")
-    parser.add_argument("--seconds", type=float, default=2.0, help="how long each takes")
+    parser.add_argument("--rounds", type=int, default=7, help="measurements of each, of which the median counts")
+    parser.add_argument("--seconds", type=float, default=1.0, help="how long each takes")
     requests = parser.add_argument_group("requests", "lists with commas")
     requests.add_argument("--kinds", type=_words)
     requests.add_argument("--connections", type=_numbers, default=CONNECTIONS)
@@ -56,17 +57,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for missing in filter(None, [Etcd.missing(), missing_pysyncobj()]):
         print(f"Left out: {missing}", file=sys.stderr)
     directory = tempfile.mkdtemp(prefix="zconsensus-bench-")
+    results = {}
     try:
         about = describe(directory) | {"rounds": str(options.rounds)}
         for part in options.parts or TABLES:
             home = os.path.join(directory, part)
             os.mkdir(home)
-            rows = _tell(part, _measure(part, home, options))
+            results[part] = _tell(part, TABLES[part], _measure(part, home, options))
             if options.save:
-                save(part, about, rows)
+                save(part, about, results[part])
             shutil.rmtree(home)
     finally:
         shutil.rmtree(directory)
+    _tell("goals", GOALS, judge(results))
     return 0
 
 
@@ -81,27 +84,29 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
         case "proposals":
             yield from measure_proposals(home, options.rounds, seconds, options.against)
         case "nodes":
-            yield from measure_nodes(home, [3] if quick else [3, 5, 7], seconds)
+            yield from measure_nodes(home, [3] if quick else [3, 5, 7], options.rounds * seconds)
         case "keys":
             yield from measure_keys(home, [10**power for power in range(3, 5 if quick else 7)])
         case "entries":
             yield from measure_entries(home, [10**power for power in range(3, 5 if quick else 8)])
         case "idle":
             # Python compiles the modules at their first import, and the process keeps the memory that this takes.
-            with _clusters(os.path.join(home, "first"), options.against):
+            with _clusters(os.path.join(home, "first"), options.against, also_encrypted=True):
                 pass
-            with _clusters(home, options.against) as clusters:
+            with _clusters(home, options.against, also_encrypted=True) as clusters:
                 yield from measure_idle(clusters, 10 if quick else 60)
         case "kills":
             yield from measure_lost_leaders(home, *((100, 3) if quick else (1000, 30)))
 
 
 @contextmanager
-def _clusters(home: str, against: str | None) -> Iterator[dict[str, HttpCluster]]:
+def _clusters(home: str, against: str | None, *, also_encrypted: bool = False) -> Iterator[dict[str, HttpCluster]]:
     """Start three nodes of each, and end them afterwards."""
     clusters: dict[str, HttpCluster] = {}
     with ExitStack() as stack:
-        clusters["zlayer-consensus"] = stack.enter_context(ZLayer(os.path.join(home, "here")))
+        clusters[OURS] = stack.enter_context(ZLayer(os.path.join(home, "here")))
+        if also_encrypted:
+            clusters[f"{OURS}, TLS"] = stack.enter_context(ZLayer(os.path.join(home, "tls"), encrypted=True))
         if against:
             clusters["against"] = stack.enter_context(ZLayer(os.path.join(home, "against"), source=against))
         if not Etcd.missing():
@@ -111,18 +116,17 @@ def _clusters(home: str, against: str | None) -> Iterator[dict[str, HttpCluster]
         yield clusters
 
 
-def _tell(part: str, rows: Iterator[Row]) -> list[Row]:
+def _tell(title: str, columns: Sequence[Column], rows: Iterator[Row]) -> list[Row]:
     """Print the rows as they come, and return them."""
-    widths = [max(len(column.heading), 17 if column.key == "cluster" else 8) for column in TABLES[part]]
+    widths = [max(len(column.heading), column.width) for column in columns]
     print(
-        f"\n{part}\n"
-        + "  ".join(column.heading.ljust(width) for column, width in zip(TABLES[part], widths, strict=True)),
+        f"\n{title}\n" + "  ".join(column.heading.ljust(width) for column, width in zip(columns, widths, strict=True)),
         flush=True,
     )
     seen = []
     for row in rows:
         seen.append(row)
-        print("  ".join(cell.ljust(width) for cell, width in zip(cells(part, row), widths, strict=True)), flush=True)
+        print("  ".join(cell.ljust(width) for cell, width in zip(cells(columns, row), widths, strict=True)), flush=True)
     return seen
 
 

@@ -73,6 +73,7 @@ class ZLayer(HttpCluster):
 
     :param directory: where they keep their data.
     :param source: the checkout whose code they run; by default this one.
+    :param encrypted: whether they use TLS between them.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class ZLayer(HttpCluster):
         raft: Mapping[str, Any] | None = None,
         storage: Mapping[str, Any] | None = None,
         application: str = "kv",
+        encrypted: bool = False,
     ) -> None:
         os.makedirs(directory)
         self.nodes = nodes
@@ -97,7 +99,7 @@ class ZLayer(HttpCluster):
             raft=raft,
             storage=storage,
             application=application,
-            encrypted=False,
+            encrypted=encrypted,
             environment=environment,
         )
         self.processes.start(nodes)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import median
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from ._clusters import Cluster
 
-__all__ = ["Meter", "Row", "by_turns", "memory", "summary"]
+__all__ = ["OURS", "Meter", "Row", "by_turns", "memory", "summary"]
 
+OURS: Final = "zlayer-consensus"
+"""The name of this checkout's cluster in the results."""
 C = TypeVar("C", bound=Cluster)
 Row = dict[str, Any]
 """One result: what was measured, and the figures, with their units in their names."""

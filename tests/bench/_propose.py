@@ -15,7 +15,7 @@ from typing import Any, Final
 from zlayer_consensus.demo._local_cluster import child_environment, free_ports
 
 from ._clusters import Cluster, ZLayer, ask, wait_for
-from ._measure import Meter, Row, by_turns
+from ._measure import OURS, Meter, Row, by_turns
 
 __all__ = ["OUTSTANDING", "measure_proposals", "missing_pysyncobj"]
 
@@ -87,7 +87,7 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
     """
     clusters: dict[str, _Embedded | _PySyncObj] = {}
     with ExitStack() as stack:
-        clusters["zlayer-consensus"] = stack.enter_context(_Embedded(f"{directory}/here"))
+        clusters[OURS] = stack.enter_context(_Embedded(f"{directory}/here"))
         if against:
             clusters["against"] = stack.enter_context(_Embedded(f"{directory}/against", against))
         if not missing_pysyncobj():

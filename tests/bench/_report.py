@@ -8,7 +8,7 @@ from __future__ import annotations
 import csv
 import io
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import product
 from typing import Any, Final
@@ -18,23 +18,24 @@ import attrs
 from tests import ROOT
 
 from ._chart import Panel, draw, thousands
-from ._measure import Row
+from ._goals import judge
+from ._measure import OURS, Row
 
-__all__ = ["DIRECTORY", "TABLES", "cells", "load", "render", "save", "write"]
+__all__ = ["DIRECTORY", "GOALS", "TABLES", "cells", "load", "render", "save", "write"]
 
 DIRECTORY: Final = ROOT / "docs" / "benchmark"
 _RESULTS: Final = "results.json"
-_OURS: Final = "zlayer-consensus"
 _PLACES: Final = {"leader": "the leader", "follower": "a follower"}
 _KINDS: Final = {"put": "Puts", "get": "Gets", "mixed": "Puts and gets"}
 
 
 @attrs.frozen
 class Column:
-    """A column of a table: its heading, and the figure that it shows."""
+    """A column of a table: its heading, the figure that it shows, and its least width in a terminal."""
 
     heading: str
     key: str
+    width: int = 8
 
 
 _LATENCIES: Final = (
@@ -45,7 +46,7 @@ _LATENCIES: Final = (
     Column("leader (µs)", "leader_us"),
     Column("follower (µs)", "follower_us"),
 )
-_CLUSTER: Final = Column("cluster", "cluster")
+_CLUSTER: Final = Column("cluster", "cluster", 21)
 _MEMORY: Final = Column("memory (MB)", "memory_mb")
 _START: Final = Column("start (s)", "start_s")
 _LOOP: Final = Column("longest turn (ms)", "longest_work_ms")
@@ -80,11 +81,17 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
     ),
 }
 """What each part of the benchmark shows."""
+GOALS: Final = (
+    Column("figure", "figure", 40),
+    Column("goal", "goal", 24),
+    Column("measured", "measured"),
+    Column("reached", "reached"),
+)
 
 
-def cells(part: str, row: Row) -> list[str]:
+def cells(columns: Sequence[Column], row: Row) -> list[str]:
     """Return a row as it is shown."""
-    values = [row.get(column.key, "–") for column in TABLES[part]]
+    values = [row.get(column.key, "–") for column in columns]
     return [value if isinstance(value, str) else thousands(value) for value in values]
 
 
@@ -131,12 +138,16 @@ def render(results: Mapping[str, Any]) -> dict[str, str]:
         for row in rows:
             # The only table that is too long for one.
             groups.setdefault(f"{part}-{row['size']}" if part == "requests" else part, []).append(row)
-        headings = [column.heading for column in TABLES[part]]
         for name, group in groups.items():
-            files[f"{name}.csv"] = _csv(headings, [cells(part, row) for row in group])
+            files[f"{name}.csv"] = _table(TABLES[part], group)
         if part in _CHARTS:
             files[f"{part}.svg"] = _CHARTS[part](rows)
+    files["goals.csv"] = _table(GOALS, judge({part: found["rows"] for part, found in results.items()}))
     return files
+
+
+def _table(columns: Sequence[Column], rows: Iterable[Row]) -> str:
+    return _csv([column.heading for column in columns], [cells(columns, row) for row in rows])
 
 
 def _csv(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -147,8 +158,8 @@ def _csv(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 def _lines(rows: Sequence[Row], across: str, up: str) -> dict[str, list[tuple[float, float]]]:
     """Return a line for each cluster."""
-    names = dict.fromkeys(row.get("cluster", _OURS) for row in rows)
-    return {name: [(row[across], row[up]) for row in rows if row.get("cluster", _OURS) == name] for name in names}
+    names = dict.fromkeys(row.get("cluster", OURS) for row in rows)
+    return {name: [(row[across], row[up]) for row in rows if row.get("cluster", OURS) == name] for name in names}
 
 
 def _draw_requests(rows: Sequence[Row]) -> str:

@@ -11,7 +11,7 @@ from tests.acceptance.large_log import APPLICATION, RAFT, STORAGE, fill_stopped
 
 from ._clusters import Etcd, ZLayer, ask, post
 from ._load import send
-from ._measure import Row, memory
+from ._measure import OURS, Row, memory
 from ._requests import Case, measure_case
 
 __all__ = ["measure_entries", "measure_keys", "measure_nodes"]
@@ -22,7 +22,7 @@ _BATCH = 100
 
 def measure_nodes(directory: str, counts: Sequence[int], seconds: float) -> Iterator[Row]:
     """Yield the time to start clusters of these sizes, and what they do with puts on 64 connections at the leader."""
-    kinds: dict[str, type[ZLayer | Etcd]] = {"zlayer-consensus": ZLayer, "etcd": Etcd}
+    kinds: dict[str, type[ZLayer | Etcd]] = {OURS: ZLayer, "etcd": Etcd}
     if Etcd.missing():
         del kinds["etcd"]
     for count in counts:
