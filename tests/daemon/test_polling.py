@@ -6,6 +6,7 @@ import math
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.test_packaging import run_python
 from zlayer_consensus.daemon._polling import BusyPoller
 
@@ -17,13 +18,13 @@ class Loop:
     """An event loop on a simulated processor."""
 
     def __init__(self) -> None:
-        self.now = 0.0
+        self.now = self.used = 0.0
         self.next_event = math.inf
         self.yield_takes = 2 * US
         self.sleeps = 0
         self.polled = 0.0
         """Seconds of busy polling."""
-        self.poller = BusyPoller(self, lambda: self.now, self._give_way)
+        self.poller = BusyPoller(self, lambda: self.now, lambda: self.used, self._give_way)
 
     def poll(self, timeout: float, _most: int) -> list[tuple[int, int]]:
         if timeout and self.now < self.next_event:
@@ -33,6 +34,7 @@ class Loop:
 
     def _give_way(self) -> None:
         self.now += self.yield_takes
+        self.used += self.yield_takes
         self.polled += self.yield_takes
 
     def run(self, turns: int, work: float, *waits: float) -> Loop:
@@ -40,6 +42,7 @@ class Loop:
         self.sleeps, self.polled = 0, 0.0
         for turn in range(turns):
             self.now += work
+            self.used += work
             self.next_event = self.now + waits[turn % len(waits)]
             assert self.poller.poll(-1, 10) == EVENTS
         return self
@@ -53,6 +56,20 @@ class PollerTests(SynchronousTestCase):
     def test_a_busy_loop_does_not_sleep_between_quick_events(self) -> None:
         self.assertEqual(busy().run(100, 300 * US, 300 * US).sleeps, 0)
 
+    def test_polling_does_not_count_as_work(self) -> None:
+        self.assertAlmostEqual(busy().poller.work(), 100 * 300 * US)
+
+    def test_earlier_work_pays_for_little_polling(self) -> None:
+        loop = busy().run(10_000, 900 * US, 10 * US)
+        self.assertLess(loop.run(10_000, 1 * US, 900 * US).polled, 60 * MS)
+
+    def test_frequent_timers_do_not_end_polling(self) -> None:
+        loop = busy()
+        for _ in range(10):
+            loop.next_event = math.inf
+            loop.poller.poll(100 * US, 10)
+            self.assertEqual(loop.run(1, 300 * US, 300 * US).sleeps, 0)
+
     def test_an_idle_loop_never_polls(self) -> None:
         self.assertEqual(Loop().run(300, 1 * MS, 200 * US, 200 * US, 200 * MS).polled, 0)
 
@@ -64,7 +81,7 @@ class PollerTests(SynchronousTestCase):
             with self.subTest(wait=wait):
                 self.assertLessEqual(Loop().run(1000, 100 * US, wait).polled, 3 * 1000 * 100 * US)
 
-    def test_polling_becomes_rare_if_it_is_often_in_vain(self) -> None:
+    def test_polling_becomes_rare_if_it_often_finds_nothing(self) -> None:
         loop = busy().run(5000, 1 * MS, 200 * US, 2 * MS)
         self.assertLess(loop.polled, loop.now / 300)
 
@@ -112,11 +129,34 @@ reactor.run()
 print(gave_way.called)
 """
 
+NODE = """
+import tempfile
+from twisted.internet import reactor
+import zlayer_consensus as zc
+from zlayer_consensus.demo._local_cluster import free_ports
+
+async def main(node):
+    print(type(reactor._poller).__name__)
+    reactor.stop()
+
+member = zc.InitialMember(1, *(f"127.0.0.1:{{port}}" for port in free_ports(2)))
+with tempfile.TemporaryDirectory() as directory:
+    zc.run(1, [member], directory, zc.Application([], list.append, main=main), log_level=None, {setting})
+"""
+
 
 class ReactorTests(SynchronousTestCase):
     def test_the_default_reactor_polls(self) -> None:
         """This fails if Twisted changes the private attribute."""
         self.assertEqual(run_python(PROGRAM.format(module="default")), "True\n")
+
+    def test_a_node_polls_unless_it_is_told_not_to(self) -> None:
+        self.assertEqual(run_python(NODE.format(setting="")), "BusyPoller\n")
+        self.assertEqual(run_python(NODE.format(setting="busy_poll=False")), "epoll\n")
+
+    def test_the_configuration_file_can_turn_polling_off(self) -> None:
+        self.assertTrue(parse(BOOTSTRAP).busy_poll)
+        self.assertFalse(parse(BOOTSTRAP.replace("[node]", "[node]\nbusy_poll = false")).busy_poll)
 
     def test_other_reactors_work_as_before(self) -> None:
         for module in ("pollreactor", "asyncioreactor"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from twisted.web.resource import Resource
@@ -63,10 +63,12 @@ def build_node(
     network: StreamNetwork,
     reactor: Any,
     turns: Turns,
+    loop_work: Callable[[], float],
 ) -> ConsensusNode:
     """Create a node. Nothing is opened yet.
 
     :param turns: divides the time of the event loop among everything that clients cause.
+    :param loop_work: returns the processor seconds for which the event loop has worked.
     """
     return ConsensusNode(
         node_id=config.node_id,
@@ -84,7 +86,7 @@ def build_node(
         wall_clock=time.time,
         # Unlike the reactor's clock, this one stops while the machine is suspended, which is no delay of the loop.
         loop_clock=time.perf_counter,
-        loop_work=time.thread_time,
+        loop_work=loop_work,
     )
 
 

@@ -176,7 +176,8 @@ class NodeService(Service):
             raise StorageFailed("making", config.data_dir, error.strerror or str(error)) from None
         stores = make_stores(config, self._application, self._reactor)
         network = StreamNetwork(self._reactor, tls=config.peer_tls)
-        node = self._node = build_node(config, self._application, stores, network, self._reactor, self._turns)
+        work = install_busy_polling(self._reactor) if config.busy_poll else time.thread_time
+        node = self._node = build_node(config, self._application, stores, network, self._reactor, self._turns, work)
         _ = node.when_stopped().addBoth(self._node_stopped)
         # Peers may call from now on. Until the node runs, it refuses their requests.
         serve_raft(self._sites["peer"], node, self._reactor, network.traffic)
@@ -200,8 +201,6 @@ class NodeService(Service):
         client = client_root(node, self._application, config, clients, self._reactor, around)
         tune_collector(collector_stats)
         sys.setswitchinterval(_SWITCH_SECONDS)
-        if config.busy_poll:
-            install_busy_polling(self._reactor)
         self._regular.append(collect_periodically(self._reactor))
         await node.start()
         gc.freeze()  # the recovered state lives as long as the node: full collections need not look at it

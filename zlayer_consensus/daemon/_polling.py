@@ -1,4 +1,4 @@
-"""Busy polling: a busy event loop asks for the next event again and again for a moment, before it goes to sleep.
+"""Busy polling: a busy event loop polls briefly for the next event before it goes to sleep.
 
 A single request passes through several processes, and each of them waits for the one before. A processor that has gone
 to sleep meanwhile takes tens of microseconds to wake up, and has lost its caches, above all in a virtual machine. Linux
@@ -19,13 +19,13 @@ __all__ = ["BusyPoller", "install_busy_polling"]
 _WINDOW: Final = 0.001
 """Seconds for which the loop polls at a time, at the most."""
 _EARNED: Final = 3
-"""Seconds of waiting that a second of work pays for. So the loop polls only while it works a quarter of the time."""
+"""Seconds of waiting that a second of work pays for. So the loop polls only if it is busy 25 % of the time."""
 _LEAST: Final = 0.01
 """The credit that polling needs. The heartbeats of an idle node do not earn so much."""
 _MOST: Final = 0.03
 """The limit of the credit, which ends polling soon after the work."""
 _WORTHWHILE: Final = 16
-"""Polling pays if so many windows have brought an event for each one that has not."""
+"""Polling pays if at least this many windows find an event for each that finds none."""
 _LONGEST_PAUSE: Final = 1.0
 
 
@@ -33,11 +33,12 @@ class BusyPoller:
     """Stands in for the ``select.epoll`` of a reactor.
 
     Two rules limit the cost. The loop earns credit by working, and spends it by waiting, whether it polls or sleeps.
-    And it pauses, longer and longer, while too many windows end without an event. So does a window in which another
-    process has kept the processor: Linux runs a thread that wakes up at once, but one that has yielded has to wait.
+    And it stops polling, for longer each time, while too many windows find nothing. A window also counts as such if
+    another process has kept the processor: Linux runs a thread that wakes up at once, but not one that has yielded.
 
     :param epoll: the reactor's own.
     :param seconds: returns monotonic seconds.
+    :param used: returns the processor seconds that the loop's thread has used.
     :param give_way: lets the other threads and processes run that wait for this processor.
     """
 
@@ -45,20 +46,27 @@ class BusyPoller:
         self,
         epoll: Any,
         seconds: Callable[[], float] = time.perf_counter,
+        used: Callable[[], float] = time.thread_time,
         give_way: Callable[[], object] = os.sched_yield,
     ) -> None:
         self._epoll = epoll
         self._seconds = seconds
+        self._used = used
         self._give_way = give_way
+        self._polled = 0.0
         self._credit = 0.0
         self._woke = seconds()
         self._hits = 0
-        """How many windows in a row have brought an event."""
+        """How many windows in a row have found an event."""
         self._pause = _WINDOW
         self._paused_until = 0.0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._epoll, name)
+
+    def work(self) -> float:
+        """Return the processor seconds that the loop's thread has used for anything but busy polling."""
+        return self._used() - self._polled
 
     def poll(self, timeout: float, most: int) -> Any:
         """Return up to ``most`` events; wait for the first one at most ``timeout`` seconds, or for ever if it is -1."""
@@ -68,7 +76,9 @@ class BusyPoller:
         credit = min(self._credit + _EARNED * (began - self._woke), _MOST)
         events = None
         if credit >= _LEAST and began >= self._paused_until:
+            used = self._used()
             events = self._poll_busily(began, timeout if 0 < timeout < _WINDOW else _WINDOW, most)
+            self._polled += self._used() - used
             if not events and timeout > 0:
                 timeout = max(began + timeout - self._seconds(), 0)
         events = events or self._epoll.poll(timeout, most)
@@ -93,8 +103,13 @@ class BusyPoller:
         self._hits = 0
 
 
-def install_busy_polling(reactor: Any) -> None:
-    """Let a reactor poll while it is busy. Only Twisted's default reactor on Linux can; others stay as they are."""
+def install_busy_polling(reactor: Any) -> Callable[[], float]:
+    """Let a reactor poll while it is busy. Only Twisted's default reactor on Linux can; others stay as they are.
+
+    :return: a function that returns the processor seconds of the reactor's thread, without those of busy polling.
+    """
     # Twisted may rename the attribute. Then the loop always sleeps, and a test fails.
-    if type(reactor).__name__ == "EPollReactor" and hasattr(reactor, "_poller"):
-        reactor._poller = BusyPoller(reactor._poller)
+    if type(reactor).__name__ != "EPollReactor" or not hasattr(reactor, "_poller"):
+        return time.thread_time
+    poller = reactor._poller = BusyPoller(reactor._poller)
+    return poller.work
