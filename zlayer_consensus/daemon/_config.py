@@ -59,6 +59,7 @@ _MONSTERS = {
     "a key of more than 50 parts": re.compile(r"(?<![\w-])(?:[\w-]++[ \t]*\.[ \t]*){50}"),
 }
 """Text that tomllib needs minutes for, or refuses without a line number."""
+_WITHOUT_TLS: tuple[object, ...] = ({}, {"peer": {}}, {"peer": {"insecure": True}}, {"peer": {"insecure": False}})
 _DEEPEST = 8
 _VARIABLE = "ZCONSENSUS_"
 
@@ -262,7 +263,7 @@ def may_use_tls(document: Mapping[str, Any]) -> bool:
     """Return whether a node with these unchecked settings may use TLS, itself or in an application of its own."""
     node = document.get("node")
     has_application = isinstance(node, dict) and node.get("application", "kv") != "kv"
-    return has_application or document.get("tls", {}) not in ({}, {"peer": {"insecure": True}})
+    return has_application or document.get("tls", {}) not in _WITHOUT_TLS
 
 
 def _toml(text: str) -> dict[str, Any]:
@@ -853,7 +854,7 @@ data_dir = "data"
 # cluster_name = "zlayer"
 # "kv", or "package.module:attribute" for an application of your own.
 # application = "kv"
-# A busy node polls for up to 1 ms before it sleeps, and so answers sooner. Say false if it has a CPU quota.
+# A busy node polls for up to 1 ms before it sleeps. Set to false if its CPU quota is one core or less.
 # busy_poll = true
 
 [listen]

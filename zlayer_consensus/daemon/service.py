@@ -178,7 +178,7 @@ def makeService(options: Options) -> IService:
 def _do_without_tls() -> None:
     """Keep Twisted from loading pyOpenSSL, which takes a fifth of an idle node's memory.
 
-    Twisted loads it together with its endpoints and its reactor, whenever it can be imported. It works without.
+    Twisted loads it with its endpoints and its reactor whenever it can, but also works without it.
     """
     sys.modules.setdefault("OpenSSL", None)  # type: ignore[arg-type]  # None makes the import fail
 
