@@ -24,6 +24,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests import ROOT
 from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.node_cluster import DiskCluster
+from tests.network.stream import test_streams
 from zlayer_consensus.daemon._assembly import make_sites
 from zlayer_consensus.daemon._descriptors import ConnectionLimits
 from zlayer_consensus.daemon.api._resource import client_resource
@@ -31,6 +32,7 @@ from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.kv import TYPES, KeyValueMachine, Put, encode
 from zlayer_consensus.network import Envelope, _codec
 from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.testing._network_contracts import REQUESTS
 
 _SAVED: Final = Path(__file__).with_name("work.json")
 _GROWTH: Final = 1.1
@@ -150,6 +152,21 @@ class Clients:
             channel.connectionLost(Failure(ConnectionDone()))
 
 
+class Stream:
+    """Both ends of a stream, which the cluster's simulated network does without."""
+
+    def __init__(self, test: SynchronousTestCase) -> None:
+        self._test = test
+        self._ends = test_streams.Case()
+        self._ends.setUp()
+
+    def call(self, name: str) -> None:
+        """Send a request to the RPC with this name, and receive its reply."""
+        reply = self._ends.call(REQUESTS[name])
+        self._ends.pump()
+        self._test.successResultOf(reply)
+
+
 def count_all(test: SynchronousTestCase) -> dict[str, dict[str, int]]:
     """Return what each kind of request costs."""
     counted = Counted(test)
@@ -166,6 +183,9 @@ def count_all(test: SynchronousTestCase) -> dict[str, dict[str, int]]:
         clients = Clients(counted.cluster, counted.cluster.followers()[0], together)
         found[f"put at a follower, {together} at a time"] = counted.count(partial(clients.ask, put), together)
         clients.close()
+    stream = Stream(test)
+    found["append over a stream"] = counted.count(partial(stream.call, "append"), 1)
+    found["heartbeat over a stream"] = counted.count(partial(stream.call, "heartbeat"), 1)
     return found
 
 
