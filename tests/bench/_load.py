@@ -13,6 +13,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Sequence
+from itertools import cycle
 
 import attrs
 
@@ -45,11 +46,10 @@ class Load:
 class _Connection:
     """One connection, with one request at a time."""
 
-    def __init__(self, address: tuple[str, int], next_request: int) -> None:
+    def __init__(self, address: tuple[str, int]) -> None:
         self.socket = socket.create_connection(address, timeout=5)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket.setblocking(False)
-        self.next_request = next_request
         self.began = 0.0
         self.unsent = memoryview(b"")
         self.received = b""
@@ -64,7 +64,7 @@ def send(
 ) -> Load:
     """Send requests on some connections, on each the next one when the answer is there.
 
-    :param requests: they are sent in this order, again and again; each connection begins elsewhere.
+    :param requests: they are sent in this order, again and again, each on whichever connection is free.
     :param seconds: how long requests are sent.
     :param most: how many requests are sent at the most.
     """
@@ -73,10 +73,10 @@ def send(
     latencies: list[float] = []
     refused: Counter[int] = Counter()
     now = time.perf_counter
-    count = len(requests)
+    following = cycle(requests)
     try:
-        for number in range(connections):
-            connection = _Connection(address, number * count // connections)
+        for _ in range(connections):
+            connection = _Connection(address)
             open_connections[connection.socket.fileno()] = connection
             poll.register(connection.socket, select.EPOLLIN)
         gc.disable()
@@ -86,8 +86,7 @@ def send(
 
         def begin(connection: _Connection, at: float) -> None:
             """Begin the next request."""
-            request = requests[connection.next_request % count]
-            connection.next_request += 1
+            request = next(following)
             connection.began = at
             connection.missing = None
             connection.received = b""

@@ -30,6 +30,23 @@ class SendTests(SynchronousTestCase):
         self.addCleanup(server.join)
         return send(listener.getsockname(), [_REQUEST], 1, 60.0, requests)
 
+    def test_each_request_is_sent_once_although_a_connection_stalls(self) -> None:
+        listener = socket.create_server(("127.0.0.1", 0))
+        self.addCleanup(listener.close)
+        requests, seen = [b"%d" % number for number in range(10)], []
+
+        def serve() -> None:
+            with listener.accept()[0] as quick, listener.accept()[0] as stalled:
+                for connection in [quick] * 9 + [stalled]:
+                    seen.append(connection.recv(100))
+                    connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+
+        server = threading.Thread(target=serve)
+        server.start()
+        send(listener.getsockname(), requests, 2, 60.0, len(requests))
+        server.join()
+        self.assertEqual(sorted(seen), requests)
+
     def test_answers_with_a_length(self) -> None:
         load = self.load([b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nbody"], requests=3)
         self.assertEqual((len(load.latencies), load.refused.total()), (3, 0))
