@@ -146,7 +146,7 @@ def _is_spared(s: State, peer: int, p: Progress) -> bool:
     """Return whether the entries for a peer may wait for more, because a majority commits quickly without it.
 
     A learner has to catch up before it can be promoted. The reads of a follower's clients wait for its entries. And a
-    follower that forwards proposals is at work anyway, so it completes a majority more cheaply than another one.
+    follower that forwards proposals is busy anyway, so it completes a majority more cheaply than another one.
     """
     if s.leader is None or peer not in s.leader.commit_streak.spared or p.state is not ProgressState.REPLICATE:
         return False
