@@ -1,7 +1,7 @@
 """``python -m tests.bench [PART ...]``: measure clusters of real nodes on this machine; ``make bench`` does it.
 
 The parts are requests of clients; proposals in the process of the leader; clusters of three, five and seven nodes;
-numbers of keys and of entries; idle nodes; and kills of the leader. Last come the goals that they reach or miss.
+numbers of keys and of entries; idle nodes; and kills of the leader. Finally, it shows which goals are met.
 """
 
 from __future__ import annotations
@@ -12,18 +12,19 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 from ._clusters import Etcd, HttpCluster, ZLayer
 from ._goals import judge
 from ._idle import measure_idle
 from ._lost_leader import measure_lost_leaders
 from ._machine import describe
-from ._measure import OURS, Row
+from ._measure import ENCRYPTED, OURS, Row
 from ._propose import measure_proposals, missing_pysyncobj
 from ._report import GOALS, TABLES, Column, cells, save
-from ._requests import CONNECTIONS, cases, measure_requests
+from ._requests import CONNECTIONS, KINDS, PLACES, cases, measure_requests
 from ._sizes import measure_entries, measure_keys, measure_nodes
 
 
@@ -37,19 +38,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--quick", action="store_true", help="small sizes; of requests, puts and gets of 100 bytes at the leader"
     )
     parser.add_argument("--save", action="store_true", help="put the results into docs/benchmark")
-    parser.add_argument("--against", metavar="DIRECTORY", help="another checkout, to measure its nodes in the same run")
+    parser.add_argument("--against", metavar="DIRECTORY", type=_checkout, help="another checkout, to compare with")
     parser.add_argument("--rounds", type=int, default=7, help="measurements of each, of which the median counts")
     parser.add_argument("--seconds", type=float, default=1.0, help="how long each takes")
     requests = parser.add_argument_group("requests", "lists with commas")
-    requests.add_argument("--kinds", type=_words)
+    requests.add_argument("--kinds", type=partial(_words, KINDS), help=", ".join(KINDS))
     requests.add_argument("--connections", type=_numbers, default=CONNECTIONS)
-    requests.add_argument("--at", type=_words)
-    requests.add_argument("--sizes", type=_numbers)
+    requests.add_argument("--at", type=partial(_words, PLACES), help=", ".join(PLACES))
+    requests.add_argument("--sizes", type=_numbers, help="bytes of a value")
     options = parser.parse_args(arguments)
     if unknown := sorted(set(options.parts) - set(TABLES)):
         parser.error(f"no such part: {', '.join(unknown)}; there are {', '.join(TABLES)}")
-    options.kinds = options.kinds or (["put", "get"] if options.quick else ["put", "get", "mixed"])
-    options.at = options.at or (["leader"] if options.quick else ["leader", "follower"])
+    options.kinds = options.kinds or (["put", "get"] if options.quick else KINDS)
+    options.at = options.at or (["leader"] if options.quick else PLACES)
     options.sizes = options.sizes or ([100] if options.quick else [100, 4 << 10, 256 << 10])
     # So that the nodes end, too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
@@ -69,7 +70,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             shutil.rmtree(home)
     finally:
         shutil.rmtree(directory)
-    _tell("goals", GOALS, judge(results))
+    if verdicts := list(judge(results)):
+        _tell("goals", GOALS, verdicts)
     return 0
 
 
@@ -84,7 +86,7 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
         case "proposals":
             yield from measure_proposals(home, options.rounds, seconds, options.against)
         case "nodes":
-            yield from measure_nodes(home, [3] if quick else [3, 5, 7], options.rounds * seconds)
+            yield from measure_nodes(home, [3] if quick else [3, 5, 7], options.rounds, seconds)
         case "keys":
             yield from measure_keys(home, [10**power for power in range(3, 5 if quick else 7)])
         case "entries":
@@ -106,7 +108,7 @@ def _clusters(home: str, against: str | None, *, also_encrypted: bool = False) -
     with ExitStack() as stack:
         clusters[OURS] = stack.enter_context(ZLayer(os.path.join(home, "here")))
         if also_encrypted:
-            clusters[f"{OURS}, TLS"] = stack.enter_context(ZLayer(os.path.join(home, "tls"), encrypted=True))
+            clusters[ENCRYPTED] = stack.enter_context(ZLayer(os.path.join(home, "tls"), encrypted=True))
         if against:
             clusters["against"] = stack.enter_context(ZLayer(os.path.join(home, "against"), source=against))
         if not Etcd.missing():
@@ -116,7 +118,7 @@ def _clusters(home: str, against: str | None, *, also_encrypted: bool = False) -
         yield clusters
 
 
-def _tell(title: str, columns: Sequence[Column], rows: Iterator[Row]) -> list[Row]:
+def _tell(title: str, columns: Sequence[Column], rows: Iterable[Row]) -> list[Row]:
     """Print the rows as they come, and return them."""
     widths = [max(len(column.heading), column.width) for column in columns]
     print(
@@ -130,8 +132,18 @@ def _tell(title: str, columns: Sequence[Column], rows: Iterator[Row]) -> list[Ro
     return seen
 
 
-def _words(text: str) -> list[str]:
-    return text.split(",")
+def _checkout(path: str) -> str:
+    # Its nodes would otherwise run the installed code, and look just as fast.
+    if not os.path.isdir(os.path.join(path, "zlayer_consensus")):
+        raise argparse.ArgumentTypeError(f"{path} is not a checkout of this project")
+    return path
+
+
+def _words(allowed: Sequence[str], text: str) -> list[str]:
+    words = text.split(",")
+    if unknown := [word for word in words if word not in allowed]:
+        raise argparse.ArgumentTypeError(f"{unknown[0]!r} is not one of {', '.join(allowed)}")
+    return words
 
 
 def _numbers(text: str) -> list[int]:

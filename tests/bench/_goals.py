@@ -37,7 +37,7 @@ def judge(results: Mapping[str, Sequence[Row]]) -> Iterator[Row]:
             yield _verdict(f"propose, {row['outstanding']} outstanding", times, "at least", goal, "× PySyncObj")
     for row in results.get("keys", ()):
         if row["keys"] == 10**6:
-            yield _verdict("a million keys, longest turn", row["longest_work_ms"], "at most", 50, "ms")
+            yield _verdict("a million keys, longest stall of the loop", row["longest_work_ms"], "at most", 50, "ms")
     for row in results.get("entries", ()):
         if row["entries"] == 10**6:
             yield _verdict("a million entries, start", row["start_s"], "at most", 2, "s")
@@ -49,7 +49,8 @@ def judge(results: Mapping[str, Sequence[Row]]) -> Iterator[Row]:
             yield _verdict("idle node without TLS, processor", share, "at most", 1, "% of a core")
             yield _verdict("idle node without TLS, memory", row["memory_mb"], "at most", 60, "MB")
     for row in results.get("kills", ()):
-        yield _verdict(f"no writes, 99 % of {row['kills']} {row['nodes']} kills", row["p99_s"], "at most", 3.2, "s")
+        figure = f"outage after {row['kills']} {row['nodes']} leader kills, p99"
+        yield _verdict(figure, row["p99_s"], "at most", 3.2, "s")
 
 
 def _beside(rows: Sequence[Row], peer: str, *case: str) -> Iterator[tuple[Row, float]]:
@@ -63,4 +64,4 @@ def _beside(rows: Sequence[Row], peer: str, *case: str) -> Iterator[tuple[Row, f
 
 def _verdict(figure: str, found: float, rule: str, goal: float, unit: str) -> Row:
     reached = "yes" if _HOLDS[rule](found, goal) else "no"
-    return {"figure": figure, "goal": f"{rule} {goal:g} {unit}", "measured": f"{found:.2f}", "reached": reached}
+    return {"figure": figure, "goal": f"{rule} {goal:g} {unit}", "measured": f"{found:.2f} {unit}", "reached": reached}

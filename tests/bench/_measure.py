@@ -9,10 +9,12 @@ from typing import Any, Final, TypeVar
 
 from ._clusters import Cluster
 
-__all__ = ["OURS", "Meter", "Row", "by_turns", "memory", "summary"]
+__all__ = ["ENCRYPTED", "OURS", "Meter", "Row", "by_turns", "memory", "summary"]
 
 OURS: Final = "zlayer-consensus"
 """The name of this checkout's cluster in the results."""
+ENCRYPTED: Final = f"{OURS}, TLS"
+"""The same, with TLS between the nodes."""
 C = TypeVar("C", bound=Cluster)
 Row = dict[str, Any]
 """One result: what was measured, and the figures, with their units in their names."""

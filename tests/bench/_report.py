@@ -31,7 +31,7 @@ _KINDS: Final = {"put": "Puts", "get": "Gets", "mixed": "Puts and gets"}
 
 @attrs.frozen
 class Column:
-    """A column of a table: its heading, the figure that it shows, and its least width in a terminal."""
+    """A column of a table: its heading, the figure that it shows, and its minimum width in a terminal."""
 
     heading: str
     key: str
@@ -43,8 +43,8 @@ _LATENCIES: Final = (
     Column("50 % (ms)", "p50_ms"),
     Column("99 % (ms)", "p99_ms"),
     Column("99.9 % (ms)", "p999_ms"),
-    Column("leader (µs)", "leader_us"),
-    Column("follower (µs)", "follower_us"),
+    Column("leader CPU (µs)", "leader_us"),
+    Column("follower CPU (µs)", "follower_us"),
 )
 _CLUSTER: Final = Column("cluster", "cluster", 21)
 _MEMORY: Final = Column("memory (MB)", "memory_mb")
@@ -59,7 +59,7 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("connections", "connections"),
         _CLUSTER,
         *_LATENCIES,
-        Column("load generator (µs)", "client_us"),
+        Column("client CPU (µs)", "client_us"),
         Column("refused", "refused"),
     ),
     "proposals": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES),
@@ -82,9 +82,9 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
 }
 """What each part of the benchmark shows."""
 GOALS: Final = (
-    Column("figure", "figure", 40),
+    Column("figure", "figure", 46),
     Column("goal", "goal", 24),
-    Column("measured", "measured"),
+    Column("measured", "measured", 20),
     Column("reached", "reached"),
 )
 

@@ -13,9 +13,11 @@ from ._clusters import HttpCluster
 from ._load import send
 from ._measure import Meter, Row, by_turns, summary
 
-__all__ = ["CONNECTIONS", "Case", "cases", "measure_case", "measure_requests"]
+__all__ = ["CONNECTIONS", "KINDS", "PLACES", "Case", "cases", "measure_case", "measure_requests"]
 
 CONNECTIONS: Final = (1, 16, 64, 256)
+KINDS: Final = ("put", "get", "mixed")
+PLACES: Final = ("leader", "follower")
 _KEYS = 1000
 _BYTES = 64 << 20
 """What the clients send or get in one measurement at the most, so that large values do not fill memory and disk."""

@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import time
 from base64 import b64encode
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from functools import partial
 
 from tests.acceptance.large_log import APPLICATION, RAFT, STORAGE, fill_stopped
 
-from ._clusters import Etcd, ZLayer, ask, post
+from ._clusters import Etcd, HttpCluster, ZLayer, ask, post
 from ._load import send
-from ._measure import OURS, Row, memory
+from ._measure import ENCRYPTED, OURS, Row, by_turns, memory
 from ._requests import Case, measure_case
 
 __all__ = ["measure_entries", "measure_keys", "measure_nodes"]
@@ -20,24 +22,26 @@ _BATCH = 100
 """Keys in one transaction while the store is filled, and transactions that are in memory at a time."""
 
 
-def measure_nodes(directory: str, counts: Sequence[int], seconds: float) -> Iterator[Row]:
+def measure_nodes(directory: str, counts: Sequence[int], rounds: int, seconds: float) -> Iterator[Row]:
     """Yield the time to start clusters of these sizes, and what they do with puts on 64 connections at the leader."""
-    kinds: dict[str, type[ZLayer | Etcd]] = {OURS: ZLayer, "etcd": Etcd}
-    if Etcd.missing():
-        del kinds["etcd"]
+    kinds: dict[str, Callable[[str, int], HttpCluster]] = {OURS: ZLayer, ENCRYPTED: partial(ZLayer, encrypted=True)}
+    if not Etcd.missing():
+        kinds["etcd"] = Etcd
     for count in counts:
-        for name, kind in kinds.items():
-            began = time.monotonic()
-            with kind(os.path.join(directory, f"{name}-{count}"), count) as cluster:
-                cluster.wait_ready()
-                started = time.monotonic() - began
-                figures = measure_case(cluster, Case("put", 64), seconds)
-                most = max(memory(cluster.pid(node)) for node in range(count))
-                yield {"cluster": name, "nodes": count, "start_s": started, **figures, "memory_mb": most}
+        with ExitStack() as stack:
+            clusters, starts = {}, {}
+            for number, (name, kind) in enumerate(kinds.items()):
+                began = time.monotonic()
+                clusters[name] = stack.enter_context(kind(os.path.join(directory, f"{count}-{number}"), count))
+                clusters[name].wait_ready()
+                starts[name] = time.monotonic() - began
+            for row in by_turns(clusters, rounds, partial(measure_case, case=Case("put", 64), seconds=seconds)):
+                most = max(memory(clusters[row["cluster"]].pid(node)) for node in range(count))
+                yield {"nodes": count, **row, "start_s": starts[row["cluster"]], "memory_mb": most}
 
 
 def measure_keys(directory: str, counts: Sequence[int]) -> Iterator[Row]:
-    """Yield what a node takes with so many keys of 100 bytes, and for a snapshot of them."""
+    """Yield what a node takes with so many keys, each with a value of 100 bytes, and for a snapshot of them."""
     for count in counts:
         with ZLayer(os.path.join(directory, f"keys-{count}"), 1) as cluster:
             cluster.wait_ready()

@@ -12,7 +12,7 @@ def puts(cluster: str, connections: int, per_second: float, size: int = 100) -> 
 
 
 def verdicts(**results: list[Row]) -> list[tuple[str, str]]:
-    return [(row["measured"], row["reached"]) for row in judge(results)]
+    return [(row["measured"].split()[0], row["reached"]) for row in judge(results)]
 
 
 class GoalTests(SynchronousTestCase):
