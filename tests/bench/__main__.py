@@ -106,15 +106,18 @@ def _clusters(home: str, against: str | None, *, also_encrypted: bool = False) -
     """Start three nodes of each, and end them afterwards."""
     clusters: dict[str, HttpCluster] = {}
     with ExitStack() as stack:
-        clusters[OURS] = stack.enter_context(ZLayer(os.path.join(home, "here")))
+
+        def start(name: str, cluster: HttpCluster) -> None:
+            clusters[name] = stack.enter_context(cluster)
+            cluster.wait_ready()  # until then, its ports look free to the next one
+
+        start(OURS, ZLayer(os.path.join(home, "here")))
         if also_encrypted:
-            clusters[ENCRYPTED] = stack.enter_context(ZLayer(os.path.join(home, "tls"), encrypted=True))
+            start(ENCRYPTED, ZLayer(os.path.join(home, "tls"), encrypted=True))
         if against:
-            clusters["against"] = stack.enter_context(ZLayer(os.path.join(home, "against"), source=against))
+            start("against", ZLayer(os.path.join(home, "against"), source=against))
         if not Etcd.missing():
-            clusters["etcd"] = stack.enter_context(Etcd(os.path.join(home, "etcd")))
-        for cluster in clusters.values():
-            cluster.wait_ready()
+            start("etcd", Etcd(os.path.join(home, "etcd")))
         yield clusters
 
 

@@ -88,8 +88,10 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
     clusters: dict[str, _Embedded | _PySyncObj] = {}
     with ExitStack() as stack:
         clusters[OURS] = stack.enter_context(_Embedded(f"{directory}/here"))
+        clusters[OURS].leader()  # until its nodes run, their ports look free to the next cluster
         if against:
             clusters["against"] = stack.enter_context(_Embedded(f"{directory}/against", against))
+            clusters["against"].leader()
         if not missing_pysyncobj():
             clusters["PySyncObj"] = stack.enter_context(_PySyncObj(f"{directory}/pysyncobj"))
         for count in OUTSTANDING:
