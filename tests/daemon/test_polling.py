@@ -94,7 +94,7 @@ class PollerTests(SynchronousTestCase):
         self.assertEqual(loop.run(100, 300 * US, 300 * US).sleeps, 0, "the others have ended")
 
     def test_one_slow_event_among_many_does_not_end_polling(self) -> None:
-        self.assertLess(busy().run(1000, 300 * US, *[300 * US] * 49, 3 * MS).sleeps, 50)
+        self.assertLess(busy().run(1000, 300 * US, *[300 * US] * 9, 3 * MS).sleeps, 110)
 
     def test_timers_are_on_time(self) -> None:
         for timeout in (0, 400 * US, 1 * MS, 50 * MS):

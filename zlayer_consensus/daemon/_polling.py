@@ -24,7 +24,7 @@ _LEAST: Final = 0.01
 """The credit that polling needs. The heartbeats of an idle node do not earn so much."""
 _MOST: Final = 0.03
 """The limit of the credit, which ends polling soon after the work."""
-_WORTHWHILE: Final = 16
+_WORTHWHILE: Final = 6
 """Polling pays if at least this many windows find an event for each that finds none."""
 _LONGEST_PAUSE: Final = 1.0
 
@@ -58,8 +58,7 @@ class BusyPoller:
         self._woke = seconds()
         self._hits = 0
         """How many windows in a row have found an event."""
-        self._pause = _WINDOW
-        self._paused_until = 0.0
+        self._pause = self._paused_until = 0.0
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._epoll, name)
@@ -98,7 +97,7 @@ class BusyPoller:
         return events
 
     def _missed(self, now: float) -> None:
-        self._pause = _WINDOW if self._hits >= _WORTHWHILE else min(2 * self._pause, _LONGEST_PAUSE)
+        self._pause = 0.0 if self._hits >= _WORTHWHILE else min(2 * self._pause + _WINDOW, _LONGEST_PAUSE)
         self._paused_until = now + self._pause
         self._hits = 0
 
