@@ -43,6 +43,16 @@ class Inside:
         """Whether the node has ever reported that the members' states differ."""
         return self._node._parts is not None and self._node._parts.digests.alarms > 0
 
+    def transfer(self) -> tuple[object, float, float] | None:
+        """Return the leadership transfer under way, if there is one.
+
+        :return: an object that stands for it, the time of the core's last step, and how many seconds it may take.
+        """
+        core = self.core
+        if core is None or core._s.leader is None or core._s.leader.transfer is None:
+            return None
+        return core._s.leader.transfer, core._s.now, core._s.config.election_timeout_max
+
     def newest_snapshot(self) -> Manifest | None:
         """Return the manifest of the newest snapshot, if there is one."""
         return self._node._store.newest()
