@@ -13,7 +13,7 @@ from statistics import median
 
 from ._clusters import Etcd
 
-__all__ = ["describe", "sync_ms"]
+__all__ = ["Steal", "describe", "sync_ms"]
 
 _SYNCS = 200
 
@@ -40,6 +40,23 @@ def describe(directory: str) -> dict[str, str]:
         "versions": ", ".join(versions),
         "day": f"{datetime.now(UTC):%Y-%m-%d}",
     }
+
+
+class Steal:
+    """Measures how much of the time the host of a virtual machine keeps its processors from it, from now on."""
+
+    def __init__(self) -> None:
+        self._before = self._ticks()
+
+    @staticmethod
+    def _ticks() -> list[int]:
+        with open("/proc/stat", encoding="ascii") as file:
+            return [int(each) for each in file.readline().split()[1:9]]  # the last of these is the steal time
+
+    def percent(self) -> float:
+        """Return the share so far."""
+        passed = [now - before for now, before in zip(self._ticks(), self._before, strict=True)]
+        return 100 * passed[-1] / max(sum(passed), 1)
 
 
 def _processor() -> str:

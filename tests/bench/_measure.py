@@ -8,6 +8,7 @@ from statistics import median
 from typing import Any, Final, TypeVar
 
 from ._clusters import Cluster
+from ._machine import Steal
 
 __all__ = ["ENCRYPTED", "OURS", "Meter", "Row", "by_turns", "memory", "summary"]
 
@@ -25,7 +26,8 @@ def by_turns(clusters: Mapping[str, C], rounds: int, measure: Callable[[C], dict
     seen: dict[str, list[dict[str, float]]] = {name: [] for name in clusters}
     for _ in range(rounds):
         for name, cluster in clusters.items():
-            seen[name].append(measure(cluster))
+            steal = Steal()
+            seen[name].append(measure(cluster) | {"steal_percent": steal.percent()})
     for name, rows in seen.items():
         # A round in which everything was refused has fewer figures.
         keys = dict.fromkeys(key for row in rows for key in row)

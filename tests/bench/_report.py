@@ -45,6 +45,7 @@ _LATENCIES: Final = (
     Column("99.9 % (ms)", "p999_ms"),
     Column("leader CPU (µs)", "leader_us"),
     Column("follower CPU (µs)", "follower_us"),
+    Column("steal (%)", "steal_percent"),
 )
 _CLUSTER: Final = Column("cluster", "cluster", 21)
 _MEMORY: Final = Column("memory (MB)", "memory_mb")
