@@ -94,6 +94,9 @@ class PollerTests(SynchronousTestCase):
         self.assertEqual(loop.run(100, 300 * US, 300 * US).sleeps, 0, "the others have ended")
 
     def test_one_slow_event_among_many_does_not_end_polling(self) -> None:
+        self.assertLess(busy().run(1000, 300 * US, *[300 * US] * 49, 3 * MS).sleeps, 50)
+
+    def test_one_slow_event_in_ten_costs_about_one_sleep(self) -> None:
         self.assertLess(busy().run(1000, 300 * US, *[300 * US] * 9, 3 * MS).sleeps, 110)
 
     def test_timers_are_on_time(self) -> None:
