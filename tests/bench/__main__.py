@@ -109,7 +109,7 @@ def _clusters(home: str, against: str | None, *, also_encrypted: bool = False) -
 
         def start(name: str, cluster: HttpCluster) -> None:
             clusters[name] = stack.enter_context(cluster)
-            cluster.wait_ready()  # until then, its ports look free to the next one
+            cluster.wait_ready()  # otherwise the next cluster may pick the same ports
 
         start(OURS, ZLayer(os.path.join(home, "here")))
         if also_encrypted:

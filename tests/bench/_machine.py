@@ -43,7 +43,7 @@ def describe(directory: str) -> dict[str, str]:
 
 
 class Steal:
-    """Measures how much of the time the host of a virtual machine keeps its processors from it, from now on."""
+    """Measures steal time from now on: the time in which a virtual machine waits for its host to run it."""
 
     def __init__(self) -> None:
         self._before = self._ticks()
@@ -54,7 +54,7 @@ class Steal:
             return [int(each) for each in file.readline().split()[1:9]]  # the last of these is the steal time
 
     def percent(self) -> float:
-        """Return the share so far."""
+        """Return the steal time so far, as a share of all processor time."""
         passed = [now - before for now, before in zip(self._ticks(), self._before, strict=True)]
         return 100 * passed[-1] / max(sum(passed), 1)
 

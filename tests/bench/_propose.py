@@ -88,7 +88,7 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
     clusters: dict[str, _Embedded | _PySyncObj] = {}
     with ExitStack() as stack:
         clusters[OURS] = stack.enter_context(_Embedded(f"{directory}/here"))
-        clusters[OURS].leader()  # until its nodes run, their ports look free to the next cluster
+        clusters[OURS].leader()  # wait, or the next cluster may pick the same ports
         if against:
             clusters["against"] = stack.enter_context(_Embedded(f"{directory}/against", against))
             clusters["against"].leader()

@@ -77,7 +77,7 @@ class _Life:
         self.configured: LogId | None = None
         """The position of a new configuration that the node has appended in the present step."""
         self.transfer: tuple[object, float] = None, 0.0
-        """The last leadership transfer, and when it has to end at the latest, by the node's clock."""
+        """The last leadership transfer and its deadline, by the node's clock."""
 
 
 class Checker:
@@ -406,12 +406,12 @@ class Checker:
             self._transfer(node_id, life, core, *transfer)
 
     def _transfer(self, node_id: int, life: _Life, core: RaftCore, transfer: object, now: float, limit: float) -> None:
-        """A leader accepts no proposals during a transfer, so it must give up one that takes too long (H-90)."""
+        """Check that a leader aborts an overdue transfer, because it refuses proposals meanwhile (H-90)."""
         if transfer is not life.transfer[0]:
             life.transfer = transfer, now + limit
         # After a pause, other inputs may come before the tick that is due.
         elif now > life.transfer[1] and (core.next_wake or now) > now:
-            text = f"node {node_id} still transfers its leadership to node {core.transferring} after {limit:g} s"
+            text = f"node {node_id} is still transferring leadership to node {core.transferring} after {limit:g} s"
             raise self.violated("liveness", text)
 
     def _order(self, node_id: int, core: RaftCore, applied: int, installing: bool) -> None:

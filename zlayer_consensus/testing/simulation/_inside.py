@@ -46,7 +46,8 @@ class Inside:
     def transfer(self) -> tuple[object, float, float] | None:
         """Return the leadership transfer under way, if there is one.
 
-        :return: an object that stands for it, the time of the core's last step, and how many seconds it may take.
+        :return: an object that identifies the transfer, the time of the core's last step, and the transfer's time
+            limit in seconds.
         """
         core = self.core
         if core is None or core._s.leader is None or core._s.leader.transfer is None:
