@@ -6,12 +6,14 @@ import json
 import os
 import random
 import ssl
+import stat
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from hashlib import sha256
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from click.testing import CliRunner, Result
@@ -185,16 +187,16 @@ class CliTestCase(SynchronousTestCase):
     """Runs the program on a directory of the test's own."""
 
     def setUp(self) -> None:
-        self.root = Path(self.mktemp())
-        self.root.mkdir(parents=True)
+        # Not below the checkout, which other users may not be allowed to enter.
+        self.root = Path(self.enterContext(TemporaryDirectory()))
         self.data = self.root / "node-1"
 
     def give_away(self) -> None:
-        """Makes all files another user's, who can get there; skips the test unless it runs as root."""
+        """Makes all files another user's; skips the test unless it runs as root."""
         if os.geteuid() != 0:
             self.skipTest("needs root")
-        for path in self.root.parents:
-            path.chmod(0o755)
+        if not all(path.stat().st_mode & stat.S_IXOTH for path in self.root.parents):
+            self.skipTest("needs a TMPDIR that other users may enter")
         for path in [self.root, *self.root.rglob("*")]:
             os.chown(path, NOBODY, NOBODY)
 
