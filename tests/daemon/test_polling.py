@@ -139,7 +139,7 @@ import zlayer_consensus as zc
 from zlayer_consensus.demo._local_cluster import free_ports
 
 async def main(node):
-    print(type(reactor._poller).__name__)
+    print("doIteration" in vars(reactor))
     reactor.stop()
 
 member = zc.InitialMember(1, *(f"127.0.0.1:{{port}}" for port in free_ports(2)))
@@ -150,12 +150,12 @@ with tempfile.TemporaryDirectory() as directory:
 
 class ReactorTests(SynchronousTestCase):
     def test_the_default_reactor_polls(self) -> None:
-        """This fails if Twisted changes the private attribute."""
+        """This fails if Twisted changes the private attributes."""
         self.assertEqual(run_python(PROGRAM.format(module="default")), "True\n")
 
     def test_a_node_polls_unless_it_is_told_not_to(self) -> None:
-        self.assertEqual(run_python(NODE.format(setting="")), "BusyPoller\n")
-        self.assertEqual(run_python(NODE.format(setting="busy_poll=False")), "epoll\n")
+        self.assertEqual(run_python(NODE.format(setting="")), "True\n")
+        self.assertEqual(run_python(NODE.format(setting="busy_poll=False")), "False\n")
 
     def test_the_configuration_file_can_turn_polling_off(self) -> None:
         self.assertTrue(parse(BOOTSTRAP).busy_poll)

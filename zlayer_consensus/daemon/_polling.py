@@ -30,7 +30,7 @@ _LONGEST_PAUSE: Final = 1.0
 
 
 class BusyPoller:
-    """Stands in for the ``select.epoll`` of a reactor.
+    """Waits for the events of a ``select.epoll``, and polls first if that pays.
 
     Two rules limit the cost. The loop earns credit by working, and spends it by waiting, whether it polls or sleeps.
     And it stops polling, for longer each time, while too many windows find nothing. A window also counts as such if
@@ -60,9 +60,6 @@ class BusyPoller:
         """How many windows in a row have found an event."""
         self._pause = self._paused_until = 0.0
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._epoll, name)
-
     def work(self) -> float:
         """Return the processor seconds that the loop's thread has used for anything but busy polling."""
         return self._used() - self._polled
@@ -75,9 +72,7 @@ class BusyPoller:
         credit = min(self._credit + _EARNED * (began - self._woke), _MOST)
         events = None
         if credit >= _LEAST and began >= self._paused_until:
-            used = self._used()
             events = self._poll_busily(began, timeout if 0 < timeout < _WINDOW else _WINDOW, most)
-            self._polled += self._used() - used
             if not events and timeout > 0:
                 timeout = max(began + timeout - self._seconds(), 0)
         events = events or self._epoll.poll(timeout, most)
@@ -86,9 +81,11 @@ class BusyPoller:
         return events
 
     def _poll_busily(self, began: float, window: float, most: int) -> Any:
-        poll, seconds = self._epoll.poll, self._seconds
+        poll, seconds, used = self._epoll.poll, self._seconds, self._used
+        work = self.work()
         while not (events := poll(0, most)):
             self._give_way()
+            self._polled = used() - work  # a system call, which would delay an event if it came after the loop
             if (now := seconds()) >= began + window:
                 if now >= began + _WINDOW:
                     self._missed(now)
@@ -107,8 +104,19 @@ def install_busy_polling(reactor: Any) -> Callable[[], float]:
 
     :return: a function that returns the processor seconds of the reactor's thread, without those of busy polling.
     """
-    # Twisted may rename the attribute. Then the loop always sleeps, and a test fails.
-    if type(reactor).__name__ != "EPollReactor" or not hasattr(reactor, "_poller"):
+    if type(reactor).__name__ != "EPollReactor":
         return time.thread_time
-    poller = reactor._poller = BusyPoller(reactor._poller)
+    try:
+        epoll, selectables, handle = reactor._poller, reactor._selectables, reactor._doReadOrWrite
+    except AttributeError:  # Twisted has renamed one. The loop always sleeps then, and a test fails.
+        return time.thread_time
+    poller = BusyPoller(epoll)
+
+    def iterate(timeout: float | None) -> None:
+        # Twisted's own method also sets the prefix for `twisted.python.log` around each event, which takes 7 µs.
+        for descriptor, event in poller.poll(-1 if timeout is None else timeout, len(selectables)):
+            if (selectable := selectables.get(descriptor)) is not None:  # an earlier event may have closed it
+                handle(selectable, descriptor, event)
+
+    reactor.doIteration = iterate
     return poller.work
