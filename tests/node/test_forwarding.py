@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+import cbor2
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -171,6 +172,17 @@ class ForwardingTests(NodeTestCase):
             outcomes(self.cluster, waiting)
             self.assertEqual(sizes, [10, 10])
             self.cluster.run(0.1)
+
+    def test_the_leader_appends_a_lone_forwarded_proposal_at_once(self) -> None:
+        """With several callers it waits for the end of the reactor turn, so that their proposals share a write."""
+        core, envelope = parts(self.lead).core, envelope_from(self.follower, self.lead)
+        proposal = ForwardedProposal(cbor2.dumps(["set", "x", 1]), 1, 0, 0, 1000)
+        for number, (count, at_once) in enumerate([(1, 1), (1, 1), (2, 0), (1, 0), (1, 1)], 1):
+            before = core.last.index
+            waiting = self.lead.handle(envelope, ProposeRequest(core.term, number, number, (proposal,) * count))
+            self.assertEqual(core.last.index - before, at_once, f"request {number}")
+            self.cluster.result(waiting)
+            self.assertEqual(core.last.index - before, count)
 
     def test_few_wait_only_a_moment_for_a_slow_batch(self) -> None:
         self.cluster.network.default.delay = (0.5, 0.5)

@@ -374,6 +374,7 @@ class ForwardServer(Part):
             _ = proposal.addCallbacks(
                 results.applied, results.refused, callbackArgs=(position, forwarded.kind), errbackArgs=(position,)
             )
+        self._proposals.hurry()
         return results.ended
 
     def _submit(self, forwarded: ForwardedProposal) -> Proposal:
@@ -476,7 +477,7 @@ class _Results:
         self._outcomes[position] = ForwardedOutcome(error, payload, index)
         self._missing -= 1
         if not self._missing:
-            self.ended.callback(ProposeReply(tuple(outcome for outcome in self._outcomes if outcome is not None)))
+            self.ended.callback(ProposeReply(tuple(filter(None, self._outcomes))))
 
 
 class DuplicateFilter:

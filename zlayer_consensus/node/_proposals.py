@@ -272,6 +272,11 @@ class Proposals(Part):
         else:
             self.flush()
 
+    def hurry(self) -> None:
+        """Flush before the end of the reactor turn, if there is only one proposal and no other caller is expected."""
+        if self.count == self._enough == 1:
+            self.flush()
+
     def _flush_in(self, seconds: float) -> None:
         assert self._flush_call is not None
         self._flush_call.reset(seconds)
