@@ -7,6 +7,7 @@ rule about several fields. Every correct sender keeps these rules, in every vers
 from __future__ import annotations
 
 from collections.abc import Callable
+from string import ascii_lowercase
 from typing import Any, NamedTuple
 
 from ..raft import (
@@ -95,6 +96,7 @@ _MAX_PROPOSAL = 16 * MIB
 _MAX_APPEND = 17 * MIB
 # The fields around a payload: identities, names, CBOR headers.
 _FRAME = 4 * KIB
+_WORD_CHARACTERS = ascii_lowercase + "_"
 
 
 class Field(NamedTuple):
@@ -132,7 +134,7 @@ def _sized(form: str, kind: type[bytes] | type[str], *sizes: int, upto: int | No
 
 
 def _word(value: Any) -> str:
-    if type(value) is str and len(value) <= 64 and all(c == "_" or "a" <= c <= "z" for c in value):
+    if type(value) is str and len(value) <= 64 and not value.strip(_WORD_CHARACTERS):
         return value
     raise ValueError
 

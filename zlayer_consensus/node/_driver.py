@@ -161,8 +161,7 @@ class Driver(Part):
         if not entries:
             return None
         effects = self._core.propose(entries, self._now_ms(), now)
-        refusal = next((refused.error for refused in effects.refused if refused.token is None), None)
-        told(effects.proposed or refusal or InvariantBroken("the core neither took nor refused a proposal"))
+        told(effects.proposed or _refusal(effects))
         return effects
 
     def forwarded(self, peer: int) -> None:
@@ -440,6 +439,12 @@ class Driver(Part):
     def _drop(self, token: Deferred[Any] | None) -> None:
         if token is not None:
             self._unanswered.append(token)
+
+
+def _refusal(effects: Effects) -> ConsensusError:
+    """Return why the core did not append a batch of proposals."""
+    errors = (refused.error for refused in effects.refused if refused.token is None)
+    return next(errors, InvariantBroken("the core neither took nor refused a proposal"))
 
 
 def _waiting(token: object) -> Deferred[Any]:
