@@ -52,6 +52,7 @@ def make_stores(config: NodeConfig, application: Application, reactor: Any) -> t
         reactor=reactor,
         segment_bytes=config.storage.segment_bytes,
         reserve_bytes=config.storage.reserve_bytes,
+        pin_thread=config.busy_poll,
     )
     return log_store, FileStateMachine(config.data_dir, application.machine, reactor=reactor)
 

@@ -11,6 +11,8 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.python.failure import Failure
 from zope.interface import Interface, implementer
 
+from ._affinity import affinity_of
+
 __all__ = ["IExecutor", "InlineExecutor", "ThreadExecutor"]
 
 _T = TypeVar("_T")
@@ -50,9 +52,10 @@ class ThreadExecutor:
 
     :param reactor: provides ``IReactorFromThreads``.
     :param name: the thread's name.
+    :param pin: whether :meth:`run_nearby` may set the thread's processor affinity, on Linux.
     """
 
-    def __init__(self, reactor: Any, name: str) -> None:
+    def __init__(self, reactor: Any, name: str, *, pin: bool = False) -> None:
         self._reactor = reactor
         self._calls: SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...], Deferred[Any]] | None] = SimpleQueue()
         self._ended: SimpleQueue[tuple[Deferred[Any], Any]] = SimpleQueue()
@@ -61,6 +64,7 @@ class ThreadExecutor:
         """Whether the reactor's thread waits for the next result, and need not be called."""
         # A daemon thread, so that neither a hanging disk nor a missing stop() keeps the process alive.
         self._thread = Thread(target=self._work, name=name, daemon=True)
+        self._affinity = affinity_of(self._thread) if pin else None
         self._stopped = False
 
     def run(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
@@ -68,10 +72,25 @@ class ThreadExecutor:
 
         :raises RuntimeError: after ``stop``.
         """
+        return self._hand_over(call, args, nearby=False)
+
+    def run_nearby(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
+        """Like :meth:`run`, for a call that :meth:`wait` will wait for.
+
+        With ``pin``, the thread stays on the reactor's present processor until another call is submitted.
+        """
+        return self._hand_over(call, args, nearby=True)
+
+    def _hand_over(self, call: Callable[..., _T], args: tuple[Any, ...], nearby: bool) -> Deferred[_T]:
         if self._stopped:
             raise RuntimeError("the executor was stopped")
         if self._thread.ident is None:  # not before: a process that becomes a daemon would lose it
             self._thread.start()
+        if self._affinity is not None:
+            if nearby:
+                self._affinity.pin()
+            else:
+                self._affinity.release()
         done: Deferred[_T] = Deferred()
         self._calls.put((call, args, done))
         return done

@@ -57,6 +57,8 @@ class FileLogStore:
     :param tail_bytes: approximate size of the newest entries that ``open`` returns.
     :param idle_seconds: after this time without a write, the store writes an empty record. It proves to a later opening
         that damage before it is not an unfinished write. On a full disk, the time is 100 times as long.
+    :param pin_thread: whether the store's own thread moves to the reactor's processor for small writes, which makes
+        them quicker. This needs Linux, and the system call ``sched_setaffinity``.
     """
 
     log = Logger()
@@ -74,6 +76,7 @@ class FileLogStore:
         reserve_bytes: int = 4 << 20,
         tail_bytes: int = 4 << 20,
         idle_seconds: float = 0.1,
+        pin_thread: bool = False,
     ) -> None:
         if not _MIN_SEGMENT_BYTES <= segment_bytes <= _MAX_SEGMENT_BYTES:
             rule = f"must be between {_MIN_SEGMENT_BYTES} and {_MAX_SEGMENT_BYTES}"
@@ -95,7 +98,7 @@ class FileLogStore:
         self.place = os.path.abspath(self._directory)
         self._reactor = reactor
         self._idle_seconds = idle_seconds
-        self._owned = ThreadExecutor(reactor, f"log-{node_id}") if executor is None else None
+        self._owned = ThreadExecutor(reactor, f"log-{node_id}", pin=pin_thread) if executor is None else None
         self._executor: IExecutor = executor if self._owned is None else self._owned  # type: ignore[assignment]
         self._writer = LogWriter(
             files if file_system is None else file_system,
@@ -174,11 +177,8 @@ class FileLogStore:
 
     def write(self, write: LogWrite) -> Deferred[None]:
         """See :meth:`ILogStore.write`."""
-        done = self._submit(write)
         # A write of several entries means that more requests are arriving, and these need the reactor's thread.
-        if self._quick and self._owned is not None and len(write.entries) < 2 and self._writing and not self._pending:
-            self._owned.wait(_QUICK_SECONDS)
-        return done
+        return self._submit(write, wait=self._quick and len(write.entries) < 2)
 
     def purge(self, upto: LogId) -> Deferred[None]:
         """See :meth:`ILogStore.purge`. Space is freed in whole segments.
@@ -275,25 +275,32 @@ class FileLogStore:
 
     # Group commit
 
-    def _submit(self, item: LogWrite | Purge) -> Deferred[None]:
+    def _submit(self, item: LogWrite | Purge, wait: bool = False) -> Deferred[None]:
         refusal = self._refusal("write")
         if refusal is not None:
             return fail(refusal)
         done: Deferred[None] = Deferred()
         self._pending.append((item, done))
         if not self._writing:
-            self._write_group()
+            self._write_group(self._owned if wait else None)
         return done
 
-    def _write_group(self) -> None:
+    def _write_group(self, awaited: ThreadExecutor | None = None) -> None:
+        """Start to write all that is pending.
+
+        :param awaited: the store's own executor, if the reactor's thread is to wait a moment for it.
+        """
         group, self._pending = self._pending, []
         self._writing = True
         if self._reactor is not None:
             self._started_at = self._reactor.seconds()
         items = [item for item, _ in group]
-        _ = maybeDeferred(self._executor.run, self._writer.commit, items).addCallbacks(
+        run = self._executor.run if awaited is None else awaited.run_nearby
+        _ = maybeDeferred(run, self._writer.commit, items).addCallbacks(
             self._group_durable, self._group_failed, callbackArgs=(group,), errbackArgs=(group,)
         )
+        if awaited is not None:
+            awaited.wait(_QUICK_SECONDS)
 
     def _group_durable(self, has_work: bool, group: list[_Item]) -> None:
         self._marked = False
