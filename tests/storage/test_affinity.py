@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from threading import Event
 from typing import Any, cast
 from unittest import mock, skipUnless
 
@@ -21,6 +22,11 @@ needs_processors = skipUnless(len(PROCESSORS) > 1, "needs Linux and two processo
 
 def allowed() -> set[int]:
     return os.sched_getaffinity(0)
+
+
+def allowed_after(event: Event) -> set[int]:
+    event.wait()
+    return allowed()
 
 
 @needs_processors
@@ -44,6 +50,20 @@ class ExecutorTests(TestCase):
             self.assertEqual(await executor.run(allowed), PROCESSORS)
         self.assertEqual(allowed(), PROCESSORS, "the reactor's thread is never pinned")
 
+    async def test_an_earlier_call_is_not_pinned_by_a_later_one(self) -> None:
+        executor, go_on = self.executor(pin=True), Event()
+        earlier = executor.run(allowed_after, go_on)
+        later = executor.run_nearby(allowed)
+        go_on.set()
+        self.assertEqual([await earlier, await later], [PROCESSORS, PROCESSORS])
+
+    async def test_a_call_that_outlasts_the_wait_may_run_anywhere(self) -> None:
+        executor, go_on = self.executor(pin=True), Event()
+        call = executor.run_nearby(allowed_after, go_on)
+        executor.wait(0)
+        go_on.set()
+        self.assertEqual(await call, PROCESSORS)
+
     async def test_a_process_that_was_confined_meanwhile_stays_so(self) -> None:
         executor = self.executor(pin=True)
         others = PROCESSORS - await executor.run_nearby(allowed)
@@ -56,10 +76,10 @@ class ExecutorTests(TestCase):
             self.assertEqual(await self.executor(pin=False).run_nearby(allowed), PROCESSORS)
 
     async def test_calls_run_if_the_system_refuses(self) -> None:
-        with mock.patch("os.sched_setaffinity", side_effect=PermissionError):
-            executor = self.executor(pin=True)
-            self.assertEqual(await executor.run_nearby(allowed), PROCESSORS)
-            self.assertEqual(await executor.run(allowed), PROCESSORS)
+        for refused in ("os.sched_setaffinity", "os.sched_getaffinity"):
+            with mock.patch(refused, side_effect=PermissionError):
+                executor = self.executor(pin=True)
+                self.assertEqual([await executor.run_nearby(int), await executor.run(int)], [0, 0])
 
     async def test_calls_run_without_the_c_library(self) -> None:
         with mock.patch("ctypes.PyDLL", side_effect=OSError):
@@ -68,7 +88,7 @@ class ExecutorTests(TestCase):
 
 @needs_processors
 class LogStoreTests(TestCase):
-    async def test_only_a_small_write_after_a_quick_one_is_pinned(self) -> None:
+    async def test_only_a_single_entry_after_a_quick_write_is_pinned(self) -> None:
         clock: Any = Clock()
         clock.callFromThread = cast(Any, reactor).callFromThread
         disk = SimulatedFileSystem()
@@ -84,6 +104,7 @@ class LogStoreTests(TestCase):
                 pinned.append(len(allowed()) == 1)
 
         disk.before, last = before, 0
+        self.patch(ThreadExecutor, "wait", lambda _executor, _seconds: None)  # or it would depend on real time
         for count in counts:
             entries = [Entry.make(last + 1 + n, 1, EntryKind.COMMAND, b"x") for n in range(count)]
             last += count

@@ -41,12 +41,12 @@ class Affinity:
         """Let the thread run wherever the caller may."""
         if self._pinned != -1:
             self._pinned = -1
-            self._allow(os.sched_getaffinity(0))
+            self._allow(None)
 
-    def _allow(self, processors: Collection[int]) -> None:
+    def _allow(self, processors: Collection[int] | None) -> None:
         assert self._thread.native_id is not None
-        with suppress(OSError):  # the process may just have lost the processor, for example to another container
-            os.sched_setaffinity(self._thread.native_id, processors)
+        with suppress(OSError):  # a seccomp filter refuses, or the process has just lost the processor
+            os.sched_setaffinity(self._thread.native_id, processors or os.sched_getaffinity(0))
 
 
 def affinity_of(thread: Thread) -> Affinity | None:

@@ -65,6 +65,8 @@ class ThreadExecutor:
         # A daemon thread, so that neither a hanging disk nor a missing stop() keeps the process alive.
         self._thread = Thread(target=self._work, name=name, daemon=True)
         self._affinity = affinity_of(self._thread) if pin else None
+        self._unfinished = 0
+        """The number of calls whose Deferreds have not fired."""
         self._stopped = False
 
     def run(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
@@ -77,7 +79,8 @@ class ThreadExecutor:
     def run_nearby(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
         """Like :meth:`run`, for a call that :meth:`wait` will wait for.
 
-        With ``pin``, the thread stays on the reactor's present processor until another call is submitted.
+        With ``pin``, the thread moves to the reactor's present processor, unless it has other calls to run. It stays
+        there until :meth:`run` is called, or a wait ends without a result.
         """
         return self._hand_over(call, args, nearby=True)
 
@@ -87,10 +90,11 @@ class ThreadExecutor:
         if self._thread.ident is None:  # not before: a process that becomes a daemon would lose it
             self._thread.start()
         if self._affinity is not None:
-            if nearby:
+            if nearby and not self._unfinished:
                 self._affinity.pin()
             else:
                 self._affinity.release()
+        self._unfinished += 1
         done: Deferred[_T] = Deferred()
         self._calls.put((call, args, done))
         return done
@@ -106,15 +110,20 @@ class ThreadExecutor:
             done, result = self._ended.get(timeout=seconds)
         except Empty:
             self._awaited = False
+            if self._affinity is not None:
+                self._affinity.release()  # the reactor needs its processor again
         else:
             self._awaited = False
-            done.callback(result)
+            self._finish(done, result)
         self._fire()  # a call may have ended while the flag was still set
 
     def _fire(self) -> None:
         while not self._ended.empty():
-            done, result = self._ended.get()
-            done.callback(result)
+            self._finish(*self._ended.get())
+
+    def _finish(self, done: Deferred[Any], result: Any) -> None:
+        self._unfinished -= 1
+        done.callback(result)
 
     def _work(self) -> None:
         while (next_call := self._calls.get()) is not None:

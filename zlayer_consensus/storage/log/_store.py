@@ -34,7 +34,7 @@ _FULL_PATIENCE = 100
 _SLOW_SECONDS = 1.0
 """Slower writes are logged as a warning (S-21)."""
 _QUICK_SECONDS = 0.002
-"""How long the reactor's thread waits for a small write, if the last write took less than that."""
+"""How long the reactor's thread waits for the write of a single entry, if the last write took less than that."""
 
 
 @implementer(ILogStore)
@@ -57,8 +57,8 @@ class FileLogStore:
     :param tail_bytes: approximate size of the newest entries that ``open`` returns.
     :param idle_seconds: after this time without a write, the store writes an empty record. It proves to a later opening
         that damage before it is not an unfinished write. On a full disk, the time is 100 times as long.
-    :param pin_thread: whether the store's own thread moves to the reactor's processor for small writes, which makes
-        them quicker. This needs Linux, and the system call ``sched_setaffinity``.
+    :param pin_thread: whether the store's own thread moves to the reactor's processor to write a single entry, which
+        is quicker. This needs Linux, and the system call ``sched_setaffinity``.
     """
 
     log = Logger()
