@@ -133,18 +133,51 @@ print(gave_way.called)
 """
 
 NODE = """
-import tempfile
+import os, tempfile
+from unittest import mock
 from twisted.internet import reactor
 import zlayer_consensus as zc
 from zlayer_consensus.demo._local_cluster import free_ports
 
+os.sched_setaffinity = mock.Mock()
+
 async def main(node):
-    print("doIteration" in vars(reactor))
+    print("doIteration" in vars(reactor), mock.call(0, ()) in os.sched_setaffinity.mock_calls)
     reactor.stop()
 
 member = zc.InitialMember(1, *(f"127.0.0.1:{{port}}" for port in free_ports(2)))
 with tempfile.TemporaryDirectory() as directory:
     zc.run(1, [member], directory, zc.Application([], list.append, main=main), log_level=None, {setting})
+"""
+
+EVENTS_OF_ONE_TURN = """
+import socket
+from twisted.internet import abstract, error, reactor
+from twisted.logger import globalLogBeginner
+from zlayer_consensus.daemon._polling import install_busy_polling
+
+class Reader(abstract.FileDescriptor):
+    def __init__(self):
+        super().__init__(reactor)
+        self.ends = socket.socketpair()
+        self.ends[1].send(b"x")
+        self.fileno = self.ends[0].fileno
+        self.startReading()
+
+    def doRead(self):
+        read.append(self)
+        readers[readers.index(self) ^ 1].stopReading()
+        return error.ConnectionDone()
+
+    def connectionLost(self, reason):
+        raise ValueError
+
+read, logged = [], []
+globalLogBeginner.beginLoggingTo([logged.append], redirectStandardIO=False)
+readers = [Reader() for _ in range(4)]
+install_busy_polling(reactor)
+reactor.doIteration(0)
+print(len(read), [event["log_failure"].type.__name__ for event in logged if "log_failure" in event])
 """
 
 
@@ -153,9 +186,13 @@ class ReactorTests(SynchronousTestCase):
         """This fails if Twisted changes the private attributes."""
         self.assertEqual(run_python(PROGRAM.format(module="default")), "True\n")
 
-    def test_a_node_polls_unless_it_is_told_not_to(self) -> None:
-        self.assertEqual(run_python(NODE.format(setting="")), "True\n")
-        self.assertEqual(run_python(NODE.format(setting="busy_poll=False")), "False\n")
+    def test_a_node_polls_and_tries_to_set_an_affinity_unless_it_is_told_not_to(self) -> None:
+        self.assertEqual(run_python(NODE.format(setting="")), "True True\n")
+        self.assertEqual(run_python(NODE.format(setting="busy_poll=False")), "False False\n")
+
+    def test_an_event_may_close_other_connections_and_fail(self) -> None:
+        """The events of the same turn are handled all the same, unless their connection is closed."""
+        self.assertEqual(run_python(EVENTS_OF_ONE_TURN), "2 ['ValueError', 'ValueError']\n")
 
     def test_the_configuration_file_can_turn_polling_off(self) -> None:
         self.assertTrue(parse(BOOTSTRAP).busy_poll)

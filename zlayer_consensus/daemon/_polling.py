@@ -14,7 +14,11 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from twisted.logger import Logger
+
 __all__ = ["BusyPoller", "install_busy_polling"]
+
+_log = Logger()
 
 _WINDOW: Final = 0.001
 """Seconds for which the loop polls at a time, at the most."""
@@ -116,7 +120,10 @@ def install_busy_polling(reactor: Any) -> Callable[[], float]:
         # Twisted's own method also sets the prefix for `twisted.python.log` around each event, which takes 7 µs.
         for descriptor, event in poller.poll(-1 if timeout is None else timeout, len(selectables)):
             if (selectable := selectables.get(descriptor)) is not None:  # an earlier event may have closed it
-                handle(selectable, descriptor, event)
+                try:
+                    handle(selectable, descriptor, event)
+                except Exception:  # only from `connectionLost`
+                    _log.failure("A protocol failed while its connection was closed")
 
     reactor.doIteration = iterate
     return poller.work
