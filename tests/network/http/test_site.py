@@ -932,6 +932,10 @@ class LeanBodyTests(BodyTests):
     lean = LEAN
 
 
+class LeanStrangerTests(StrangerTests):
+    lean = LEAN
+
+
 class LeanFriendlyTests(FriendlyTests):
     lean = LEAN
 
