@@ -2,6 +2,9 @@
 
 twisted.web takes them apart line by line, which costs more than everything else that a node does for a small read. What
 is ordinary is decided strictly: whatever else HTTP allows is left to twisted.web.
+
+A C parser (httptools) calls back into Python for each header. Clients repeat their headers, so it takes three times as
+long as these regular expressions, whose last results are kept.
 """
 
 from __future__ import annotations
