@@ -37,7 +37,7 @@ def judge(results: Mapping[str, Sequence[Row]]) -> Iterator[Row]:
             yield _verdict(f"propose, {row['outstanding']} outstanding", times, "at least", goal, "× PySyncObj")
     for row in results.get("keys", ()):
         if row["keys"] == 10**6:
-            yield _verdict("a million keys, longest stall of the loop", row["longest_work_ms"], "at most", 50, "ms")
+            yield _verdict("a million keys, longest stall of the loop", row["stall_ms"], "at most", 50, "ms")
     for row in results.get("entries", ()):
         if row["entries"] == 10**6:
             yield _verdict("a million entries, start", row["start_s"], "at most", 2, "s")

@@ -49,8 +49,13 @@ _LATENCIES: Final = (
 )
 _CLUSTER: Final = Column("cluster", "cluster", 21)
 _MEMORY: Final = Column("memory (MB)", "memory_mb")
-_START: Final = Column("start (s)", "start_s")
-_LOOP: Final = Column("longest turn (ms)", "longest_work_ms")
+_COSTS: Final = (
+    Column("start (s)", "start_s"),
+    _MEMORY,
+    Column("snapshot (s)", "snapshot_s"),
+    Column("longest stall (ms)", "stall_ms"),
+    Column("most work (ms)", "longest_work_ms"),
+)
 
 TABLES: Final[Mapping[str, Sequence[Column]]] = {
     "requests": (
@@ -64,9 +69,9 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("refused", "refused"),
     ),
     "proposals": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES),
-    "nodes": (Column("nodes", "nodes"), _CLUSTER, *_LATENCIES, _START, _MEMORY),
-    "keys": (Column("keys", "keys"), _START, _MEMORY, Column("snapshot (s)", "snapshot_s"), _LOOP),
-    "entries": (Column("entries", "entries"), _START, _MEMORY, _LOOP),
+    "nodes": (Column("nodes", "nodes"), _CLUSTER, *_LATENCIES, *_COSTS),
+    "keys": (Column("keys", "keys"), *_COSTS),
+    "entries": (Column("entries", "entries"), *_COSTS),
     "idle": (
         _CLUSTER,
         Column("leader (% of a core)", "leader_percent"),

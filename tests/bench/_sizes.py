@@ -36,8 +36,10 @@ def measure_nodes(directory: str, counts: Sequence[int], rounds: int, seconds: f
                 clusters[name].wait_ready()
                 starts[name] = time.monotonic() - began
             for row in by_turns(clusters, rounds, partial(measure_case, case=Case("put", 64), seconds=seconds)):
-                most = max(memory(clusters[row["cluster"]].pid(node)) for node in range(count))
-                yield {"nodes": count, **row, "start_s": starts[row["cluster"]], "memory_mb": most}
+                cluster = clusters[row["cluster"]]
+                most = max(memory(cluster.pid(node)) for node in range(count))
+                more = _snapshot_and_stalls(cluster) if isinstance(cluster, ZLayer) else {}
+                yield {"nodes": count, **row, "start_s": starts[row["cluster"]], "memory_mb": most, **more}
 
 
 def measure_keys(directory: str, counts: Sequence[int]) -> Iterator[Row]:
@@ -47,14 +49,9 @@ def measure_keys(directory: str, counts: Sequence[int]) -> Iterator[Row]:
             cluster.wait_ready()
             for first in range(0, count, _BATCH**2):
                 _put(cluster, range(first, min(first + _BATCH**2, count)))
-            began = time.monotonic()
-            if not ask(cluster.address(0), "/v1/snapshot", {}, timeout=600):
-                raise ConnectionError(f"a node with {count} keys took no snapshot")
-            snapshot = time.monotonic() - began
-            loop = cluster.status(0)["loop"]
-            row = {"keys": count, "memory_mb": memory(cluster.pid(0)), "snapshot_s": snapshot}
+            row = {"keys": count, **_snapshot_and_stalls(cluster), "memory_mb": memory(cluster.pid(0))}
             _end(cluster)
-            yield {**row, "longest_work_ms": loop["longest_work_ms"], "start_s": _restart(cluster)}
+            yield {**row, "start_s": _restart(cluster)}
 
 
 def measure_entries(directory: str, counts: Sequence[int]) -> Iterator[Row]:
@@ -66,10 +63,19 @@ def measure_entries(directory: str, counts: Sequence[int]) -> Iterator[Row]:
             _end(cluster)
             data = os.path.join(cluster.processes.nodes[1].directory, "data")
             fill_stopped(data, count, STORAGE["segment_bytes"])
-            start = _restart(cluster)
-            loop = cluster.status(0)["loop"]
-            row = {"entries": count, "start_s": start, "memory_mb": memory(cluster.pid(0), "VmHWM")}
-            yield {**row, "longest_work_ms": loop["longest_work_ms"]}
+            row = {"entries": count, "start_s": _restart(cluster), **_snapshot_and_stalls(cluster)}
+            yield {**row, "memory_mb": memory(cluster.pid(0), "VmHWM")}
+
+
+def _snapshot_and_stalls(cluster: ZLayer) -> Row:
+    """Return how long a snapshot of the leader takes, and the longest delay of its event loop since its start."""
+    leader = cluster.leader()
+    began = time.monotonic()
+    if not ask(cluster.address(leader), "/v1/snapshot", {}, timeout=600):
+        raise ConnectionError("the leader took no snapshot")
+    seconds = time.monotonic() - began
+    loop = cluster.status(leader)["loop"]
+    return {"snapshot_s": seconds, "stall_ms": loop["longest_ms"], "longest_work_ms": loop["longest_work_ms"]}
 
 
 def _put(cluster: ZLayer, numbers: range) -> None:
