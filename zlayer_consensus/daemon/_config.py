@@ -155,7 +155,7 @@ class NodeConfig:
     :param name: this node's name, or empty if the file has none.
     :param data_dir: absolute path of the data directory.
     :param application: ``kv`` or ``package.module:attribute``.
-    :param busy_poll: whether a busy event loop polls for a moment before it sleeps, and keeps the log's thread nearby.
+    :param busy_poll: whether a busy event loop polls for a moment before it sleeps, and pins the log's thread.
     :param peer_endpoint, client_endpoint: Twisted endpoint descriptions to listen on.
     :param peer_address, client_address: ``host:port`` at which others reach this node.
     :param allowed_hosts: other DNS names at which clients reach this node.

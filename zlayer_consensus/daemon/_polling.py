@@ -89,7 +89,7 @@ class BusyPoller:
         work = self.work()
         while not (events := poll(0, most)):
             self._give_way()
-            self._polled = used() - work  # a system call, which would delay an event if it came after the loop
+            self._polled = used() - work  # after the loop, this system call would delay the event
             if (now := seconds()) >= began + window:
                 if now >= began + _WINDOW:
                     self._missed(now)

@@ -19,9 +19,9 @@ __all__ = ["Affinity", "affinity_of"]
 
 
 class Affinity:
-    """The processors on which a thread may run. Nothing but speed depends on them, so errors are ignored.
+    """Sets the processors on which a thread may run. Only speed depends on them, so errors are ignored.
 
-    :param thread: a thread that runs whenever a method is called.
+    :param thread: the thread to move. It must be running when ``pin`` or ``release`` is called.
     :param processor: returns the number of the caller's processor, or -1.
     """
 
@@ -55,7 +55,7 @@ def affinity_of(thread: Thread) -> Affinity | None:
     if sys.platform != "linux" or ctypes is None:
         return None
     with suppress(OSError):
-        # Linux refuses an empty set. But a seccomp filter that kills for this call does so now, not later under load.
+        # The empty set changes nothing. If a seccomp filter kills the process, it should do so now, not under load.
         os.sched_setaffinity(0, ())
     try:
         return Affinity(thread, ctypes.PyDLL(None).sched_getcpu)  # PyDLL keeps the GIL during the call

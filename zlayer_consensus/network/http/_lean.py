@@ -3,8 +3,8 @@
 twisted.web takes them apart line by line, which costs more than everything else that a node does for a small read. What
 is ordinary is decided strictly: whatever else HTTP allows is left to twisted.web.
 
-A C parser (httptools) calls back into Python for each header. Clients repeat their headers, so it takes three times as
-long as these regular expressions, whose last results are kept.
+A C parser (httptools) calls back into Python for each header. This module caches parsed headers instead, because
+clients repeat them. That takes a third of the time.
 """
 
 from __future__ import annotations
