@@ -52,6 +52,11 @@ class Service:
         return succeed(REPLIES["vote"])
 
 
+def tracked(network: HttpNetwork) -> list[Any]:
+    """Return the connections that a network has made."""
+    return [each for connections in network._endpoints._connections.values() for each in connections._heard]
+
+
 class HandshakeTests(TestCase):
     """Node 2 listens. Its log lines are not limited here, so that each refusal is seen."""
 
@@ -117,7 +122,7 @@ class HandshakeTests(TestCase):
 
     async def test_stop_after_a_connection_was_lost(self) -> None:
         await self.call("node-2")
-        [connection] = self.network._endpoints._live  # which the garbage collector may find later
+        [connection] = tracked(self.network)  # which the garbage collector may find later
         connection.transport.abortConnection()
         while connection.transport.connected:
             await deferLater(reactor, 0)
@@ -175,13 +180,13 @@ class HandshakeTests(TestCase):
         clock = Clock()
         network = HttpNetwork(reactor, clock=clock, tls=PeerTls(*self.files("node-1")))
         self.addCleanup(network.stop)
-        first, connections = self.call("node-2", network), network._endpoints._live
-        while not connections:
+        first = self.call("node-2", network)
+        while not tracked(network):
             await deferLater(reactor, 0)
         clock.advance(30.0)
         self.assertFalse((await self.unreachable(first)).sent)
         self.assertEqual(await self.call("node-2", network), REPLIES["vote"])
-        self.assertEqual(len(connections), 1)
+        self.assertEqual(len(tracked(network)), 1)
 
     async def test_renewed_files(self) -> None:
         """Both sides take them up while they run; a new authority is trusted beside the old one."""

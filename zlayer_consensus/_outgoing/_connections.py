@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Hashable
 from copy import copy
+from functools import partial
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.defer import CancelledError, Deferred
@@ -16,7 +19,7 @@ from twisted.internet.interfaces import IProtocol, IProtocolFactory, IStreamClie
 from twisted.internet.protocol import Factory
 from twisted.python.failure import Failure
 from twisted.web.client import URI, HTTPConnectionPool
-from twisted.web.iweb import IAgentEndpointFactory
+from twisted.web.iweb import IAgentEndpointFactory, IClientRequest, IResponse
 from zope.interface import implementer
 
 from ..tls import is_tls_error, secured
@@ -28,13 +31,67 @@ if TYPE_CHECKING:
 __all__ = ["Endpoints", "cause_of", "make_pool", "reason_of"]
 
 
+class _Connections:
+    """The connections to one address, of all pools.
+
+    When a NAT or a firewall forgets one connection, it has usually forgotten all, and each would cost a call its whole
+    timeout. So a request that gets no response closes the idle connections that have been silent since it was sent.
+    """
+
+    def __init__(self) -> None:
+        self._requests = 0
+        self._heard: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+        """For each connection, the number of requests to this address at the time when it last worked."""
+
+    def note_alive(self, connection: Any) -> None:
+        """Note that a connection works now."""
+        self._heard[connection] = self._requests
+
+    def request(self, connection: Any, request: IClientRequest) -> Deferred[IResponse]:
+        """Send a request over one of the connections."""
+        self._requests += 1
+        number = self._requests
+
+        def ended(result: Any) -> Any:
+            if isinstance(result, Failure):
+                self._close_idle(silent_since=number)
+            else:
+                self.note_alive(connection)
+            return result
+
+        response: Deferred[IResponse] = connection.request(request)
+        return response.addBoth(ended)
+
+    def abort(self) -> None:
+        """Abort all connections."""
+        for connection in list(self._heard):
+            _abort(connection)
+
+    def _close_idle(self, silent_since: int) -> None:
+        for connection, heard in list(self._heard.items()):
+            if heard < silent_since and _is_idle(connection):
+                _ = connection.abort()  # takes it out of use at once, but would wait for the peer to close TLS
+                _abort(connection)
+
+
+def _is_idle(connection: Any) -> bool:
+    """Return whether an HTTP connection is open and has no request. Streams and other protocols never are."""
+    return getattr(connection, "state", None) == "QUIESCENT"
+
+
+def _abort(connection: Any) -> None:
+    # One that is closed is tracked until it is collected, and with TLS it cannot be aborted any more.
+    if connection.transport is not None and connection.transport.connected:
+        connection.transport.abortConnection()
+
+
 @implementer(IStreamClientEndpoint)
 class _Tracked:
     """An endpoint that keeps track of its open connections."""
 
-    def __init__(self, endpoint: IStreamClientEndpoint, live: WeakSet[Any]) -> None:
+    def __init__(self, endpoint: IStreamClientEndpoint, connections: _Connections) -> None:
         self._endpoint = endpoint
-        self._live = live
+        self.connections = connections
 
     def connect(self, factory: IProtocolFactory) -> Deferred[IProtocol]:
         """Connect, without log lines: a peer that is down is called several times a second."""
@@ -42,7 +99,7 @@ class _Tracked:
         return self._endpoint.connect(factory).addCallback(self._remember)
 
     def _remember(self, protocol: IProtocol) -> IProtocol:
-        self._live.add(protocol)
+        self.connections.note_alive(protocol)
         return protocol
 
 
@@ -55,7 +112,7 @@ class Endpoints:
     """
 
     def __init__(self, reactor: Any, connect_timeout: float, tls: PeerTls | ClientTls | None = None) -> None:
-        self._live: WeakSet[Any] = WeakSet()
+        self._connections: defaultdict[tuple[bytes, bytes, int], _Connections] = defaultdict(_Connections)
         self._reactor = reactor
         self._names = Names(reactor)
         self._connect_timeout = connect_timeout
@@ -67,7 +124,7 @@ class Endpoints:
         """Return the endpoint for a URI."""
         key = (uri.scheme, uri.host, uri.port)
         if key not in self._made:
-            self._made[key] = _Tracked(self._make(*key), self._live)
+            self._made[key] = _Tracked(self._make(*key), self._connections[key])
         return self._made[key]
 
     def towards(self, member: str) -> Endpoints:
@@ -78,10 +135,8 @@ class Endpoints:
 
     def abort(self) -> None:
         """Abort all connections, also those that are closing but have unsent data."""
-        for protocol in list(self._live):
-            # One that is closed stays here until it is collected, and with TLS it cannot be aborted any more.
-            if protocol.transport is not None and protocol.transport.connected:
-                protocol.transport.abortConnection()
+        for connections in self._connections.values():
+            connections.abort()
 
     def _make(self, scheme: bytes, host: bytes, port: int) -> IStreamClientEndpoint:
         name, timeout = host.decode("ascii"), self._connect_timeout
@@ -107,11 +162,16 @@ class _Pool(HTTPConnectionPool):
         """The connections that have no call yet."""
 
     def getConnection(self, key: Hashable, endpoint: IStreamClientEndpoint) -> Deferred[Any]:
-        """Return a connection for one request."""
+        """Return a connection for one request. Of its methods, an agent only uses ``request``."""
+        assert isinstance(endpoint, _Tracked)
+        send = endpoint.connections.request
+        return self._get(key, endpoint).addCallback(lambda made: SimpleNamespace(request=partial(send, made)))
+
+    def _get(self, key: Hashable, endpoint: IStreamClientEndpoint) -> Deferred[Any]:
         begun = self._begun.setdefault(key, [])
         while begun:
             connection = begun.pop()
-            if connection.transport.connected:
+            if _is_idle(connection):
                 return self._secure(connection, begun)
         made = super().getConnection(key, endpoint)
         return made if made.called else made.addCallback(self._secure, begun)
@@ -126,7 +186,10 @@ class _Pool(HTTPConnectionPool):
 
 
 def make_pool(reactor: Any, idle_connections: int, idle_timeout: float) -> HTTPConnectionPool:
-    """Return a pool of kept-alive connections.
+    """Return a pool of kept-alive connections, for an agent with :class:`Endpoints`.
+
+    If a request gets no response, all pools with these endpoints close their idle connections to that address, except
+    those that have worked since the request was sent.
 
     :param idle_connections: how many unused connections are kept for each address; more are opened as needed.
     :param idle_timeout: seconds after which an unused connection is closed.
