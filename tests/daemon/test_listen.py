@@ -33,6 +33,23 @@ class Echo(Protocol):
         self.transport.loseConnection()
 
 
+class AcceptingTests(TestCase):
+    async def test_rush(self) -> None:
+        """Connections are accepted in several turns of the event loop, however long the rush lasts."""
+        from twisted.internet import reactor
+
+        accepted: list[object] = []
+        factory: Any = Factory()
+        factory.noisy, factory.buildProtocol = False, accepted.append
+        port: Any = await listen(reactor, "tcp:0:interface=127.0.0.1", factory)
+        self.addCleanup(port.stopListening)
+        for _ in range(200):
+            self.addCleanup(socket.create_connection(port.socket.getsockname()).close)
+        for count in (64, 128, 192, 200):
+            port.doRead()
+            self.assertEqual(len(accepted), count)
+
+
 class ClosingTests(TestCase):
     async def test_connections_that_wait_are_accepted(self) -> None:
         """Their clients have sent requests already. A reset would leave them without knowledge of the outcome."""

@@ -180,6 +180,22 @@ reactor.doIteration(0)
 print(len(read), [event["log_failure"].type.__name__ for event in logged if "log_failure" in event])
 """
 
+MANY_EVENTS = """
+import os
+from unittest import mock
+from twisted.internet import reactor
+from zlayer_consensus.daemon._polling import install_busy_polling
+
+ready = [os.eventfd(1) for _ in range(300)]
+readers = [mock.Mock(**{"fileno.return_value": each, "doRead.return_value": None}) for each in ready]
+for reader in readers:
+    reactor.addReader(reader)
+install_busy_polling(reactor)
+for _ in range(2):
+    reactor.doIteration(0)
+    print(sum(reader.doRead.called for reader in readers))
+"""
+
 
 class ReactorTests(SynchronousTestCase):
     def test_the_default_reactor_polls(self) -> None:
@@ -193,6 +209,10 @@ class ReactorTests(SynchronousTestCase):
     def test_an_event_may_close_other_connections_and_fail(self) -> None:
         """The events of the same turn are handled all the same, unless their connection is closed."""
         self.assertEqual(run_python(EVENTS_OF_ONE_TURN), "2 ['ValueError', 'ValueError']\n")
+
+    def test_many_events_take_several_turns(self) -> None:
+        """Timers run in between, and nobody has a second event before all have had one."""
+        self.assertEqual(run_python(MANY_EVENTS), "256\n300\n")
 
     def test_the_configuration_file_can_turn_polling_off(self) -> None:
         self.assertTrue(parse(BOOTSTRAP).busy_poll)

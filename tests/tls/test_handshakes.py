@@ -20,7 +20,7 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Clock, deferLater
 from twisted.internet.testing import StringTransport
 from twisted.internet.threads import deferToThread
-from twisted.logger import capturedLogs
+from twisted.logger import capturedLogs, formatEvent
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from zope.interface import implementer
@@ -37,6 +37,7 @@ from zlayer_consensus.tls import Authority, ListenerTls, PeerTls
 reactor: Any = _reactor
 
 VOTE = REQUESTS["vote"]
+OPEN = ("producing", False)
 
 
 @implementer(IRaftService)
@@ -266,10 +267,10 @@ class CrowdTests(SynchronousTestCase):
         caller.finish()
         received: list[bytes] = []
         self.patch(caller.connection.wrappedProtocol, "dataReceived", received.append)
-        for _ in range(150):
+        for _ in range(50):
             caller.tls.write(b"x")
         caller.connection.dataReceived(caller.sent.read())
-        self.assertEqual(received, [b"x" * 150])
+        self.assertEqual(received, [b"x" * 50])
 
     def test_data_behind_the_last_message(self) -> None:
         """It stays in order while a part of it waits for a later turn, whatever the protocol asks for meanwhile."""
@@ -287,7 +288,7 @@ class CrowdTests(SynchronousTestCase):
 
             self.patch(protocol, "dataReceived", take)
             caller.finish(data[:50_000])
-            while caller.transport.producerState != "producing" and caller.connection._waiting:
+            while caller.transport.producerState != "producing" and caller.connection._input:
                 turn(self.clock)
             self.assertEqual(caller.transport.producerState, "paused" if pauses else "producing")
             protocol.transport.resumeProducing()
@@ -295,10 +296,9 @@ class CrowdTests(SynchronousTestCase):
             turn(self.clock)
             self.assertEqual(b"".join(received), data)
 
-    def test_rush_of_tiny_records(self) -> None:
-        """They are spread over turns of the event loop. Here each takes 0.01 ms."""
-        callers = [Greeting(self.listener) for _ in range(20)]
-        received: list[bytes] = []
+    def established(self, count: int, received: list[bytes]) -> list[Greeting]:
+        """Return callers whose handshake is complete. From now on, OpenSSL needs 0.01 ms for each record."""
+        callers = [Greeting(self.listener) for _ in range(count)]
         for caller in callers:
             caller.finish()
             self.patch(caller.connection.wrappedProtocol, "dataReceived", received.append)
@@ -310,24 +310,87 @@ class CrowdTests(SynchronousTestCase):
             return recv(connection, size, flags)
 
         self.patch(SSL.Connection, "recv", slowly)
-        longest = []
-        for _ in range(3):
-            began = self.clock.seconds()
-            for caller in callers:
-                for _ in range(2000):
-                    caller.tls.write(b"x")
-                caller.connection.dataReceived(caller.sent.read())
-            longest.append(self.clock.seconds() - began)
-            while any(caller.connection._waiting for caller in callers):
-                began = self.clock.seconds()
-                turn(self.clock)
-                longest.append(self.clock.seconds() - began)
-        self.assertEqual(b"".join(received), b"x" * 20 * 2000 * 3)
-        self.assertLess(max(longest[1:]), 0.008)
-        self.assertEqual({caller.transport.producerState for caller in callers}, {"producing"})
+        return callers
 
-    def test_rush(self) -> None:
-        """Handshakes are spread over turns of the event loop. Here each step takes 2 ms."""
+    def longest_turn(self, callers: list[Greeting], records: list[bytes]) -> float:
+        """Let all callers send these records at once, and return the longest turn until all are decrypted."""
+        began = self.clock.seconds()
+        for caller in callers:
+            for record in records:
+                caller.tls.write(record)
+            caller.send(b"")
+        longest = self.clock.seconds() - began
+        while self.listener.admission.kept:
+            began = self.clock.seconds()
+            turn(self.clock)
+            longest = max(longest, self.clock.seconds() - began)
+        turn(self.clock)
+        return float(longest)
+
+    def test_rush_of_small_records(self) -> None:
+        """They are spread over turns of the event loop from the first one on, also behind a normal one."""
+        received: list[bytes] = []
+        callers = self.established(20, received)
+        for records in ([b"12345678"] * 1500, [bytes(5000), *[b"x"] * 900], [bytes(9000)]):
+            received.clear()
+            self.assertLess(self.longest_turn(callers, records), 0.006)
+            self.assertEqual(sum(map(len, received)), 20 * sum(map(len, records)))
+        self.assertEqual({(each.transport.producerState, each.transport.disconnected) for each in callers}, {OPEN})
+
+    def test_records_that_only_cause_work(self) -> None:
+        """Earlier data does not pay for them, and the log names the caller."""
+        [caller] = self.established(1, [])
+        with capturedLogs() as logged:
+            self.longest_turn([caller], [bytes(100_000), *[b"x"] * 1300])
+        self.assertTrue(caller.transport.disconnected)
+        [line] = map(formatEvent, logged)
+        self.assertIn("with 192.168.1.1 on the listener for clients failed: it sends many records with little", line)
+
+    def test_renegotiation(self) -> None:
+        """OpenSSL would refuse each request, and keep the connection."""
+        context = SSL.Context(SSL.TLS_METHOD)
+        context.set_max_proto_version(SSL.TLS1_2_VERSION)
+        client, caller = SSL.Connection(context), Greeting(self.listener)
+        client.set_connect_state()
+
+        def exchange() -> None:
+            with contextlib.suppress(SSL.WantReadError):
+                client.do_handshake()
+            caller.transport.clear()
+            for byte in client.bio_read(1 << 16):  # headers arrive in parts, too
+                caller.connection.dataReceived(bytes([byte]))
+            client.bio_write(caller.transport.value())
+
+        exchange()
+        exchange()
+        client.do_handshake()
+        self.assertFalse(caller.transport.disconnected)
+        client.renegotiate()
+        with capturedLogs() as logged:
+            exchange()
+        self.assertTrue(caller.transport.disconnected)
+        self.assertIn("it asks for a renegotiation", formatEvent(logged[0]))
+
+    def test_time_of_the_protocol(self) -> None:
+        """It does not count: a protocol that is behind must still see a request to know whether it is urgent."""
+        received: list[bytes] = []
+        slow, other = self.established(2, received)
+        self.patch(slow.connection.wrappedProtocol, "dataReceived", lambda _: setattr(self.clock, "rightNow", 1.0))
+        slow.send(b"request")
+        other.send(b"health check")
+        self.assertEqual(received, [b"health check"])
+
+    def test_established_callers_overtake_handshakes(self) -> None:
+        received: list[bytes] = []
+        [member] = self.established(1, received)
+        strangers = self.rush()
+        member.send(b"heartbeat")
+        turn(self.clock)
+        self.assertEqual(received, [b"heartbeat"])
+        self.assertFalse(strangers[10].transport.value())
+
+    def rush(self) -> list[Greeting]:
+        """Let a hundred callers begin a handshake, each step of which takes 2 ms."""
         do_handshake = SSL.Connection.do_handshake
 
         def slowly(connection: SSL.Connection) -> None:
@@ -339,6 +402,11 @@ class CrowdTests(SynchronousTestCase):
         self.patch(SSL.Connection, "do_handshake", slowly)
         for caller in callers:
             caller.connection.dataReceived(caller.hello)
+        return callers
+
+    def test_rush(self) -> None:
+        """Handshakes are spread over turns of the event loop."""
+        callers = self.rush()
         for turns in range(1, 35):
             answered = [caller for caller in callers if caller.transport.value()]
             self.assertEqual(len(answered), min(3 * turns, 100))

@@ -33,6 +33,9 @@ __all__ = ["listen", "remove_stale_pid_file"]
 _BACKLOG = 1024
 """How many connections may wait to be accepted. With Twisted's 50, a rush of clients waits for retransmissions of a
 second and more. The kernel may have a lower limit."""
+_ACCEPTS = 64
+"""How many connections are accepted in one turn of the event loop. With TLS, each takes about 0.2 ms. Twisted would
+raise the number for as long as connections wait."""
 _NAMES_A_MODE = re.compile(r"(?<!\\):(mode=)?[0-7]{3,4}(:|$)")
 
 
@@ -74,15 +77,20 @@ class _Sockets:
 
 
 class _Port(tcp.Port):
-    """Accepts all waiting connections before it closes.
+    """Accepts a limited number of connections in a turn, and all that wait before it closes.
 
     Closing would reset them. Their clients may have sent requests, and could not know whether these were executed.
     """
 
+    def doRead(self) -> None:
+        """Accept connections."""
+        self.numberAccepts = _ACCEPTS
+        super().doRead()
+
     def connectionLost(self, reason: Failure) -> None:
         """Close the socket."""
         self.numberAccepts = _BACKLOG
-        self.doRead()
+        super().doRead()
         super().connectionLost(reason)
 
 

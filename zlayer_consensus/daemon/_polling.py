@@ -31,6 +31,8 @@ _MOST: Final = 0.03
 _WORTHWHILE: Final = 6
 """Polling pays if at least this many windows find an event for each that finds none."""
 _LONGEST_PAUSE: Final = 1.0
+_EVENTS: Final = 256
+"""The most events in one turn. Closing a TLS connection takes 0.15 ms, for example. epoll keeps the others."""
 
 
 class BusyPoller:
@@ -118,7 +120,7 @@ def install_busy_polling(reactor: Any) -> Callable[[], float]:
 
     def iterate(timeout: float | None) -> None:
         # Twisted's own method also sets the prefix for `twisted.python.log` around each event, which takes 7 µs.
-        for descriptor, event in poller.poll(-1 if timeout is None else timeout, len(selectables)):
+        for descriptor, event in poller.poll(-1 if timeout is None else timeout, _EVENTS):
             if (selectable := selectables.get(descriptor)) is not None:  # an earlier event may have closed it
                 try:
                     handle(selectable, descriptor, event)

@@ -4,6 +4,10 @@
     whom a certificate belongs to, and whether its holder may speak for a member: one check for every transport.
 ``_credentials``
     certificate, key and authority, read from files that may be replaced while the node runs.
+``_connection``
+    one connection, on either side: its handshake, and why it has failed.
+``_listener``
+    the budget of time and memory for what callers make a listener's TLS do.
 ``_transports``
     whether a connection uses TLS, and who is at its other end.
 ``_files``
@@ -11,7 +15,7 @@
 ``_authority``
     makes an authority and certificates, for trials and small clusters.
 
-Only ``_credentials`` and ``_authority`` need pyOpenSSL and cryptography, which a node without TLS does not load.
+A node without TLS loads only ``_identity``, ``_transports`` and ``_files``, which need no pyOpenSSL or cryptography.
 """
 
 from lazy_loader import attach_stub

@@ -3,13 +3,15 @@
 from ._authority import (
     Authority as Authority,
 )
-from ._credentials import (
-    ClientTls as ClientTls,
+from ._connection import (
     HandshakeFailed as HandshakeFailed,
-    ListenerTls as ListenerTls,
-    PeerTls as PeerTls,
     refuses_certificate as refuses_certificate,
     tls_reason as tls_reason,
+)
+from ._credentials import (
+    ClientTls as ClientTls,
+    ListenerTls as ListenerTls,
+    PeerTls as PeerTls,
 )
 from ._files import (
     read_secret as read_secret,

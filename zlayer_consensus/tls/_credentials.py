@@ -14,52 +14,22 @@ from OpenSSL import SSL, crypto
 from service_identity import CertificateError, VerificationError
 from service_identity.cryptography import verify_certificate_hostname, verify_certificate_ip_address
 from twisted.internet.abstract import isIPAddress, isIPv6Address
-from twisted.internet.defer import Deferred, fail, succeed
-from twisted.internet.endpoints import wrapClientTLS
-from twisted.internet.error import ConnectionLost
-from twisted.internet.interfaces import (
-    IAddress,
-    IDelayedCall,
-    IOpenSSLClientConnectionCreator,
-    IOpenSSLServerConnectionCreator,
-    IProtocolFactory,
-    IReactorTime,
-    IStreamClientEndpoint,
-)
+from twisted.internet.interfaces import IProtocolFactory, IReactorTime, IStreamClientEndpoint
 from twisted.logger import Logger, LogLevel
-from twisted.protocols.tls import BufferingTLSTransport, TLSMemoryBIOFactory, TLSMemoryBIOProtocol
-from zope.interface import implementer
 
-from ..admission import Admission, RefusalLog, Turns
+from ..admission import RefusalLog
 from ..errors import ConfigError
+from ._connection import HandshakeFailed, TlsConnection, wrap_endpoint
 from ._files import read_file, read_secret, stamp_of
 from ._identity import MEMBER_URI, describe, member_of, speaks_for
+from ._listener import TlsListener
 
-__all__ = [
-    "ClientTls",
-    "HandshakeFailed",
-    "ListenerTls",
-    "PeerTls",
-    "refuses_certificate",
-    "tls_reason",
-]
+__all__ = ["ClientTls", "ListenerTls", "PeerTls"]
 
 _log = Logger("zlayer_consensus.tls")
 
 _SOON: Final = timedelta(days=30)
 _DAY: Final = timedelta(days=1)
-_HANDSHAKE_SECONDS: Final = 8.0
-"""Time for a handshake, on both sides."""
-_HANDSHAKE_TURN: Final = 0.005
-"""How long handshakes may hold the event loop in one turn. One takes about 1 ms."""
-_HANDSHAKE_BYTES: Final = 32 << 10
-"""What a connection needs during its handshake, besides what it has sent."""
-_HANDSHAKES_BYTES: Final = 128 << 20
-"""The same for all connections of a listener together: about four thousand."""
-_PIECE: Final = 4 << 10
-"""Bytes that are decrypted at a time if they come in tiny records. That takes 2 ms."""
-_CRUMBS: Final = 64
-"""Records in a piece from which on they are tiny."""
 _TLS_1_2_CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20"
 """TLS 1.3 has its own list, all of which are good."""
 
@@ -73,33 +43,6 @@ _DISTRUST: Final = {
     _CODES.ERR_SELF_SIGNED_CERT_IN_CHAIN: "is none of those that are trusted here",
     _CODES.ERR_INVALID_PURPOSE: "is not meant for this side of a connection",
 }
-_FAULTS: Final = {
-    "http request": "it speaks plain HTTP, not TLS",
-    "wrong version number": "it does not speak TLS",
-    "packet length too long": "it does not speak TLS",
-    "unsupported protocol": "it offers no version of TLS from 1.2 on",
-    "peer did not return a certificate": "it has sent no certificate",
-}
-"""OpenSSL's reasons that an operator is likely to meet, in other words."""
-_ALERTS: Final = {
-    "unknown ca": "it does not trust the authority of the certificate that it got",
-    "certificate expired": "it says that the certificate that it got has expired",
-    "certificate required": "it requires a certificate, and has got none",
-    # OpenSSL has no alert for it: see _check.
-    "internal error": "it expected another name in the certificate that it got",
-}
-"""The same for the other side's reasons."""
-
-
-class HandshakeFailed(SSL.Error):
-    """A TLS connection was not established. Its text is the reason, as a clause. No application data was exchanged."""
-
-    def __init__(self, reason: str) -> None:
-        super().__init__([("", "", reason)])  # the form of OpenSSL's own errors, which Twisted looks into
-        self.reason = reason
-
-    def __str__(self) -> str:
-        return self.reason
 
 
 class ListenerTls:
@@ -201,20 +144,15 @@ class ListenerTls:
     def listen(self, factory: IProtocolFactory, reactor: IReactorTime) -> IProtocolFactory:
         """Return a factory for the listener's port, which puts TLS before the protocols of ``factory``.
 
-        Handshakes have their own share of time and memory, so that strangers delay nobody who is connected. If there
-        are too many at once, the oldest are ended.
+        Handshakes and decryption have their own share of the event loop's time and of memory, so that they delay no
+        heartbeat. If there are too many handshakes at once, the oldest are ended.
         """
+        return TlsListener(lambda: TlsConnection(self._loaded.context), self._log_refusal, factory, reactor)
 
-        def accept(caller: Any) -> SSL.Connection:
-            return _Connection(self._loaded.context, lambda reason: self._tell(caller, reason), caller.greeted)
-
-        return _Listener(_Server(accept), factory, reactor)
-
-    def _tell(self, caller: _Caller, reason: str) -> None:
-        """Log a caller whose handshake has failed (A-03)."""
-        peer: Any = caller.transport.getPeer() if caller.transport is not None else None
-        text = "The TLS handshake with {peer} on the listener for {callers} failed: {reason}"
-        self._refusals.tell(text, peer=getattr(peer, "host", "unknown"), callers=self.callers, reason=reason)
+    def _log_refusal(self, peer: str, what: str, reason: str) -> None:
+        """Log a caller whose handshake or connection has failed (A-03)."""
+        text = "The TLS {what} with {peer} on the listener for {callers} failed: {reason}"
+        self._refusals.tell(text, what=what, peer=peer, callers=self.callers, reason=reason)
 
     def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
         """Refuse the other side's certificate with a readable reason. OpenSSL calls this for each one in the chain."""
@@ -298,16 +236,12 @@ class PeerTls(ListenerTls):
         :param name: the member's name in the configuration; empty if any member will do. If another one answers, the
             connection fails with :exc:`HandshakeFailed`, and the other one learns nothing but this node's address.
         """
-
-        def begin(protocol: TLSMemoryBIOProtocol) -> SSL.Connection:
-            return _Connection(self._loaded.context, ended=_time_limit(protocol, reactor), wanted=name)
-
-        return wrapClientTLS(_Client(begin), endpoint, reactor)
+        return wrap_endpoint(lambda: TlsConnection(self._loaded.context, name), endpoint, reactor)
 
     def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
         super()._check(connection, certificate, error, depth, ok)
         if depth == 0:
-            assert isinstance(connection, _Connection)
+            assert isinstance(connection, TlsConnection)
             found = certificate.to_cryptography()
             connection.certified = member_of(found)
             if not connection.certified:
@@ -367,14 +301,14 @@ class ClientTls:
             with :exc:`HandshakeFailed`.
         """
 
-        def begin(protocol: TLSMemoryBIOProtocol) -> SSL.Connection:
+        def begin() -> TlsConnection:
             self._refresh()
-            connection = _Connection(self._context, ended=_time_limit(protocol, reactor), wanted=host)
+            connection = TlsConnection(self._context, host)
             if not _is_numeric(host):
                 connection.set_tlsext_host_name(host.encode("idna"))
             return connection
 
-        return wrapClientTLS(_Client(begin), endpoint, reactor)
+        return wrap_endpoint(begin, endpoint, reactor)
 
     def _refresh(self) -> None:
         """Read files that have changed. If they cannot be used, those before stay in use."""
@@ -405,35 +339,10 @@ class ClientTls:
     @staticmethod
     def _check(connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
         _trusted(certificate, error, depth, ok)
-        assert isinstance(connection, _Connection)
+        assert isinstance(connection, TlsConnection)
         if depth == 0 and not _names(found := certificate.to_cryptography(), connection.wanted):
             raise HandshakeFailed(f"the certificate of {describe(found)} is not for {connection.wanted}")
         return True
-
-
-def tls_reason(error: SSL.Error) -> str:
-    """Return the reason why a TLS connection has failed, as a clause."""
-    if isinstance(error, HandshakeFailed):
-        return error.reason
-    found = error.args[0] if error.args else None
-    reasons = [str(each[-1]) for each in found] if isinstance(found, list) else [str(error)]
-    reason = next((_FAULTS[each] for each in reasons if each in _FAULTS), "; ".join(reasons))
-    alert = next((each for each in reasons if "alert" in each), None)
-    if alert is None:
-        return reason
-    known = next((text for name, text in _ALERTS.items() if alert.endswith(name)), None)
-    return known or f"it does not accept the connection, and its log says why ({alert})"
-
-
-def refuses_certificate(error: Exception) -> bool:
-    """Return whether the other side ended a connection because of this side's certificate.
-
-    With TLS 1.3, this side may already have sent a request. The other side has not read it.
-    """
-    if not isinstance(error, SSL.Error) or not error.args or not isinstance(error.args[0], list):
-        return False
-    reasons = [str(each[-1]) for each in error.args[0]]
-    return any("alert" in each and ("certificate" in each or each.endswith("unknown ca")) for each in reasons)
 
 
 @attrs.frozen
@@ -451,226 +360,6 @@ class _Loaded:
         if now < self.begins:
             return f"is not valid before {self.begins:%Y-%m-%d %H:%M} UTC, if the clock of this machine is right"
         return f"ended on {self.ends:%Y-%m-%d}" if now >= self.ends else ""
-
-
-class _Connection(SSL.Connection):
-    """A TLS connection that knows who is at the other end, and fails with a readable reason.
-
-    :param failed: called with the reason if the handshake fails.
-    :param ended: called when the handshake has ended, perhaps more than once.
-    :param wanted: the member or host that must be at the other end; empty for any member.
-    """
-
-    def __init__(
-        self,
-        context: SSL.Context,
-        failed: Callable[[str], object] = lambda _: None,
-        ended: Callable[[], object] = lambda: None,
-        wanted: str = "",
-    ) -> None:
-        super().__init__(context)
-        self._ended = ended
-        self.wanted = wanted
-        self.certified = ""
-        """The member at the other end, once its certificate is checked."""
-        self._failed = failed
-        self._waiting: list[Deferred[None]] = []
-        self._problem: Exception | None = None
-        self._over = False
-        self.crumbs = False
-        """Whether the last data came in tiny records."""
-        self._dry = False
-        """Whether nothing more can be decrypted before more has arrived."""
-
-    def secured(self) -> Deferred[None]:
-        """Wait until the handshake is complete; see the function of this name."""
-        if self._over:
-            return succeed(None) if self._problem is None else fail(self._problem)
-        waiting: Deferred[None] = Deferred(self._waiting.remove)
-        self._waiting.append(waiting)
-        return waiting
-
-    def do_handshake(self) -> None:
-        """Continue the handshake with what has arrived so far."""
-        try:
-            super().do_handshake()
-        except (SSL.WantReadError, SSL.SysCallError):
-            raise  # more has to arrive, or the other side has hung up
-        except SSL.Error as error:
-            problem = HandshakeFailed(tls_reason(error))
-            self._end(problem)
-            self._failed(problem.reason)
-            raise problem from None
-        self._end()
-
-    def bio_write(self, buf: Any) -> int:
-        """Take what has arrived."""
-        self._dry = False
-        return super().bio_write(buf)
-
-    def recv(self, bufsiz: int, flags: int | None = None) -> bytes:
-        """Return the data of all records that have arrived, up to a size.
-
-        Someone may send each byte in a record of its own, and a protocol needs much longer for each call than OpenSSL
-        for a record.
-        """
-        if self._dry:
-            raise SSL.WantReadError
-        parts, room = [super().recv(bufsiz, flags)], bufsiz
-        try:
-            while room := room - len(parts[-1]):
-                parts.append(super().recv(room))
-        except SSL.WantReadError:
-            self._dry = True
-        except SSL.ZeroReturnError:
-            pass  # the next call raises it again
-        self.crumbs = len(parts) > _CRUMBS
-        return b"".join(parts)
-
-    def bio_shutdown(self) -> None:
-        """Take note that nothing more will arrive."""
-        self._dry = False
-        self._end(ConnectionLost())
-        super().bio_shutdown()
-
-    def _end(self, problem: Exception | None = None) -> None:
-        self._ended()
-        if self._over:
-            return
-        self._over, self._problem = True, problem
-        waiting, self._waiting = self._waiting, []
-        for each in waiting:
-            each.callback(None) if problem is None else each.errback(problem)
-
-
-class _Listener(TLSMemoryBIOFactory):
-    """Puts TLS before the protocols of another factory."""
-
-    def __init__(self, server: _Server, factory: IProtocolFactory, reactor: IReactorTime) -> None:
-        super().__init__(server, False, factory, reactor)
-        self.reactor = reactor
-        self.admission = Admission(Turns(reactor, _HANDSHAKE_TURN), {}, _HANDSHAKES_BYTES)
-
-    def buildProtocol(self, addr: IAddress | None) -> Any:
-        """Return a protocol for a new connection, or None if the other factory refuses it."""
-        protocol = self.wrappedFactory.buildProtocol(addr)
-        return None if protocol is None else _Caller(self, protocol)
-
-
-class _Caller(BufferingTLSTransport):
-    """A connection to a listener.
-
-    Anybody can ask for a handshake, which costs as much as many requests. So does data of which each byte comes in a
-    record of its own. Both are divided among the turns of the event loop.
-    """
-
-    factory: _Listener
-    transport: Any
-    _late: IDelayedCall
-    _greeting = True
-    _costly = True
-    """Whether what the caller sends has to wait if there is no time in this turn."""
-    _received = 0
-    """How many bytes the caller has sent during the handshake."""
-    _waiting = b""
-    """What the caller has sent, as far as it waits for a later turn."""
-    _paused = False
-    """Whether the protocol wants no data now."""
-
-    def makeConnection(self, transport: Any) -> None:
-        """Begin the handshake."""
-        self._late = self.factory.reactor.callLater(_HANDSHAKE_SECONDS, self.abortConnection)
-        super().makeConnection(transport)
-        self._count()
-
-    def dataReceived(self, data: bytes) -> None:
-        """Take data. What takes long to decrypt may have to wait for a later turn of the event loop."""
-        if not (self._costly or self._waiting):
-            super().dataReceived(data[:_PIECE])
-            data = data[_PIECE:]
-            connection: Any = self.getHandle()  # None if it is lost
-            self._costly = connection is not None and connection.crumbs
-            if data and not self._costly:
-                super().dataReceived(data)
-                return
-        if not data:
-            return
-        waits = bool(self._waiting)
-        self._waiting += data
-        self._received += len(data)
-        self._count()
-        if waits:
-            return
-        if self.factory.admission.turns.may_begin():
-            self._go_on()
-        else:
-            self._wait()
-
-    def _wait(self) -> None:
-        self.transport.pauseProducing()
-        self.factory.admission.turns.later(self._go_on)
-
-    def _go_on(self) -> None:
-        """Decrypt a piece of what waits."""
-        data, self._waiting = self._waiting[:_PIECE], self._waiting[_PIECE:] if self.connected else b""
-        self._count()
-        if self._waiting:
-            self._wait()
-        elif self.connected and not self._paused:
-            self.transport.resumeProducing()
-        if self.connected:
-            super().dataReceived(data)
-
-    def pauseProducing(self) -> None:
-        """Read nothing more from the caller for now."""
-        self._paused = True
-        self.transport.pauseProducing()
-
-    def resumeProducing(self) -> None:
-        """Go on reading, but not before what waits here is decrypted."""
-        self._paused = False
-        if not self._waiting:
-            self.transport.resumeProducing()
-
-    def _count(self) -> None:
-        """Tell how much memory the connection takes here."""
-        size = _HANDSHAKE_BYTES + self._received if self._greeting else len(self._waiting)
-        self.factory.admission.keep(self, size)
-
-    def greeted(self) -> None:
-        """Free what the handshake has taken, because it has ended."""
-        if self._greeting:
-            self._greeting = self._costly = False
-        self._count()
-        if self._late.active():
-            self._late.cancel()
-
-    def forfeit(self) -> None:
-        """End the handshake, because others need the memory."""
-        self.abortConnection()
-
-
-@implementer(IOpenSSLServerConnectionCreator)
-@attrs.frozen
-class _Server:
-    serverConnectionForTLS: Callable[[TLSMemoryBIOProtocol], SSL.Connection]
-
-
-@implementer(IOpenSSLClientConnectionCreator)
-@attrs.frozen
-class _Client:
-    clientConnectionForTLS: Callable[[TLSMemoryBIOProtocol], SSL.Connection]
-
-
-def _time_limit(protocol: TLSMemoryBIOProtocol, reactor: IReactorTime) -> Callable[[], None]:
-    """End a connection unless the returned function is called in time, at the end of its handshake."""
-    late = reactor.callLater(_HANDSHAKE_SECONDS, protocol.abortConnection)
-
-    def ended() -> None:
-        if late.active():
-            late.cancel()
-
-    return ended
 
 
 def _context(chain: Sequence[x509.Certificate], key: Any) -> SSL.Context:

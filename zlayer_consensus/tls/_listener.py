@@ -1,0 +1,230 @@
+"""TLS in front of a listener's protocols, with a budget for the work that callers cause below these.
+
+Anybody can ask for a handshake, which costs as much as many requests. Records that carry little or no data cost the
+node far more than their sender, and no protocol above TLS sees that work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from OpenSSL import SSL
+from twisted.internet.interfaces import IAddress, IOpenSSLServerConnectionCreator, IProtocolFactory, IReactorTime
+from twisted.internet.protocol import connectionDone
+from twisted.protocols.tls import BufferingTLSTransport, TLSMemoryBIOFactory
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from ..admission import Admission, Turns
+from ._connection import HandshakeFailed, TlsConnection
+
+__all__ = ["TlsListener"]
+
+_TURN_SECONDS: Final = 0.005
+"""How long TLS may hold the event loop in one turn, for all callers of a listener. A handshake takes about 1 ms."""
+_HANDSHAKE_BYTES: Final = 32 << 10
+"""The memory that a connection needs during its handshake, besides what it has sent."""
+_MEMORY_BYTES: Final = 128 << 20
+"""The memory for all connections of a listener together: about four thousand handshakes."""
+_SLICE_BYTES: Final = 16 << 10
+_SLICE_RECORDS: Final = 64
+"""The most that OpenSSL gets at a time. It cannot be interrupted, and needs about 3 µs for each record."""
+_BYTES_PER_RECORD: Final = 8
+_SPARE_RECORDS: Final = 1000
+"""Each record has to be paid for with so many bytes of data. A caller that is so many records behind is disconnected.
+Earlier data earns no credit."""
+_HEADER_BYTES: Final = 5
+_HANDSHAKE_RECORD: Final = 22
+"""A record begins with its type, two bytes for the version, and two for the length (RFC 8446, section 5.1)."""
+
+
+class TlsListener(TLSMemoryBIOFactory):
+    """Puts TLS before the protocols of another factory.
+
+    :param create: returns the TLS state for a new connection.
+    :param refused: called with the caller's host, with ``handshake`` or ``connection``, and with why that has failed.
+    """
+
+    def __init__(
+        self,
+        create: Callable[[], TlsConnection],
+        refused: Callable[[str, str, str], object],
+        factory: IProtocolFactory,
+        reactor: IReactorTime,
+    ) -> None:
+        super().__init__(_ServerCreator(), False, factory, reactor)
+        self.create = create
+        self.refused = refused
+        self.reactor = reactor
+        self.stopwatch = _Stopwatch(reactor)
+        self.admission = Admission(Turns(self.stopwatch, _TURN_SECONDS), {}, _MEMORY_BYTES)
+
+    def buildProtocol(self, addr: IAddress | None) -> Any:
+        """Return a protocol for a new connection, or None if the other factory refuses it."""
+        protocol = self.wrappedFactory.buildProtocol(addr)
+        return None if protocol is None else _Caller(self, protocol, getattr(addr, "host", "unknown"))
+
+
+class _Stopwatch:
+    """A clock that runs only while TLS works. The protocols above it have their own budget, and know what is urgent."""
+
+    def __init__(self, reactor: IReactorTime) -> None:
+        self.callLater = reactor.callLater
+        self._now = reactor.seconds
+        self._total = 0.0
+        self._started: float | None = None
+
+    def seconds(self) -> float:
+        """Return how long it has run."""
+        return self._total
+
+    def start(self) -> None:
+        """Let it run."""
+        self._started = self._now()
+
+    def stop(self) -> None:
+        """Stop it, if it runs."""
+        if self._started is not None:
+            self._total += self._now() - self._started
+            self._started = None
+
+
+class _Caller(BufferingTLSTransport):
+    """A connection to a listener. What it receives is decrypted in slices, while there is time in this turn."""
+
+    factory: TlsListener
+    transport: Any
+
+    def __init__(self, factory: TlsListener, protocol: Any, host: str) -> None:
+        super().__init__(factory, protocol)
+        self._host = host
+        self._established = False
+        self._memory = _HANDSHAKE_BYTES
+        """What OpenSSL keeps for the handshake."""
+        self._input = b""
+        """What has arrived, and was not given to OpenSSL yet."""
+        self._record_left = 0
+        """How many bytes of the current record OpenSSL still lacks."""
+        self._debt = 0
+        """The bytes of data that the latest records should have carried, and have not."""
+        self._queued = False
+        self._paused = False
+        """Whether the protocol wants no data now."""
+
+    def makeConnection(self, transport: Any) -> None:
+        """Begin the handshake."""
+        super().makeConnection(transport)
+        connection: TlsConnection = self.getHandle()
+        connection.on_data = self._decrypted
+        _ = connection.secured().addCallbacks(self._handshake_done, self._handshake_failed)
+        self._count()
+
+    def _handshake_done(self, _: None) -> None:
+        self._established, self._memory = True, 0
+
+    def _handshake_failed(self, failure: Failure) -> None:
+        if isinstance(failure.value, HandshakeFailed):  # whoever just hangs up may only have checked the port
+            self.factory.refused(self._host, "handshake", failure.value.reason)
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Free the memory."""
+        self._input, self._memory = b"", 0
+        self._count()
+        super().connectionLost(reason)
+
+    def dataReceived(self, data: bytes) -> None:
+        """Take data. It may have to wait for a later turn of the event loop."""
+        self._input += data
+        if self._memory:
+            self._memory += len(data)
+        if not self._queued:
+            self._work(False)
+        self._count()
+
+    def _take_turn(self) -> None:
+        self._work(True)
+        self._count()
+
+    def _work(self, own_turn: bool) -> None:
+        """Decrypt what has arrived. Established connections do not wait behind all handshakes, and hosts take turns."""
+        turns = self.factory.admission.turns
+        while len(self._input) >= (1 if self._record_left else _HEADER_BYTES):
+            if not (own_turn or turns.may_begin(self._established)):
+                self._queued = True
+                self.transport.pauseProducing()
+                turns.later(self._take_turn, self._established, self._host)
+                return
+            own_turn = False
+            self._decrypt_slice()
+        if self._queued:
+            self._queued = False
+            if self.connected and not (self._paused or self.transport.disconnecting):
+                self.transport.resumeProducing()
+
+    def _decrypt_slice(self) -> None:
+        data, end, records = self._input, self._record_left, 0
+        while end < _SLICE_BYTES and end + _HEADER_BYTES <= len(data) and records < _SLICE_RECORDS:
+            # Only TLS 1.2 shows such a record. OpenSSL would refuse each of the 4000 requests in it, and go on.
+            if self._established and data[end] == _HANDSHAKE_RECORD:
+                self._disconnect("it asks for a renegotiation")
+                return
+            end += _HEADER_BYTES + (data[end + 3] << 8 | data[end + 4])
+            records += 1
+        size = min(end, len(data), _SLICE_BYTES)
+        self._input, self._record_left = data[size:], end - size
+        self._debt += records * _BYTES_PER_RECORD
+        self.factory.stopwatch.start()
+        try:
+            super().dataReceived(data[:size])
+        except Exception:
+            self._abort()  # as the event loop would, but it does not know the connection in a later turn
+            raise
+        finally:
+            self.factory.stopwatch.stop()
+        if self.transport.disconnecting:
+            self._input = b""
+        elif self._debt > _SPARE_RECORDS * _BYTES_PER_RECORD:
+            self._disconnect("it sends many records with little or no data")
+
+    def _decrypted(self, size: int) -> None:
+        self.factory.stopwatch.stop()
+        self._debt = max(0, self._debt - size)
+
+    def _disconnect(self, reason: str) -> None:
+        self.factory.refused(self._host, "connection", reason)
+        self._abort()
+
+    def _abort(self) -> None:
+        self._input = b""
+        if self.connected:
+            self.abortConnection()
+
+    def pauseProducing(self) -> None:
+        """Read nothing more from the caller for now."""
+        self._paused = True
+        self.transport.pauseProducing()
+
+    def resumeProducing(self) -> None:
+        """Go on reading, but not before what waits here is decrypted."""
+        self._paused = False
+        if not self._queued:
+            self.transport.resumeProducing()
+
+    def _count(self) -> None:
+        """Report how much memory the connection takes here."""
+        self.factory.admission.keep(self, self._memory or (len(self._input) if self._queued else 0))
+
+    def forfeit(self) -> None:
+        """Close the connection, because others need the memory."""
+        self._abort()
+
+
+@implementer(IOpenSSLServerConnectionCreator)
+class _ServerCreator:
+    def serverConnectionForTLS(self, protocol: Any) -> SSL.Connection:
+        """Return the TLS state for a new connection."""
+        listener: TlsListener = protocol.factory
+        connection = listener.create()
+        connection.attach(protocol, listener.reactor)
+        return connection
