@@ -170,12 +170,12 @@ class ClusterTests(NodeTestCase):
             found.startswith("CONFIGURATION node-2 (client2:8000) carries out requests of everybody"), found
         )
 
-    def test_a_member_that_refuses_everybody(self) -> None:
+    def test_a_member_that_refuses_the_token(self) -> None:
         self.cluster.run(5)
         answers = self.answers(silent=(2,))
-        answers[2] = attrs.evolve(answers[2], error=RequestRefused("no_clients", "it names no clients", {}))
+        answers[2] = attrs.evolve(answers[2], error=RequestRefused("unauthorized", "it needs a token", {}))
         [found] = examine_cluster([*answers.values()])
-        self.assertIn("copy the tables [clients.NAME]", found.remedy)
+        self.assertIn("name the file with your token", found.remedy)
 
     def test_a_client_whose_rights_differ(self) -> None:
         self.cluster.run(5)

@@ -39,8 +39,29 @@ class InitTests(CliTestCase):
             client = config.clients.identify(b"Bearer " + token, str)
             self.assertEqual(client and client.name, "shop")
 
+    def test_operator_by_default(self) -> None:
+        """A cluster that other machines reach is closed, and somebody may administer it."""
+        everything = {"read": [""], "write": [""], "administer": True}
+        for at, (arguments, names) in enumerate(
+            (
+                (("a=10.0.0.1",), {"operator"}),
+                (("a", "--compose"), {"operator"}),
+                (("a=10.0.0.1", "--token", "prometheus:"), {"operator", "prometheus"}),
+                (("a=10.0.0.1", "--token", "admin:administer"), {"admin"}),
+            )
+        ):
+            said = self.run_program("init", self.root / str(at), *arguments).output
+            clients = load_config(str(self.root / str(at) / "a" / "node.toml"), {}).clients
+            assert clients is not None
+            self.assertEqual(clients.rights().keys(), names)
+            self.assertIsNone(clients.identify(None, str))
+            if "operator" in names:
+                self.assertEqual(clients.rights()["operator"], everything)
+                self.assertIn(str(self.root / str(at) / "tokens" / "operator"), said)
+
     def test_all_nodes_on_this_machine(self) -> None:
         self.init("a", "b", "c")
+        self.assertIsNone(self.config("c").clients)
         self.assertEqual(self.config("c").peer_endpoint, "tcp:7003:interface=127.0.0.1")
         self.assertEqual(self.config("c").client_address, "127.0.0.1:8003")
         self.assertIsNotNone(self.config("c").client_tls)
@@ -123,6 +144,9 @@ class InitTests(CliTestCase):
             (("a", "--join", "10.0.0.1:7001"), "belong together"),
             (("a", "b", "--client-port", "7002"), "too close"),
             (("a", "--token", "shop:rw"), "'rw' is not read, write"),
+            (("a", "--token", "shop:read=,write="), "'read=' of shop has no prefix"),
+            (("a", "--token", "shop:read=a/,write="), "'write=' of shop has no prefix"),
+            (("a", "--token", "shop:administer="), "'administer=' is not read, write"),
             (("a", "--token", "shop:read", "--token", "shop:write"), "shop is given twice"),
         ):
             self.assertIn(reason, self.init(*arguments, exit_code=2))

@@ -63,8 +63,13 @@ join = ["a:7001", "b:7001"]
 
 
 def parse(text: str, **changes: Any) -> NodeConfig:
-    """Parses a text after changes: ``table__key=value`` sets a value; None removes it. Members need no certificates."""
+    """Parses a text after changes: ``table__key=value`` sets a value; None removes it.
+
+    Members need no certificates. Clients may be anonymous, unless the changes are about them.
+    """
     document = {"tls": {"peer": {"insecure": True}}} | tomllib.loads(text)
+    if not changes.keys() & {"clients", "tls__client"}:
+        document["listen"]["allow_anonymous"] = True
     for name, value in changes.items():
         table, _, key = name.partition("__")
         if not key:
@@ -273,12 +278,6 @@ class RefusedTests(SynchronousTestCase):
         ):
             self.refused(f"clients.shop.{key}", value, rule, clients={"shop": client})
 
-    def test_exposure(self) -> None:
-        """A client listener that other machines reach, and that nothing protects, is a warning."""
-        self.assertEqual(parse(BOOTSTRAP).exposure, "")
-        line = parse(JOIN, listen__client="tcp:8001").exposure
-        self.assertIn('listen.client = "tcp:8001": everybody who reaches it may read, write and administer', line)
-
     def test_values_of_another_application(self) -> None:
         """Where it keeps its values is its own matter."""
         own = {"node__application": "tests.kits.application:Counter"}
@@ -456,6 +455,33 @@ class TlsTests(SynchronousTestCase):
         for endpoint in ("tcp:7001:interface=127.0.0.1", "tcp6:7001:interface=\\:\\:1", "unix:/run/z/peer"):
             self.assertIsNone(parse(BOOTSTRAP, listen__peer=endpoint, tls={}).peer_tls)
 
+    def test_client_listener_that_other_machines_reach(self) -> None:
+        files, known = self.files("node-4"), self.known_clients()
+        encrypted = {kind: files[kind] for kind in ("certificate", "key")}
+        for endpoint in ("tcp:8001", "tcp6:8001", "tcp:8001:interface=10.0.0.1", "haproxy:tcp:8001"):
+            start, rule = f'listen.client = "{endpoint}"', "would let everybody who reaches it read, write"
+            self.refused(start, rule, listen__client=endpoint, clients={})
+            self.refused(start, rule, listen__client=endpoint, listen__allow_anonymous=False)
+            self.refused(start, rule, listen__client=endpoint, tls__client=encrypted)
+            self.assertIsNone(parse(JOIN, listen__client=endpoint, listen__allow_anonymous=True).clients)
+            self.assertEqual(parse(JOIN, listen__client=endpoint, tls__client=files).exposure, "")
+            self.assertEqual(parse(JOIN, listen__client=endpoint, clients=known, tls__client=encrypted).exposure, "")
+            self.assertIn("tokens unencrypted", parse(JOIN, listen__client=endpoint, clients=known).exposure)
+
+    def test_client_listener_of_this_machine(self) -> None:
+        for endpoint in ("tcp:8001:interface=127.0.0.1", "tcp6:8001:interface=\\:\\:1", "unix:/run/z/client"):
+            self.assertIsNone(parse(BOOTSTRAP, listen__client=endpoint, clients={}).clients)
+
+    def test_anonymous_and_known_clients_contradict_each_other(self) -> None:
+        start = "listen.allow_anonymous = true"
+        self.refused(start, "contradicts", listen__allow_anonymous=True, clients=self.known_clients())
+        self.refused(start, "contradicts", listen__allow_anonymous=True, tls__client=self.files("node-4"))
+
+    def known_clients(self) -> dict[str, Any]:
+        token = self.enterContext(tempfile.NamedTemporaryFile(buffering=0))
+        token.write(b"0123456789abcdef")
+        return {"shop": {"token": token.name}}
+
     def test_incomplete_and_contradictory(self) -> None:
         files = self.files("node-4")
         self.refused("tls.peer.insecure = true", "contradicts", tls__peer={**files, "insecure": True})
@@ -469,7 +495,8 @@ class TlsTests(SynchronousTestCase):
         files = self.files("node-4")
         authority = files.pop("authority")
         for named in (files, {**files, "authority": authority}):
-            self.assertEqual(parse(JOIN, tls__client=named).certificates.keys(), {"client"})
+            config = parse(JOIN, tls__client=named, clients=self.known_clients())
+            self.assertEqual(config.certificates.keys(), {"client"})
 
     def test_certificate_without_the_address_for_clients(self) -> None:
         """They would refuse it; perhaps they all come through a proxy."""

@@ -115,6 +115,9 @@ class _Client:
         return "\n".join([*lines, ""])
 
 
+_OPERATOR = _Client("operator", [""], [""], administer=True)
+
+
 def _clients(_ctx: click.Context, _param: click.Parameter, given: Sequence[str]) -> list[_Client]:
     """Read the clients with their rights, ``NAME:RIGHT,…``. A ``NAME`` alone has all rights."""
     clients: list[_Client] = []
@@ -125,9 +128,11 @@ def _clients(_ctx: click.Context, _param: click.Parameter, given: Sequence[str])
             raise click.BadParameter(f"{name} is given twice; separate its rights with commas")
         prefixes: dict[str, list[str]] = {"read": [], "write": [], "administer": []}
         for right in filter(None, (rights if colon else _ALL_RIGHTS).split(",")):
-            kind, _, prefix = right.partition("=")
-            if kind not in prefixes or (kind == "administer" and prefix):
+            kind, equals, prefix = right.partition("=")
+            if kind not in prefixes or (kind == "administer" and equals):
                 raise click.BadParameter(f"{right!r} is not read, write, read=PREFIX, write=PREFIX or administer")
+            if equals and not prefix:  # as from a shell variable that is not set
+                raise click.BadParameter(f"{right!r} of {name} has no prefix; for all keys, write {kind} alone")
             prefixes[kind].append(prefix)
         clients.append(_Client(name, prefixes["read"], prefixes["write"], bool(prefixes["administer"])))
     return clients
@@ -209,7 +214,8 @@ def init_command(
       zconsensus init cluster --join 10.0.0.1:7001 --first-id 4 node-4=10.0.0.4
 
     A client's rights are read and write for all keys, or read=PREFIX and write=PREFIX for some, and administer. "NAME:"
-    has none, which is enough for monitoring.
+    has none, which is enough for monitoring. With HOST or --compose, a new cluster in which no client may administer
+    also gets the client "operator", which may do anything.
 
     \b
       --token operator --token shop:read=shop/,read=prices/,write=shop/ --token backups:read --token prometheus:
@@ -232,6 +238,8 @@ def init_command(
     for client in clients:
         if client.name in tomllib.loads(known).get("clients", {}):
             raise click.UsageError(f"{client.name} has a token already; the nodes get it without --token")
+    if not is_loopback(made[0].peer) and _lacks_operator(clients, known, joins=bool(join)):
+        clients = [*clients, _OPERATOR]
     for node in made:
         if os.path.exists(folder := os.path.join(directory, node.name)):
             raise click.UsageError(f"{folder} exists already; zconsensus certs renews the certificate in it")
@@ -240,7 +248,7 @@ def init_command(
     authority.issue({node.name: [node.host] for node in made}, lifetime=timedelta(days=365))
     for client in clients:
         _make_token(os.path.join(directory, "tokens"), client.name)
-    # A node without the clients of the others would let in everybody, and forward what they ask for.
+    # Clients can use any member, so a new node needs the clients of the others.
     tables = known + "".join(client.table for client in clients)
     if tables != known:
         with open(os.path.join(directory, _CLIENTS), "w", encoding="utf-8") as file:
@@ -251,6 +259,17 @@ def init_command(
             files["zconsensus.service"] = SYSTEMD_UNIT
         _write_files(directory, node, files, with_tokens=bool(tables))
     click.echo("\n" + _next_steps(directory, made, clients, config, join, compose))
+
+
+def _lacks_operator(clients: Sequence[_Client], known: str, *, joins: bool) -> bool:
+    """Return whether nodes that other machines can reach need the default client.
+
+    :param known: the tables of the clients that have a token already.
+    :param joins: whether the cluster exists. Its new nodes get no client that the others lack, if they have any.
+    """
+    if known or joins:
+        return not (known or clients)
+    return not any(client.administer or client.name == _OPERATOR.name for client in clients)
 
 
 def _write_files(directory: str, node: _Node, files: Mapping[str, str], *, with_tokens: bool) -> None:
@@ -396,9 +415,8 @@ def _next_steps(
         ]
         lines += [f'  tar -C {folders[node.name]} -c . | ssh root@{node.host} "$start"' for node in nodes]
     if almighty := [client.name for client in clients if client.read == client.write == [""] and client.administer]:
-        lines.append(
-            f"With their tokens, these clients may do anything (--help shows how to limit it): {', '.join(almighty)}"
-        )
+        tokens = ", ".join(os.path.join(directory, "tokens", name) for name in almighty)
+        lines.append(f"With these tokens, a client may do anything (--help shows how to limit it): {tokens}")
     if join:
         lines.append("Then add them to the cluster, with the configuration file of a member:")
         lines += [f"  {tool} member add {node.node_id} {node.peer} --config {config}" for node in nodes]

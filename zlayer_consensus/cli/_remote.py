@@ -178,7 +178,6 @@ class Remote:
 _ADVICE = {
     "unauthorized": "name the file with your token in --token-file, or your certificate in --certificate",
     "forbidden": "a client's rights are in the table [clients.NAME] of every node's configuration file",
-    "no_clients": "copy the tables [clients.NAME] and the tokens of another member, and restart the node",
     "in_progress": "try again in a moment",
     "not_found": "the cluster runs another application than the key-value store, or this is another server",
     "not_ready": "try again in a moment",

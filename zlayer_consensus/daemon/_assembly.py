@@ -76,7 +76,6 @@ def build_node(
         address=config.peer_address,
         client_address=config.client_address,
         name=config.name or None,
-        knows_clients=config.knows_clients,
         config=config.consensus,
         log_store=stores[0],
         state_machine=stores[1],

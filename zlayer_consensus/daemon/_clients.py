@@ -90,8 +90,6 @@ class Clients:
         self._files: list[_TokenFile] = []
         self._by_token: dict[bytes, Client] = {}
         self._by_certificate: dict[str, Client] = {}
-        self.refusal = ""
-        """Why nobody is let in, although no client is configured; empty if everybody is."""
 
     def __bool__(self) -> bool:
         return bool(self._by_token or self._by_certificate)
@@ -153,7 +151,7 @@ class Clients:
         :param certificate: returns the common name in the client's certificate, or an empty string.
         """
         if not (self._by_token or self._by_certificate):
-            return None if self.refusal else ANYBODY
+            return ANYBODY
         if authorization is None:
             return self._by_certificate.get(certificate()) if self._by_certificate else None
         self._look()

@@ -204,24 +204,14 @@ class NodeConfig:
         return {name: tls for name, tls in found.items() if tls is not None}
 
     @property
-    def knows_clients(self) -> bool:
-        """Whether the node serves only clients that it knows, by a token or a certificate."""
-        return self.clients is not None or (self.client_tls is not None and bool(self.client_tls.authority))
-
-    @property
     def exposure(self) -> str:
-        """A warning if other machines reach the client listener and nothing protects it; otherwise empty.
+        """A warning if tokens travel between machines without encryption; otherwise empty.
 
-        It is no error, as with the peer listener: a proxy or a firewall may do what the node cannot see.
+        It is no error, because a proxy or a tunnel may encrypt them.
         """
-        if is_for_this_machine(self.client_endpoint) or (self.client_tls is not None and self.client_tls.authority):
+        if self.clients is None or self.client_tls is not None or is_for_this_machine(self.client_endpoint):
             return ""
-        if self.clients is None:
-            reason = "everybody who reaches it may read, write and administer; name the clients in [clients.NAME]"
-        elif self.client_tls is None:
-            reason = "clients send their tokens unencrypted; name a certificate in [tls.client]"
-        else:
-            return ""
+        reason = "clients send their tokens unencrypted; name a certificate in [tls.client]"
         return f"{self.sources.of('listen.client')}: listen.client = {_shown(self.client_endpoint)}: {reason}"
 
 
@@ -353,13 +343,16 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
     if endpoints["peer"] == endpoints["client"]:
         listen.refuse("client", endpoints["client"], "must differ from listen.peer")
     allowed_hosts = _allowed_hosts(listen)
+    allow_anonymous = listen.flag("allow_anonymous")
     listen.finish()
     peer_tls, client_tls = tls.table("peer"), tls.table("client")
     tls.finish()
     secure_peer = _peer_tls(peer_tls, listen, endpoints["peer"], with_keys)
     secure_client = _client_tls(client_tls, with_keys)
 
-    clients = _clients(client_tables, secure_client is not None and bool(secure_client.authority))
+    with_certificates = secure_client is not None and bool(secure_client.authority)
+    clients = _clients(client_tables, with_certificates)
+    _check_authentication(listen, endpoints["client"], allow_anonymous, clients is not None or with_certificates)
     members, join, existing = _cluster(cluster)
     owner = _owner(data_dir)
     who = (owner.node_id, owner.name) if owner else (given_id, name)
@@ -671,6 +664,22 @@ def _clients(tables: _Table, with_certificates: bool) -> Clients | None:
     return clients or None
 
 
+def _check_authentication(listen: _Table, endpoint: str, allow_anonymous: bool, authenticates: bool) -> None:
+    """Refuse a client listener that would be open to other machines by accident.
+
+    :param authenticates: whether clients need a token or a certificate.
+    """
+    if allow_anonymous and authenticates:
+        rule = "contradicts the tables [clients.NAME] or the authority in [tls.client]; remove it or them"
+        listen.refuse("allow_anonymous", allow_anonymous, rule)
+    if not (allow_anonymous or authenticates or is_for_this_machine(endpoint)):
+        rule = (
+            "would let everybody who reaches it read, write and administer: name the clients in [clients.NAME], or "
+            "set allow_anonymous = true in [listen] if only trusted clients can reach it"
+        )
+        listen.refuse("client", endpoint, rule)
+
+
 def _prefixes(table: _Table, key: str) -> tuple[bytes, ...]:
     """Read prefixes of keys, percent-encoded as in a URL."""
     value = table.get(key)
@@ -863,6 +872,8 @@ peer = "tcp:7001:interface=127.0.0.1"
 client = "tcp:8001:interface=127.0.0.1"
 # Further DNS names at which clients reach this node, such as a load balancer's. Requests to unknown names are refused.
 # allowed_hosts = []
+# Instead of [clients.NAME]: everybody who reaches listen.client may do anything, even from another machine.
+# allow_anonymous = false
 
 # [tls.peer]
 # TLS between members; required if others than this machine can reach listen.peer. Paths are relative to this file.
@@ -885,7 +896,7 @@ client = "tcp:8001:interface=127.0.0.1"
 # client = "127.0.0.1:8001"
 
 # [clients.NAME]
-# A client, and what it may do. Without any such table, everybody who reaches listen.client may do anything.
+# A client, and what it may do; required if other machines can reach listen.client. Without any, all may do anything.
 # The file has one token, or two while one replaces the other. Paths are relative to this file.
 # token = "tokens/NAME"
 # Or instead: the common name in its certificate.

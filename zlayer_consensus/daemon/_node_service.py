@@ -41,7 +41,6 @@ from ._exit import ProcessExit, explain, say
 from ._gc import CollectorStats, collect_periodically, tune_collector
 from ._listen import listen
 from ._log import observer_for, shows_on_stderr
-from ._openness import MajorityRule
 from ._polling import install_busy_polling
 from .api._surroundings import Surroundings
 
@@ -204,8 +203,6 @@ class NodeService(Service):
         self._regular.append(collect_periodically(self._reactor))
         await node.start()
         gc.freeze()  # the recovered state lives as long as the node: full collections need not look at it
-        if not config.knows_clients:
-            self._regular.append(await MajorityRule(clients, node).follow(self._reactor))
         client.serve_at(self._sites["client"])
         if self._backups is not None:
             self._backups.start()

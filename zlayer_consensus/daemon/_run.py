@@ -52,10 +52,11 @@ def run(
     :param config: the settings of the node.
     :param join: peer addresses of running members, for a node that comes later.
     :param listen: Twisted endpoints for ``peer`` and ``client``, by default the member's addresses, and
-        ``allowed_hosts``, as in a configuration file (:doc:`/running`).
+        ``allowed_hosts`` and ``allow_anonymous``, as in a configuration file (:doc:`/configuration`).
     :param tls: certificates for ``peer`` and ``client``, as in the tables ``[tls.peer]`` and ``[tls.client]`` of a
         configuration file (:doc:`/security`). Only nodes that are all on one machine may do without.
-    :param clients: the clients and their rights, as in the tables ``[clients.NAME]``. None lets everybody do anything.
+    :param clients: the clients and their rights, as in the tables ``[clients.NAME]``. Without any, everybody may do
+        anything; a listener that other machines can reach then needs ``allow_anonymous`` in ``listen``.
     :param busy_poll: whether a busy reactor polls for a moment before it sleeps; see :ref:`busy-polling`.
     :param log_level: the lowest level that is logged. None leaves logging to the program.
     :param log_format: ``text``, or ``json`` for one JSON object per line.

@@ -308,7 +308,6 @@ class StatusReply:
     :param writes: how many writes it has carried out as the leader, since its start.
     :param write_us: how long these took in total, each from its arrival at the leader until it was applied there.
     :param stall_ms: the longest delay of its event loop in the last minute.
-    :param knows_clients: whether it serves only clients that it knows.
     :param followers: the other members, if it leads.
     :param events: its latest events that are newer than ``since_ms``, oldest first.
     """
@@ -328,6 +327,5 @@ class StatusReply:
     writes: int
     write_us: int
     stall_ms: int
-    knows_clients: bool
     followers: tuple[FollowerStatus, ...]
     events: tuple[Event, ...]

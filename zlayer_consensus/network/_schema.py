@@ -544,7 +544,6 @@ _ENDPOINTS = (
             writes=U64,
             write_us=U64,
             stall_ms=U64,
-            knows_clients=_BOOL,
             followers=_rows("followers", FollowerStatus, 0, MAX_FOLLOWERS, node_id=ID, match=_INDEX, state=_PROGRESS),
             events=_rows("events", Event, 0, MAX_EVENTS, at_ms=U64, level=_LEVEL, text=TEXT),
         ),

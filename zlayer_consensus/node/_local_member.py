@@ -17,16 +17,12 @@ class LocalMember:
     :param address: where peers reach it.
     :param client_address: where clients reach it, or an empty string.
     :param cluster_name: the configured name of the cluster.
-    :param knows_clients: whether this process serves only clients that it knows.
     """
 
-    def __init__(
-        self, node_id: int, name: str, address: str, client_address: str, cluster_name: str, knows_clients: bool
-    ) -> None:
+    def __init__(self, node_id: int, name: str, address: str, client_address: str, cluster_name: str) -> None:
         self.address = address
         self.client_address = client_address
         self.given_name = name
-        self.knows_clients = knows_clients
         self._cluster_name = cluster_name
         self.identity = Identity(node_id, b"")
         """The identity in the log store; :meth:`update` replaces it as a whole."""

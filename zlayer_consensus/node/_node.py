@@ -83,7 +83,6 @@ class ConsensusNode(Service):
     :param pieces: how much work is done at a time; for tests.
     :param name: the node's name for people, unique in the cluster; by default ``node-ID``. A log store with another
         name is refused. It is also the service's name.
-    :param knows_clients: whether this process serves only clients that it knows. The other members hear of it.
     """
 
     def __init__(
@@ -105,7 +104,6 @@ class ConsensusNode(Service):
         loop_work: Callable[[], float] | None = None,
         pieces: PieceSizes | None = None,
         name: str | None = None,
-        knows_clients: bool = False,
     ) -> None:
         if isinstance(node_id, bool) or not 0 < node_id < 1 << 63:
             raise ValueError(f"node_id must be a positive number below 2**63, not {node_id!r}")
@@ -122,7 +120,7 @@ class ConsensusNode(Service):
         config = config or ConsensusConfig()
         events = EventLog()
         log = Logger(namespace="zlayer_consensus.node", observer=events)
-        self._me = LocalMember(node_id, name or "", address, client_address, config.cluster_name, knows_clients)
+        self._me = LocalMember(node_id, name or "", address, client_address, config.cluster_name)
         self._life = Lifecycle(
             self._me, clock, log, start=self._start, leave=self._leave, halt=self._halt, close=self._close
         )

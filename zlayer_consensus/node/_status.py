@@ -57,7 +57,6 @@ class StatusReports(Part):
             writes=now.writes,
             write_us=round(now.write_seconds * 1_000_000),
             stall_ms=round(now.loop.longest_recent * 1000) if now.loop else 0,
-            knows_clients=self._me.knows_clients,
             followers=tuple(FollowerStatus(peer, each.match, each.state) for peer, each in followers),
             events=self._node.events.since(request.since_ms),
         )

@@ -128,7 +128,6 @@ REPLIES: dict[str, Any] = {
         writes=9,
         write_us=10_000,
         stall_ms=11,
-        knows_clients=True,
         followers=(FollowerStatus(1, 7, "replicate"), FollowerStatus(3, 0, "snapshot")),
         events=(Event(1_700_000_000_001, "info", "node 2 is leader in term 5"),),
     ),

@@ -127,12 +127,6 @@ class EveryRouteTests(AccessCase):
         self.assertEqual(rights["operator"], {"read": [], "write": [], "administer": True})
         self.assertEqual(rights["shop"], {"read": ["shop/", "%FF"], "write": [], "administer": False})
 
-    def test_nobody_is_let_in_without_clients_if_most_members_know_theirs(self) -> None:
-        self.clients.refusal = "node-2 and node-3 know their clients"
-        answer = self.ask("GET", "/v1/kv/key")
-        self.assertEqual((answer.code, json.loads(answer.body)["code"]), (403, "no_clients"))
-        self.assertEqual(self.code("GET", "/health"), 200)
-
     def test_users_do_not_administer(self) -> None:
         self.add("user", read=ALL, write=ALL)
         for method, path in self.routes():

@@ -104,8 +104,6 @@ class Gate:
         if first in _FOR_EVERYBODY or (head.method, head.path) == (b"OPTIONS", EVENTS):
             return Visitor(NOBODY, refused)
         client = self._clients.identify(head.header(b"authorization"), lambda: _certified(head.transport))
-        if client is None and self._clients.refusal:
-            raise refused(ApiError(403, "no_clients", self._clients.refusal))
         if client is None:
             message = (
                 "this request needs a known client's token, in the header Authorization: Bearer, or its certificate"
