@@ -64,6 +64,9 @@ class SecretTests(ProcessesTestCase):
         self.assertEqual(code, 2, output)
         said.append(output)
 
+        while (await cluster.request(1, "GET", "/v1/status"))[0] != 401:  # until the node has read the damaged file
+            await cluster.sleep(0.1)
+
         cluster.stop()
         log = Path(cluster.nodes[1].log_path).read_text(encoding="utf-8")
         self.assertIn("#debug]", log)

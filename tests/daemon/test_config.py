@@ -477,6 +477,15 @@ class TlsTests(SynchronousTestCase):
         self.refused(start, "contradicts", listen__allow_anonymous=True, clients=self.known_clients())
         self.refused(start, "contradicts", listen__allow_anonymous=True, tls__client=self.files("node-4"))
 
+    def test_a_node_starts_with_a_revoked_client(self) -> None:
+        clients = self.known_clients()
+        os.truncate(clients["shop"]["token"], 0)
+        config = parse(JOIN, clients=clients)
+        assert config.clients is not None
+        self.assertIsNone(config.clients.identify(None, str))
+        self.assertEqual(len(config.warnings), 1)
+        self.assertIn("clients.shop.token: the file is empty", config.warnings[0])
+
     def known_clients(self) -> dict[str, Any]:
         token = self.enterContext(tempfile.NamedTemporaryFile(buffering=0))
         token.write(b"0123456789abcdef")

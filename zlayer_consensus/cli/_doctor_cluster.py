@@ -310,7 +310,7 @@ def _rights(cluster: _Cluster) -> Iterator[Finding]:
                 f"The client {client}",
                 f"does not have the same rights everywhere: {found}",
                 "What it may do depends on the member that it asks.",
-                f"write the same table [clients.{client}] into every node's file, and restart those that you change",
+                f"give every node the same table [clients.{client}] and token file; a changed table needs a restart",
             )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import secrets
-import time
 from collections.abc import Callable, Mapping
 from enum import Enum
 from hashlib import blake2b
@@ -21,8 +20,6 @@ from ..tls import read_secret, stamp_of
 __all__ = ["ANYBODY", "NOBODY", "Client", "Clients", "Right"]
 
 _TOKEN: Final = re.compile(rb"[A-Za-z0-9._~+/-]{16,256}=*", re.ASCII)
-_LOOK_EVERY: Final = 1.0
-"""Seconds between two looks at the token files, which happen only when there are requests."""
 _BEARER: Final = b"bearer "
 
 _log = Logger("zlayer_consensus.daemon")
@@ -72,6 +69,8 @@ class _TokenFile:
     path: str
     stamp: object
     digests: list[bytes]
+    problem: str = ""
+    """Why the file cannot be used, as it was last logged."""
 
 
 class Clients:
@@ -79,30 +78,26 @@ class Clients:
 
     Tokens themselves are not kept, only digests under a random key. So no traceback or dump shows a token, and the time
     of a look-up tells nothing about one.
-
-    :param seconds: returns monotonic seconds.
     """
 
-    def __init__(self, seconds: Callable[[], float] = time.monotonic) -> None:
-        self._seconds = seconds
-        self._next_look = seconds() + _LOOK_EVERY
+    def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
         self._files: list[_TokenFile] = []
         self._by_token: dict[bytes, Client] = {}
         self._by_certificate: dict[str, Client] = {}
+        self._subscribers: list[Callable[[], object]] = []
 
     def __bool__(self) -> bool:
-        return bool(self._by_token or self._by_certificate)
+        return bool(self._files or self._by_certificate)
 
     def __repr__(self) -> str:
-        names = {each.name for each in (*self._by_token.values(), *self._by_certificate.values())}
-        return f"Clients({', '.join(sorted(names))})"
+        return f"Clients({', '.join(sorted(self.rights()))})"
 
     def add(self, client: Client, token: str = "", certificate: str = "") -> None:
         """Add a client.
 
-        :param token: path of a file with its token, or with two on two lines while one replaces the other. The file is
-            read again when it changes.
+        :param token: path of a file with its token, or with two on two lines while one replaces the other. An empty
+            file has none. :meth:`refresh` reads the file again when it changes.
         :param certificate: the common name in its certificate, which the listener has verified.
         :raises ConfigError: if the file cannot be used, or another client has the same token or certificate.
         """
@@ -117,9 +112,13 @@ class Clients:
             self._load(file)
             self._files.append(file)
 
+    def without_tokens(self) -> list[str]:
+        """Return the names of the clients whose token files have no valid token."""
+        return [each.client.name for each in self._files if not each.digests]
+
     def rights(self) -> dict[str, dict[str, Any]]:
-        """Return the configured clients and their rights by name, with the keys of the configuration file."""
-        clients = [*(each.client for each in self._files), *self._by_certificate.values()]
+        """Return the rights of the clients that have a token or certificate, with the keys of the configuration."""
+        clients = [*(each.client for each in self._files if each.digests), *self._by_certificate.values()]
         return {
             each.name: {
                 "read": [quote(prefix, "/") for prefix in each.rights.get(Right.READ, ())],
@@ -134,7 +133,7 @@ class Clients:
 
         If there are several, it is that of the one with the most other rights.
         """
-        files = [each for each in self._files if each.client.may(Right.ADMINISTER)]
+        files = [each for each in self._files if each.digests and each.client.may(Right.ADMINISTER)]
         best = max(files, key=lambda each: sum(map(each.client.may, Right)), default=None)
         return best.path if best else ""
 
@@ -150,11 +149,10 @@ class Clients:
         :param authorization: the header ``Authorization``. If there is one, only its token counts.
         :param certificate: returns the common name in the client's certificate, or an empty string.
         """
-        if not (self._by_token or self._by_certificate):
+        if not (self._files or self._by_certificate):
             return ANYBODY
         if authorization is None:
             return self._by_certificate.get(certificate()) if self._by_certificate else None
-        self._look()
         if authorization[: len(_BEARER)].lower() != _BEARER:
             return None
         return self._by_token.get(self._digest(authorization[len(_BEARER) :].strip()))
@@ -162,34 +160,53 @@ class Clients:
     def _digest(self, token: bytes) -> bytes:
         return blake2b(token, key=self._key).digest()
 
-    def _look(self) -> None:
-        """Read the token files that have changed. A file that cannot be used changes nothing."""
-        now = self._seconds()
-        if now < self._next_look:
-            return
-        self._next_look = now + _LOOK_EVERY
+    def subscribe(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` whenever tokens have been revoked."""
+        self._subscribers.append(callback)
+
+    def refresh(self) -> None:
+        """Read the token files that have changed. A file that is missing or cannot be used revokes its tokens."""
+        before = set(self._by_token)
         for file in self._files:
             stamp = stamp_of(file.path)
-            if stamp == file.stamp:
-                continue
-            file.stamp = stamp
-            try:
-                self._load(file)
-            except ConfigError as error:
+            # A problem may end without a change of the file, as when the process was out of descriptors.
+            if stamp != file.stamp or file.problem:
+                file.stamp = stamp
+                self._reload(file)
+        if not before <= self._by_token.keys():
+            for callback in self._subscribers:
+                callback()
+
+    def _reload(self, file: _TokenFile) -> None:
+        name, path = file.client.name, file.path
+        try:
+            self._load(file)
+        except ConfigError as error:
+            self._replace(file, [])
+            if error.rule != file.problem:
                 _log.warn(
-                    "The new tokens of {name} are not used, those before stay valid until a restart: {path} {rule}",
-                    name=file.client.name,
-                    path=file.path,
+                    "The tokens of client {name} are revoked, because {path} {rule}. The node will not start again "
+                    "like this: correct the file, or leave an empty one",
+                    name=name,
+                    path=path,
                     rule=error.rule,
                 )
-            else:
-                _log.info("The tokens of client {name} are those now in {path}", name=file.client.name, path=file.path)
+            file.problem = error.rule
+            return
+        file.problem = ""
+        if file.digests:
+            _log.info("The tokens of client {name} are those now in {path}", name=name, path=path)
+        else:
+            _log.warn("The tokens of client {name} are revoked, because {path} is empty", name=name, path=path)
 
     def _load(self, file: _TokenFile) -> None:
         digests = [self._digest(token) for token in _tokens(file.path)]
         for each in digests:
             if (owner := self._by_token.get(each, file.client)) is not file.client:
                 raise ConfigError("token", file.path, f"has a token that also belongs to {owner.name}")
+        self._replace(file, digests)
+
+    def _replace(self, file: _TokenFile, digests: list[bytes]) -> None:
         for each in file.digests:
             del self._by_token[each]
         file.digests = digests
@@ -199,7 +216,7 @@ class Clients:
 def _tokens(path: str) -> set[bytes]:
     """Read a token file."""
     tokens = read_secret("token", path).split()
-    if not 1 <= len(tokens) <= 2 or not all(map(_TOKEN.fullmatch, tokens)):
+    if len(tokens) > 2 or not all(map(_TOKEN.fullmatch, tokens)):
         rule = "must have one or two lines, each with a token of 16 to 256 letters, digits or -._~+/"
         raise ConfigError("token", path, rule)
     return set(tokens)

@@ -363,6 +363,8 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
     if existing and not join:
         join = tuple(each.peer_address for each in members if each is not own)
     warnings = _warnings(listen, advertise, endpoints, {"peer": peer, "client": client}, members, join)
+    for revoked in clients.without_tokens() if clients else ():
+        warnings.append(str(client_tables.error(f"{revoked}.token", _MISSING, "the file is empty; no token is valid")))
     host = client.rpartition(":")[0].strip("[]")
     if secure_client is not None and host and not secure_client.names(host):
         rule = f"does not name {host}, the host in this node's address for clients; they would refuse it"

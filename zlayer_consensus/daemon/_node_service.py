@@ -48,6 +48,8 @@ __all__ = ["NodeService"]
 
 _REFRESH_SECONDS = 10.0
 """How often the files of certificates are looked at."""
+_TOKEN_SECONDS = 1.0
+"""How often the files of tokens are checked for changes."""
 _FAREWELL_SECONDS = 1.0
 """How long a node that has stopped still answers clients. Busy ones leave sooner, idle ones send nothing."""
 _SWITCH_SECONDS = 0.0002
@@ -203,6 +205,10 @@ class NodeService(Service):
         self._regular.append(collect_periodically(self._reactor))
         await node.start()
         gc.freeze()  # the recovered state lives as long as the node: full collections need not look at it
+        if clients:
+            self._regular.append(reloading := LoopingCall(clients.refresh))
+            reloading.clock = self._reactor
+            _ = reloading.start(_TOKEN_SECONDS)
         client.serve_at(self._sites["client"])
         if self._backups is not None:
             self._backups.start()

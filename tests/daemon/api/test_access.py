@@ -3,14 +3,17 @@
 import json
 import os
 import tempfile
+from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote
 
 from treq.testing import StubTreq
 from twisted.internet.task import Clock
+from twisted.internet.testing import StringTransport
 from twisted.logger import capturedLogs, eventAsText
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
+from twisted.web.server import Site
 
 from tests.kits.fake_node import FakeNode
 from zlayer_consensus.daemon._clients import Client, Clients, Right
@@ -36,7 +39,7 @@ class AccessCase(SynchronousTestCase):
         self.addCleanup(temporary.cleanup)
         self.directory = temporary.name
         self.clock = Clock()
-        self.clients = Clients(self.clock.seconds)
+        self.clients = Clients()
         self.node = FakeNode()
 
     def token(self, name: str) -> str:
@@ -285,28 +288,78 @@ class TokenTests(AccessCase):
         self.clients.add(Client("reader", {Right.READ: ALL}), path)
 
         def valid() -> list[bool]:
-            self.clock.advance(1)
+            self.clients.refresh()
             return [self.code("GET", "/v1/kv", name) == 200 for name in ("old", "new")]
 
         self.assertEqual(valid(), [True, False])
         self.write("file", new, old)
         self.assertEqual(valid(), [True, True])
-        with capturedLogs() as logs:
-            self.write("file", "short")
-            self.assertEqual(valid(), [True, True])
-            self.write("file", new)
-            self.assertEqual(valid(), [False, True])
-        said = " ".join(map(eventAsText, logs))
-        self.assertIn("The new tokens of reader are not used", said)
-        self.assertNotIn("short", said)
-        self.assertNotIn(new, said)
+        self.write("file", new)
+        self.assertEqual(valid(), [False, True])
+
+    def test_revocation(self) -> None:
+        """Whatever takes the token out of its file revokes it. A node whose last token is gone stays closed."""
+        self.add("reader", read=ALL)
+        path = os.path.join(self.directory, "reader")
+        revocations: dict[str, Callable[[], object]] = {
+            "No such file": lambda: os.remove(path),
+            "is empty": lambda: os.truncate(path, 0),
+            "one or two lines": lambda: self.write("reader", "secret"),
+            "every user": lambda: os.chmod(path, 0o644),
+        }
+        for reason, revoke in revocations.items():
+            with capturedLogs() as logs:
+                revoke()
+                self.clients.refresh()
+                self.clients.refresh()
+            [said] = map(eventAsText, logs)
+            self.assertIn("The tokens of client reader are revoked", said)
+            self.assertIn(reason, said)
+            self.assertNotIn("secret", said)
+            self.assertEqual([self.code("GET", "/v1/kv", name) for name in ("reader", "")], [401, 401])
+            self.assertEqual(self.clients.rights(), {})
+            self.write("reader", self.token("reader"))
+            self.clients.refresh()
+            self.assertEqual(self.code("GET", "/v1/kv", "reader"), 200)
+
+    def test_a_token_moves_to_another_client(self) -> None:
+        """The first file conflicts with the second until that is read, and is then tried again."""
+        self.add("first", read=ALL)
+        self.add("second")
+        self.write("first", self.token("second"))
+        self.write("second", self.token("first"))
+        self.clients.refresh()
+        self.clients.refresh()
+        self.assertEqual([self.code("GET", "/v1/kv", name) for name in ("first", "second")], [403, 200])
+
+    def test_open_requests_end_with_their_token(self) -> None:
+        """Those with the client's other token go on."""
+        old, new = self.token("old"), self.token("new")
+        self.clients.add(Client("reader", {Right.READ: ALL}), self.write("file", old, new))
+        site = Site(client_resource(self.node, self.node.machine, self.clock, clients=self.clients))
+
+        def connect(path: str, token: str) -> StringTransport:
+            channel: Any = site.buildProtocol(None)  # type: ignore[arg-type]  # it ignores the address
+            channel.timeOut = None
+            channel.makeConnection(transport := StringTransport())
+            channel.dataReceived(
+                f"GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer {token}\r\n\r\n".encode()
+            )
+            return transport
+
+        idle = connect("/v1/status", old)
+        self.node.hold = True
+        stream, backup, other = connect("/v1/events", old), connect("/v1/backup", old), connect("/v1/events", new)
+        self.assertIn(b"200 OK", stream.value())
+        self.write("file", new)
+        self.clients.refresh()
+        self.assertEqual([each.disconnecting for each in (stream, backup, other, idle)], [True, True, False, False])
 
     def test_files_that_are_refused(self) -> None:
         self.add("first")
         for tokens, mode, rule in (
             ((self.token("a"),), 0o604, "every user of this machine"),
             (("short",), 0o600, "one or two lines"),
-            ((), 0o600, "one or two lines"),
             ((self.token("a"), self.token("b"), self.token("c")), 0o600, "one or two lines"),
             ((self.token("first"),), 0o600, "also belongs to first"),
         ):

@@ -87,6 +87,9 @@ class Gate:
         self._browsers = BrowserRules(node, allowed_hosts)
         self._clients = clients
         self._refusals = RefusalLog(self._log, seconds)
+        self._open: dict[Any, Client] = {}
+        """The requests that :meth:`follow` was given and that have not ended, with their clients."""
+        clients.subscribe(self._abort_revoked)
 
     def admit(self, head: Head) -> Visitor:
         """Identify the client of a request. Rights for certain keys have to be checked later.
@@ -103,7 +106,7 @@ class Gate:
         # A browser asks without a token whether it may send one.
         if first in _FOR_EVERYBODY or (head.method, head.path) == (b"OPTIONS", EVENTS):
             return Visitor(NOBODY, refused)
-        client = self._clients.identify(head.header(b"authorization"), lambda: _certified(head.transport))
+        client = self._identify(head)
         if client is None:
             message = (
                 "this request needs a known client's token, in the header Authorization: Bearer, or its certificate"
@@ -114,6 +117,24 @@ class Gate:
         if first == b"app":  # the application's paths have no keys, so they need a right for all
             visitor.need(Right.READ if head.method in _READS else Right.WRITE)
         return visitor
+
+    def follow(self, request: Any, visitor: Visitor) -> None:
+        """Abort an admitted request if its token is revoked before it ends, as a stream or a backup may take long."""
+        if self._clients and visitor.client is not NOBODY:
+            self._open[request] = visitor.client
+            _ = request.notifyFinish().addBoth(self._ended, request)
+
+    def _ended(self, _result: object, request: Any) -> None:
+        del self._open[request]
+
+    def _abort_revoked(self) -> None:
+        for request, client in list(self._open.items()):
+            if request in self._open and self._identify(Head.of(request)) is not client:
+                self._log.warn("Aborted a request of client {name}, whose token is revoked", name=client.name)
+                request.channel.transport.abortConnection()
+
+    def _identify(self, head: Head) -> Client | None:
+        return self._clients.identify(head.header(b"authorization"), lambda: _certified(head.transport))
 
     def _refused(self, head: Head, error: ApiError) -> ApiError:
         # A path may have a key in it, and a query anything.

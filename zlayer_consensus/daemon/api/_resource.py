@@ -91,6 +91,7 @@ class ClientResource(Resource):
         except ApiError as error:
             return _Refusal(self._node, error)
         request.setComponent(Visitor, visitor)
+        self._gate.follow(request, visitor)
         if path == b"app" and self._pages is not None:
             return self._pages
         if path == b"ui":
