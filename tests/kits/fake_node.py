@@ -182,7 +182,9 @@ class FakeNode:
         except DomainError as error:
             return error
 
-    def register_session(self, *, timeout: float | None = None, forward: bool | None = None) -> Deferred[int]:
+    def register_session(
+        self, *, owner: str = "", timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[int]:
         def act() -> int:
             self.applied += 1
             self.sessions[self.applied] = {}

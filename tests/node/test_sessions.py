@@ -14,7 +14,7 @@ from zlayer_consensus.errors import (
     SessionSequenceReused,
     SessionSequenceStale,
 )
-from zlayer_consensus.node._sessions import SessionLoader, SessionSettings, SessionTable
+from zlayer_consensus.node._sessions import SessionLoader, SessionSettings, SessionTable, decode_registration
 
 from ..kits.node_cluster import NodeCluster, NodeTestCase, parts
 
@@ -49,6 +49,22 @@ class SessionTableTests(SynchronousTestCase):
         self.register(7)
         self.assertEqual(self.command(7, 1), "new")
         self.assertEqual(self.command(7, 1), b"reply to 1")
+
+    def test_an_owner_with_many_sessions_displaces_its_own(self) -> None:
+        """Also on a replica that has loaded a snapshot."""
+        self.table.register(1, 0, self.settings.encode("victim"))
+        for session in range(2, 20):
+            self.table.register(session, session, self.settings.encode("greedy"))
+            self.command(2, 1, session)
+            self.table = loaded(list(self.table.snapshot(1)))
+        owners = {session: owner for session in range(20) if (owner := self.table.owner_of(session))}
+        self.assertEqual(owners, {1: "victim", 2: "greedy", 19: "greedy"})
+
+    def test_of_equal_owners_the_longest_idle_loses(self) -> None:
+        for session, owner in enumerate("bcad", 1):
+            self.table.register(session, session, self.settings.encode(owner))
+            self.command(1, 1, session)
+        self.assertEqual([self.table.owner_of(session) for session in range(1, 5)], ["b", None, "a", "d"])
 
     def test_unknown_sessions_are_refused(self) -> None:
         """H-83: the command is not executed."""
@@ -211,7 +227,7 @@ class SessionTableTests(SynchronousTestCase):
     def test_settings_are_checked(self) -> None:
         for payload in (b"", b"\x80", b"\x83\x01\x02\x03", b"\x84\x01\x02\x03\x00", b"\x84\x01\x02\x03\xf5"):
             with self.subTest(payload), self.assertRaises(ValueError):
-                SessionSettings.decode(payload)
+                decode_registration(payload)
 
 
 class SessionTests(NodeTestCase):
@@ -227,6 +243,22 @@ class SessionTests(NodeTestCase):
         self.assertEqual(self.cluster.result(new.propose(["add", "n", 1], session=session, sequence=2)), 2)
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{"n": 2}] * 2)
+
+    def test_every_member_knows_the_owner(self) -> None:
+        """Even one that has not heard of the session when it is asked."""
+        cluster = self.cluster
+        asking, late = cluster.followers()
+        cluster.network.clog(self.lead.address, late.address)
+        session = cluster.result(asking.register_session(owner="shop"))
+        waiting = late.session_owner(session)
+        self.assertNoResult(waiting)
+        cluster.network.unclog(self.lead.address, late.address)
+        self.assertEqual(cluster.result(waiting), "shop")
+        self.assertEqual(self.successResultOf(late.session_owner(session)), "shop")
+        self.assertIsNone(cluster.result(late.session_owner(session + 1)))
+
+    def test_an_owner_that_is_no_string_stays_out_of_the_log(self) -> None:
+        self.failureResultOf(self.lead.register_session(owner=7), ValueError)  # type: ignore[arg-type]
 
     def test_the_same_command_twice_at_once(self) -> None:
         """Both are in the log; the second gets the first one's reply."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 from typing import Any
 
 from .. import _cbor
+from ..node._sessions import decode_registration
 from ..raft import Entry, EntryKind, Membership
 from ..storage import Manifest
 from ._output import amount, plain, printable
@@ -156,15 +158,13 @@ def _cut(text: str) -> str:
     return text if len(text) <= _SHOWN else text[: _SHOWN - 3] + "..."
 
 
-def _session(payload: bytes) -> dict[str, int]:
-    values = _cbor.loads(payload)
-    if not isinstance(values, list) or len(values) != 4 or not all(type(value) is int for value in values):
-        raise ValueError("session settings are four integers")
-    return dict(zip(("ttl_ms", "max_sessions", "window", "reply_bytes"), values, strict=True))
+def _session(payload: bytes) -> dict[str, int | str]:
+    settings, owner = decode_registration(payload)
+    return dataclasses.asdict(settings) | ({"owner": owner} if owner else {})
 
 
-def _describe_session(settings: Mapping[str, int]) -> str:
-    return ", ".join(f"{name} {value}" for name, value in settings.items())
+def _describe_session(settings: Mapping[str, int | str]) -> str:
+    return ", ".join(f"{name} {value!r}" for name, value in settings.items())
 
 
 def _recovery(payload: bytes) -> dict[str, Any]:

@@ -415,21 +415,44 @@ class ConsensusNode(Service):
             lambda outcomes: [value if ok else value.value for ok, value in outcomes]
         )
 
-    def register_session(self, *, timeout: float | None = None, forward: bool | None = None) -> Deferred[int]:
+    def register_session(
+        self, *, owner: str = "", timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[int]:
         """Register a client session through the log; fires with its id (H-82).
 
-        A session expires after ``session_ttl_ms`` without a command, or when ``max_sessions`` others were used more
-        recently. If the outcome is unknown, register another session: an unused one does no harm.
+        A session expires after ``session_ttl_ms`` without a command, or when there are more than ``max_sessions``. If
+        the outcome is unknown, register another session: an unused one does no harm.
+
+        :param owner: the name of the client, if clients must not disturb each other. When there are too many sessions,
+            the owner that has the most loses its least recently used one. Ids are easy to guess, so check
+            :meth:`session_owner` before you propose a command with an id that a client has sent.
         """
         try:
             parts = self._running()
             check_timeout(timeout)
-            payload = SessionSettings.of(self._node.config).encode()
+            payload = SessionSettings.of(self._node.config).encode(owner)
             proposal = parts.proposals.submit(payload, EntryKind.SESSION, 0, 0, timeout)
             proposal.forward = self._forward if forward is None else forward
             return proposal
         except (ConsensusError, ValueError) as error:
             return fail(error)
+
+    def session_owner(
+        self, session: int, *, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[str | None]:
+        """Fires with the owner of a session, or with None if the session has expired or was never registered.
+
+        An owner never changes, so this node answers by itself once it has applied the registration. Until then, this is
+        a linearizable read, with the parameters and errors of :meth:`read_state`.
+        """
+        try:
+            applied = self._running().applied
+        except ConsensusError as error:
+            return fail(error)
+        behind = applied.index < session  # the id is the index of the registration
+        return self.read_state(
+            lambda _: applied.sessions.owner_of(session), timeout, linearizable=behind, forward=forward
+        )
 
     # Reading.
 

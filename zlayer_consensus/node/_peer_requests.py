@@ -72,7 +72,7 @@ from ._lifecycle import end_all, error_in
 from ._lives import Lives
 from ._proposals import Applied, Proposal, Proposals, check_session, is_proposable
 from ._replies import describe
-from ._sessions import SessionSettings
+from ._sessions import SessionSettings, decode_registration
 from ._snapshot_transfer import SnapshotReceiver
 from ._space import Space
 from ._status import StatusReports
@@ -390,7 +390,8 @@ class ForwardServer(Part):
         if not 0 < timeout_ms <= MAX_TIMEOUT_MS:
             raise InvalidMessage(f"timeout_ms is {timeout_ms}")
         if kind == EntryKind.SESSION:
-            payload = SessionSettings.of(self._config).encode()
+            _, owner = decode_registration(payload)
+            payload = SessionSettings.of(self._config).encode(owner)
         elif len(payload) <= self._config.max_proposal_bytes:
             self._levels.check(self._types.decode_request(payload))
         proposal = self._proposals.submit(payload, kind, session, sequence, timeout_ms / 1000, frees)

@@ -18,7 +18,7 @@ from .. import _cbor
 from ..config import ConsensusConfig
 from ..errors import ConsensusError, ResultUnavailable, SessionExpired, SessionSequenceReused, SessionSequenceStale
 
-__all__ = ["SessionLoader", "SessionSettings", "SessionTable"]
+__all__ = ["SessionLoader", "SessionSettings", "SessionTable", "decode_registration"]
 
 _ROW_OVERHEAD = 48
 _DIGEST_BYTES = 16
@@ -35,7 +35,7 @@ class SessionSettings:
     """The settings for expiry. All replicas have the same ones, because the newest SESSION entry carries them.
 
     :param ttl_ms: idle time after which a session expires, as the cluster counts it (``Entry.elapsed_ms``).
-    :param max_sessions: sessions kept; the least recently used goes first.
+    :param max_sessions: sessions kept. The owner that has the most loses its least recently used one first.
     :param window: replies kept per session, counted in sequence numbers.
     :param reply_bytes: size of all replies together; the largest go first.
     """
@@ -50,21 +50,18 @@ class SessionSettings:
         """Return the settings that a leader with this configuration writes into the log."""
         return cls(config.session_ttl_ms, config.max_sessions, config.session_window, config.session_reply_bytes)
 
-    def encode(self) -> bytes:
-        """Return the payload of a SESSION entry."""
-        return _cbor.dumps(self.plain())
+    def encode(self, owner: str = "") -> bytes:
+        """Return the payload of a SESSION entry: the settings, followed by the session's owner if it has one.
+
+        :raises ValueError: if the owner is not a string.
+        """
+        if not isinstance(owner, str):
+            raise ValueError(f"the owner of a session must be a string, not {type(owner).__name__}")
+        return _cbor.dumps([*self.plain(), owner] if owner else self.plain())
 
     def plain(self) -> list[int]:
         """Return the four values as a list."""
         return [self.ttl_ms, self.max_sessions, self.window, self.reply_bytes]
-
-    @classmethod
-    def decode(cls, payload: bytes) -> SessionSettings:
-        """Read the payload of a SESSION entry.
-
-        :raises ValueError: if it is not one.
-        """
-        return cls.from_plain(_cbor.loads(payload))
 
     @classmethod
     def from_plain(cls, plain: Any) -> SessionSettings:
@@ -75,6 +72,22 @@ class SessionSettings:
         if not isinstance(plain, list) or len(plain) != 4 or not all(type(v) is int and v > 0 for v in plain):
             raise ValueError("session settings are four positive integers")
         return cls(*plain)
+
+
+def decode_registration(payload: bytes) -> tuple[SessionSettings, str]:
+    """Return the settings and the owner in the payload of a SESSION entry.
+
+    :raises ValueError: if it is not such a payload.
+    """
+    plain, owner = _split_owner(_cbor.loads(payload, max_items=_cbor.FEW_ITEMS))
+    return SessionSettings.from_plain(plain), owner
+
+
+def _split_owner(plain: Any) -> tuple[Any, str]:
+    """Separate a list of four values from the owner that may follow them."""
+    if isinstance(plain, list) and len(plain) == 5 and isinstance(plain[4], str):
+        return plain[:4], plain[4]
+    return plain, ""
 
 
 class _Kept(NamedTuple):
@@ -93,9 +106,10 @@ class _Session:
     command must not be taken for a new one.
     """
 
-    __slots__ = ("epoch", "floor", "last_ms", "replies")
+    __slots__ = ("epoch", "floor", "last_ms", "owner", "replies")
 
-    def __init__(self, last_ms: int, floor: int, replies: dict[int, _Kept], epoch: int) -> None:
+    def __init__(self, last_ms: int, floor: int, replies: dict[int, _Kept], epoch: int, owner: str) -> None:
+        self.owner = owner
         self.last_ms = last_ms
         self.floor = floor
         self.replies = replies
@@ -109,6 +123,8 @@ class SessionTable:
         self._settings = settings
         self._sessions: OrderedDict[int, _Session] = OrderedDict()
         """By last use, oldest first: times never fall along the log."""
+        self._owned: dict[str, OrderedDict[int, None]] = {}
+        """The sessions of each owner that has any, in the same order."""
         self._large: SortedSet[tuple[int, int, int, int]] = SortedSet()
         """The kept replies that are not small: size, negative index, session and sequence. The last is dropped first:
         the largest, and of several the oldest."""
@@ -123,9 +139,20 @@ class SessionTable:
 
         :raises ValueError: if the payload is not that of a SESSION entry.
         """
-        settings = self._settings = SessionSettings.decode(payload)
-        self._sessions[session] = _Session(elapsed_ms, 0, {}, self._epoch)
+        settings, owner = decode_registration(payload)
+        self._settings = settings
+        self._add(session, _Session(elapsed_ms, 0, {}, self._epoch, owner))
         self._remove_old(settings, elapsed_ms)
+
+    def _add(self, session: int, new: _Session) -> _Session:
+        self._sessions[session] = new
+        self._owned.setdefault(new.owner, OrderedDict())[session] = None
+        return new
+
+    def owner_of(self, session: int) -> str | None:
+        """Return the owner with which a session was registered, or None if there is no such session."""
+        known = self._sessions.get(session)
+        return None if known is None else known.owner
 
     def look_up(self, session: int, sequence: int, elapsed_ms: int, payload: bytes) -> bytes | ConsensusError | None:
         """Return None if a command is to be applied, or the reply if it was applied before.
@@ -141,6 +168,7 @@ class SessionTable:
         known = self._writable(session, known)
         known.last_ms = elapsed_ms
         self._sessions.move_to_end(session)
+        self._owned[known.owner].move_to_end(session)
         seen = known.replies.get(sequence)
         if seen is not None:
             if seen.digest != _digest(payload):
@@ -202,17 +230,31 @@ class SessionTable:
             if not self._sessions:
                 return
             session, oldest = next(iter(self._sessions.items()))
-            if oldest.last_ms + settings.ttl_ms >= elapsed_ms and len(self._sessions) <= settings.max_sessions:
-                return
-            del self._sessions[session]
-            for sequence, kept in oldest.replies.items():
-                self._discount(session, sequence, kept)
+            if oldest.last_ms + settings.ttl_ms >= elapsed_ms:
+                if len(self._sessions) <= settings.max_sessions:
+                    return
+                # An owner that registers sessions without end displaces only its own.
+                _, _, session = min(map(self._eviction_order, self._owned.values()))
+            self._remove(session)
+
+    def _eviction_order(self, owned: OrderedDict[int, None]) -> tuple[int, int, int]:
+        """Return a key that ends with an owner's longest idle session, and is least for the owner with the most."""
+        oldest = next(iter(owned))
+        return -len(owned), self._sessions[oldest].last_ms, oldest
+
+    def _remove(self, session: int) -> None:
+        removed = self._sessions.pop(session)
+        del self._owned[removed.owner][session]
+        if not self._owned[removed.owner]:
+            del self._owned[removed.owner]
+        for sequence, kept in removed.replies.items():
+            self._discount(session, sequence, kept)
 
     def _writable(self, session: int, known: _Session) -> _Session:
         """Return a session that may be changed: a copy, if a snapshot under way still refers to it."""
         if known.epoch == self._epoch:
             return known
-        copy = _Session(known.last_ms, known.floor, dict(known.replies), self._epoch)
+        copy = _Session(known.last_ms, known.floor, dict(known.replies), self._epoch, known.owner)
         self._sessions[session] = copy
         return copy
 
@@ -230,14 +272,14 @@ class SessionTable:
         size = 0
         for session, known in sessions:
             replies: list[Any] = []
-            row = [session, known.last_ms, known.floor, replies]
-            rows.append(row)
-            size += _ROW_OVERHEAD
+            owner = [known.owner] if known.owner else []
+            rows.append([session, known.last_ms, known.floor, replies, *owner])
+            size += _ROW_OVERHEAD + len(known.owner)
             for sequence, (digest, at, reply) in known.replies.items():
                 if size >= piece_bytes:
                     yield _cbor.dumps(rows)
                     replies = []
-                    rows, size = [[session, known.last_ms, known.floor, replies]], 0
+                    rows, size = [[session, known.last_ms, known.floor, replies, *owner]], 0
                 replies.append([sequence, digest, at, reply])
                 size += len(reply or b"") + _ROW_OVERHEAD
             if size >= piece_bytes:
@@ -273,10 +315,11 @@ class SessionLoader:
 
     @staticmethod
     def _add(table: SessionTable, row: Any) -> None:
+        row, owner = _split_owner(row)
         if not isinstance(row, list) or len(row) != 4 or not _are_counts(row[:3]) or not isinstance(row[3], list):
             raise ValueError("a session is not (id, last use, floor, replies)")
         session, last_ms, floor, replies = row
-        known = table._sessions.setdefault(session, _Session(last_ms, floor, {}, 0))
+        known = table._sessions.get(session) or table._add(session, _Session(last_ms, floor, {}, 0, owner))
         for reply in replies:
             if not isinstance(reply, list) or len(reply) != 4 or not _are_counts([reply[0], reply[2]]):
                 raise ValueError("a kept reply is not (sequence, digest, index, reply)")

@@ -339,7 +339,7 @@ class TokenTests(AccessCase):
         site = Site(client_resource(self.node, self.node.machine, self.clock, clients=self.clients))
 
         def connect(path: str, token: str) -> StringTransport:
-            channel: Any = site.buildProtocol(None)  # type: ignore[arg-type]  # it ignores the address
+            channel: Any = site.buildProtocol(None)
             channel.timeOut = None
             channel.makeConnection(transport := StringTransport())
             channel.dataReceived(

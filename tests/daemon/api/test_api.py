@@ -1,7 +1,9 @@
 """The client and admin interface over HTTP, against a node that does what the test says."""
 
 import inspect
+import itertools
 import json
+import tempfile
 import time
 from base64 import b64decode, b64encode
 from typing import Any
@@ -21,6 +23,7 @@ from tests.kits.fake_node import MAX_PROPOSAL, FakeNode
 from tests.kits.node_cluster import NodeCluster
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import make_sites
+from zlayer_consensus.daemon._clients import Client, Clients, Right
 from zlayer_consensus.daemon._descriptors import ConnectionLimits
 from zlayer_consensus.daemon._gc import CollectorStats
 from zlayer_consensus.daemon.api._resource import client_resource
@@ -957,6 +960,45 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(self.ask(self.leader, "GET", "/v1/kv/key").header("X-ZLayer-Version"), "1")
         reused = self.ask(self.follower, "PUT", "/v1/kv/key", b"y", headers)
         self.assertEqual((reused.status, reused.json["code"]), (409, "session_sequence_reused"))
+
+    def with_clients(self, *names: str) -> list[dict[str, str]]:
+        """Let the nodes ask for tokens; return the headers of each client."""
+        clients = Clients()
+        for name in names:
+            file = self.enterContext(tempfile.NamedTemporaryFile(buffering=0))
+            file.write(name.encode() * 16)
+            clients.add(Client(name, dict.fromkeys(Right, (b"",))), file.name)
+        for node_id, node in self.cluster.nodes.items():
+            self.http[node_id] = StubTreq(client_resource(node, node.machine, self.cluster.clock, clients=clients))
+        return [{**JSON, "Authorization": f"Bearer {name * 16}"} for name in names]
+
+    def test_a_session_belongs_to_its_client(self) -> None:
+        """A high sequence from another client would move the window past all of the owner's writes."""
+        owner, other = self.with_clients("owner", "other")
+        session = self.ask(self.follower, "POST", "/v1/sessions", b"{}", owner).json["session"]
+        txn = json.dumps({"success": [{"op": "delete", "key": b64(b"key")}]}).encode()
+        for node_id, guess in itertools.product((self.follower, self.leader), (session, session + 1)):
+            stolen = {**other, "X-ZLayer-Session": str(guess), "X-ZLayer-Sequence": "1000000"}
+            for method, path, body in (
+                ("PUT", "/v1/kv/key", b"x"),
+                ("DELETE", "/v1/kv/key", b""),
+                ("POST", "/v1/txn", txn),
+                ("POST", "/v1/compact", b'{"revision": 1}'),
+            ):
+                self.assertEqual(self.ask(node_id, method, path, body, stolen).json["code"], "session_expired")
+        self.assertEqual(self.cluster.nodes[self.leader].metrics().last.index, session)
+        own = {**owner, "X-ZLayer-Session": str(session), "X-ZLayer-Sequence": "1"}
+        for node_id in (self.follower, self.leader):
+            self.assertEqual(self.ask(node_id, "PUT", "/v1/kv/key", b"x", own).json["version"], 1)
+
+    def test_a_session_works_at_a_node_that_has_not_heard_of_it(self) -> None:
+        [owner] = self.with_clients("owner")
+        link = self.cluster.address(self.leader), self.cluster.address(self.follower)
+        self.cluster.network.clog(*link)
+        session = self.ask(self.leader, "POST", "/v1/sessions", b"{}", owner).json["session"]
+        self.cluster.clock.callLater(0.2, self.cluster.network.unclog, *link)
+        own = {**owner, "X-ZLayer-Session": str(session), "X-ZLayer-Sequence": "1"}
+        self.assertEqual(self.ask(self.follower, "PUT", "/v1/kv/key", b"x", own).status, 200)
 
     def test_members(self) -> None:
         """Asked at a follower, a fourth node becomes learner and voter, and the first one leaves."""

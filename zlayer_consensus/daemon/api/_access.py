@@ -24,7 +24,7 @@ from ._paths import EVENTS, kind_of
 __all__ = [
     "Gate",
     "Visitor",
-    "client_name",
+    "client_of",
     "clients_only",
     "may",
     "need",
@@ -185,10 +185,10 @@ def may(request: Any, right: Right) -> bool:
     return visitor.client.may(right)
 
 
-def client_name(request: Any) -> str:
-    """Return the name of a request's client."""
+def client_of(request: Any) -> Client:
+    """Return the client of a request."""
     visitor: Visitor = request.getComponent(Visitor)
-    return visitor.client.name
+    return visitor.client
 
 
 def _certified(transport: Any) -> str:

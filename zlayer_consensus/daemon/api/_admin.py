@@ -16,7 +16,7 @@ from ...network import LimitedSite
 from .._backups import ScheduledBackups
 from .._clients import Clients, Right
 from .._gc import CollectorStats
-from ._access import may
+from ._access import client_of, may
 from ._http import ApiError, Options, bad, integer_field, invalid_field, json_fields, read_json, reply_json
 from ._surroundings import Surroundings
 
@@ -231,7 +231,7 @@ class AdminApi:
         """Serve ``POST /v1/sessions``."""
         keywords = _keywords(request)
         json_fields(read_json(request, optional=True), "", ())
-        session = await self._node.register_session(**keywords)
+        session = await self._node.register_session(owner=client_of(request).name, **keywords)
         return reply_json(request, {"session": session})
 
 

@@ -10,7 +10,7 @@ from urllib.parse import unquote_to_bytes
 from twisted.internet.defer import Deferred
 from twisted.web.iweb import IRequest
 
-from ...errors import DeadlineExceeded, DomainError
+from ...errors import DeadlineExceeded, DomainError, SessionExpired
 from ...kv import (
     Compact,
     Delete,
@@ -27,8 +27,8 @@ from ...kv import (
 from ...kv import RangeResult as _RangeResult
 from ...network import Head, HttpAnswer, header_lines
 from ...node import Applied
-from .._clients import Right
-from ._access import Visitor, need
+from .._clients import ANYBODY, Client, Right
+from ._access import Visitor, client_of, need
 from ._http import (
     ApiError,
     Options,
@@ -129,12 +129,37 @@ class KeyValueApi:
             raise ApiError(405, "method_not_allowed", "a key is read, put or deleted", {b"allow": _ALLOWED})
         visitor.need(Right.WRITE, key, key + b"\0")
         keywords = write_options(head)
-        waiting: Deferred[Applied]
         if method == b"PUT":
-            waiting = self._node.propose_with_index(encode(Put(key, value)), **keywords)
-            return waiting.addCallback(_show_put)
-        waiting = self._node.propose_with_index(encode(Delete(key)), **keywords, frees_space=True)
-        return waiting.addCallback(_show_delete)
+            return self._propose(visitor.client, encode(Put(key, value)), keywords).addCallback(_show_put)
+        keywords["frees_space"] = True
+        return self._propose(visitor.client, encode(Delete(key)), keywords).addCallback(_show_delete)
+
+    def _propose(self, client: Client, command: bytes, keywords: dict[str, Any]) -> Deferred[Applied]:
+        """Propose a command, unless it is in another client's session. That is refused like one that does not exist.
+
+        :param keywords: for ``propose``.
+        """
+        waiting: Deferred[Applied]
+        if "session" not in keywords or client is ANYBODY:
+            waiting = self._node.propose_with_index(command, **keywords)
+            return waiting
+        session, timeout = keywords["session"], keywords.get("timeout")
+        began, waited = self._clock.seconds(), False
+
+        def propose(owner: str | None) -> Any:
+            if owner != client.name:
+                raise SessionExpired(session)
+            if waited:  # the timeout is for both steps together
+                seconds = timeout or self._read_timeout
+                keywords["timeout"] = began + seconds - self._clock.seconds()
+                if keywords["timeout"] <= 0:
+                    raise DeadlineExceeded("the check of the session", seconds)
+            return self._node.propose_with_index(command, **keywords)
+
+        checking = self._node.session_owner(session, timeout=timeout, forward=keywords.get("forward"))
+        waited = not checking.called
+        waiting = checking.addCallback(propose)
+        return waiting
 
     def _get(self, head: Head, key: bytes) -> Deferred[HttpAnswer]:
         if not key:
@@ -208,7 +233,7 @@ class KeyValueApi:
         keywords = write_options(Head.of(request))
         txn = parse_txn(read_json(request))
         _check_rights(request, txn)
-        applied = await self._node.propose_with_index(encode(txn), **keywords, frees_space=frees_space(txn))
+        applied = await self._propose(client_of(request), encode(txn), keywords | {"frees_space": frees_space(txn)})
         result: Any = decode_result(applied.result)
         headers = {
             b"x-zlayer-revision": b"%d" % result.revision,
@@ -221,7 +246,7 @@ class KeyValueApi:
         keywords = write_options(Head.of(request))
         body = json_fields(read_json(request), "the body", ("revision",))
         command = Compact(integer_field(body["revision"], "revision", 1))
-        applied = await self._node.propose_with_index(encode(command), **keywords, frees_space=True)
+        applied = await self._propose(client_of(request), encode(command), keywords | {"frees_space": True})
         result: Any = decode_result(applied.result)
         value = {"revision": result.revision, "compacted_revision": result.compacted}
         return reply_json(request, value, headers={b"x-zlayer-index": b"%d" % applied.index})
