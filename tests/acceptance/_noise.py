@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from typing import Any
 
 from zlayer_consensus.node._probe import LoopProbe
@@ -70,7 +69,7 @@ def main() -> None:
             found = last.metrics()
             assert found is not None
             print(f"{found.longest * 1000:.1f}", flush=True)
-        probe = LoopProbe(clock, time.perf_counter, None, _INTERVAL)
+        probe = LoopProbe(clock, None, _INTERVAL)
         probe.start()
         probes.append(probe)
 

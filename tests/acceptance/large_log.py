@@ -37,6 +37,7 @@ MEGABYTES = 150
 UNSEALED_SECONDS = 2.0
 """Within which a million entries that no seal describes have to be opened."""
 _BATCH = 10_000
+_ELAPSED_MS = 3_600_000
 _RECORD = 300
 """Entries of one write, as many as travel in one message."""
 
@@ -55,9 +56,7 @@ def fill(log: FileLogStore, start: RecoveredState, entries: int, batch: int = _B
     command = int(EntryKind.COMMAND)
     while index < last:
         count = min(batch, last - index)
-        made = [
-            Entry.make(index + n, term, command, payload, elapsed_ms=start.elapsed_ms + 1) for n in range(1, count + 1)
-        ]
+        made = [Entry.make(index + n, term, command, payload, elapsed_ms=_ELAPSED_MS) for n in range(1, count + 1)]
         index += count
         outcome(log.write(LogWrite(entries=tuple(made), hard_state=HardState(term, start.hard_state.voted_for, index))))
     total.count, total.length = entries, entries * (ENTRY_BYTES - 2)
@@ -77,7 +76,7 @@ def fill_stopped(directory: str, entries: int, segment_bytes: int) -> tuple[int,
     store = FileStateMachine(directory, total, executor=executor)
     outcome(store.open())
     last = Entry.make(start.last.index + entries, start.hard_state.term, EntryKind.COMMAND).id
-    point = SnapshotPoint(last, Membership.decode(start.configs[-1].payload), elapsed_ms=start.elapsed_ms + 1)
+    point = SnapshotPoint(last, Membership.decode(start.configs[-1].payload), elapsed_ms=_ELAPSED_MS)
     writer = store.writer(point)
     for chunk in [*SessionTable().snapshot(), *total.snapshot()]:
         outcome(writer.write(chunk))
@@ -93,9 +92,9 @@ def open_unsealed(directory: str, entries: int) -> float:
         return FileLogStore(directory, 1, executor=InlineExecutor(), segment_bytes=max(1 << 20, 256 * entries))
 
     log = store()
-    start = outcome(log.open())
+    outcome(log.open())
     outcome(log.write(LogWrite(hard_state=HardState(1, 1, 0))))
-    fill(log, RecoveredState(HardState(1, 1, 0), elapsed_ms=start.elapsed_ms), entries, batch=_RECORD)
+    fill(log, RecoveredState(HardState(1, 1, 0)), entries, batch=_RECORD)
     outcome(log.close())
     seconds = []
     for _ in range(3):

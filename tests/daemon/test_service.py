@@ -25,9 +25,10 @@ from twisted.web.test.requesthelper import DummyRequest
 
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus import errors
+from zlayer_consensus._clock import monotonic_source
 from zlayer_consensus.daemon._application import Application
 from zlayer_consensus.daemon._assembly import Recovering
-from zlayer_consensus.daemon._clock import install_monotonic_clock, monotonic_source
+from zlayer_consensus.daemon._clock import install_monotonic_clock
 from zlayer_consensus.daemon._config import ConfigFileError
 from zlayer_consensus.daemon._exit import ProcessExit, explain
 from zlayer_consensus.daemon._gc import CollectorStats, collect_periodically, tune_collector

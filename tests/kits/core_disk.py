@@ -44,10 +44,9 @@ def recovered_state(
         last=entries[-1].id if entries else purged,
         terms=tuple((next(run).index, term) for term, run in groupby(entries, lambda entry: entry.term)),
         configs=tuple(e for e in entries if e.kind == EntryKind.CONFIG) if configs is None else tuple(configs),
-        tail=tuple(tail),
+        tail=tuple(tail or entries[-1:]),
         snapshot=snapshot,
         applied=max(applied, snapshot.last.index if snapshot else 0),
-        elapsed_ms=max([snapshot.elapsed_ms if snapshot else 0, *(entry.elapsed_ms for entry in entries)]),
         repair=repair,
     )
 

@@ -640,7 +640,7 @@ class DocumentationTests(SynchronousTestCase):
         lives = Life(2, bytes.fromhex("5d0f93a1c2b4e687a9140be8d37c6f25")), Life(1, bytes.fromhex("7be20c4195d3a86f"))
         envelope = Envelope(bytes.fromhex("6a1f0c7e53d84b0e9b1d2f60c4a89e11"), 1, node_1, 2, node_2, *lives)
         for _, body in (
-            encode_request(envelope, HeartbeatRequest(3, 17, 42, 86_400_000), 7),
+            encode_request(envelope, HeartbeatRequest(3, 17, 42), 7),
             encode_reply(envelope, HeartbeatReply(3, 42, 17, 16), 7),
         ):
             self.assertIn(body.hex(), self.page.replace("\n   ", ""))

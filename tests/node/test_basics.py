@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any, ClassVar
 
 from twisted.application.service import IService, MultiService
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
@@ -20,7 +23,8 @@ from zlayer_consensus.errors import (
     ProposalTooLarge,
 )
 from zlayer_consensus.network import IRaftService
-from zlayer_consensus.node import Applied
+from zlayer_consensus.node import Applied, ConsensusNode
+from zlayer_consensus.storage import MemLogStore
 
 from ..kits.node_cluster import START_OF_TIME, NodeCluster, NodeTestCase
 
@@ -324,3 +328,36 @@ class ClockTests(NodeTestCase):
         passed = [later - earlier for earlier, later in pairwise(elapsed)]
         self.assertEqual([10, 10, 10], [round(each / 1000) for each in passed])
         self.assertEqual((self.cluster.leader(), self.lead.metrics().term), (self.lead, term))
+
+    def test_a_lease_does_not_end_early_after_a_restart_and_a_transfer(self) -> None:
+        cluster, node_id = self.cluster, self.lead.node_id
+        cluster.run(120.0, step=0.1)
+        cluster.crash(node_id)
+        restarted = cluster.make(node_id)
+        cluster.result(cluster.leader().transfer_leadership(node_id))
+        began = cluster.clock.seconds()
+        granted_ms = cluster.result(restarted.propose(["time"]))[2]
+        cluster.result(restarted.transfer_leadership())
+        now_ms = cluster.result(cluster.leader().propose(["time"]))[2]
+        self.assertLessEqual(now_ms - granted_ms, (cluster.clock.seconds() - began) * 1000 + 1)
+
+    def test_an_embedded_node_does_not_measure_with_the_wall_clock_of_its_reactor(self) -> None:
+        wall = Clock()
+        self.patch(time, "time", wall.seconds)
+        reactor: Any = SimpleNamespace(seconds=time.time, callLater=wall.callLater)
+        node = ConsensusNode(
+            node_id=9,
+            address="node9:7000",
+            log_store=MemLogStore(9),
+            state_machine=self.cluster.make_machine(),
+            network=self.cluster.network.endpoint("node9:7000"),
+            clock=reactor,
+        )
+        self.successResultOf(node.start())
+        _ = node.bootstrap()
+        wall.pump([0.1] * 1000)
+        proposal = node.propose(["time"])
+        wall.pump([0.1] * 3)
+        self.assertLess(self.successResultOf(proposal)[2], 90_000)
+        _ = node.shutdown()
+        wall.pump([1.0] * 10)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from types import SimpleNamespace
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -18,7 +19,7 @@ from ..kits.node_cluster import NodeCluster
 class ProbeTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
-        self.probe = LoopProbe(self.clock, self.clock.seconds, None, 0.5)
+        self.probe = LoopProbe(self.clock, None, 0.5)
         self.probe.start()
 
     def metrics(self) -> LoopMetrics:
@@ -48,7 +49,8 @@ class ProbeTests(SynchronousTestCase):
 
     def test_a_clock_that_is_ahead_of_the_reactors(self) -> None:
         """The call may come too soon by the other clock; that is no delay."""
-        probe = LoopProbe(self.clock, lambda: self.clock.seconds() / 2, None, 0.5)
+        slow: Any = SimpleNamespace(callLater=self.clock.callLater, seconds=lambda: self.clock.seconds() / 2)
+        probe = LoopProbe(slow, None, 0.5)
         probe.start()
         self.clock.pump([0.5] * 4)
         self.assertEqual(probe.metrics(), LoopMetrics(0.5, 0.0, 0.0, 0))
@@ -57,7 +59,7 @@ class ProbeTests(SynchronousTestCase):
     def test_own_work(self) -> None:
         """What the loop's thread did itself, from one look to the next, however long that took."""
         spent = iter([7.0, 7.25, 7.75, 7.78125])
-        probe = LoopProbe(self.clock, self.clock.seconds, lambda: next(spent), 0.5)
+        probe = LoopProbe(self.clock, lambda: next(spent), 0.5)
         self.clock.advance(3.0)
         probe.start()
         for seconds in (0.5, 10.0, 0.5):
@@ -68,7 +70,7 @@ class ProbeTests(SynchronousTestCase):
     def idle_then(self, *looks: tuple[float, float]) -> tuple[LoopProbe, list[float]]:
         """Probe a loop that is idle at first; return the seconds for which the probe waits before each of the looks."""
         spent = 0.0
-        probe = LoopProbe(self.clock, self.clock.seconds, lambda: spent, 0.02)
+        probe = LoopProbe(self.clock, lambda: spent, 0.02)
         self.probe.stop()
         probe.start()
         self.clock.advance(0.02)
@@ -108,7 +110,7 @@ class ProbeTests(SynchronousTestCase):
     def test_off(self) -> None:
         """With an interval of 0 there is nothing, not even a timer."""
         clock = Clock()
-        probe = LoopProbe(clock, clock.seconds, None, 0.0)
+        probe = LoopProbe(clock, None, 0.0)
         probe.start()
         self.assertEqual(clock.getDelayedCalls(), [])
         self.assertIsNone(probe.metrics())
@@ -131,7 +133,7 @@ class ReactorTests(TestCase):
         from twisted.internet import reactor
 
         clock: Any = reactor
-        probe = LoopProbe(clock, time.perf_counter, time.thread_time, 0.005)
+        probe = LoopProbe(clock, time.thread_time, 0.005)
         probe.start()
         self.addCleanup(probe.stop)
         end = time.perf_counter() + 0.08

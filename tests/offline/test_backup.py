@@ -178,7 +178,9 @@ class RestoreTests(SynchronousTestCase):
         for each in self.members:
             start, log, machine = self.start(self.disk.crash("none"), each.node_id)
             self.assertEqual((POINT.last, POINT.last, 70), (start.last, start.purged, start.applied))
-            self.assertEqual((HardState(4, 0, 70), 9000), (start.hard_state, start.elapsed_ms))
+            self.assertEqual(
+                (HardState(4, 0, 70), 9000), (start.hard_state, start.snapshot and start.snapshot.elapsed_ms)
+            )
             identity = log.identity
             self.assertEqual(
                 (cluster, self.origin, b"", ()), (identity.cluster_id, identity.origin, b"", identity.former)

@@ -107,6 +107,17 @@ class PlanTests(SynchronousTestCase):
         self.assertEqual(1, plan_for(one, make(2, (1, 39), commit=39)).base)
         self.assertEqual(2, plan_for(one, make(2, (1, 40), commit=25)).base)
 
+    def test_the_cluster_time_continues_from_the_last_entry_that_is_kept(self) -> None:
+        """Neither from an entry that the base has truncated, nor from one that the recovery discards."""
+        base, other = make(1, (1, 20), commit=20), make(2, (1, 20), commit=20)
+        for node in (base, other):
+            with log_on(node.disk, node_id=node.node_id) as (log, _):
+                result(log.write(LogWrite(entries=(Entry.make(21, 1, EntryKind.NOOP, elapsed_ms=1 << 40),))))
+        with log_on(base.disk, node_id=1) as (log, _):
+            kept = Entry.make(21, 2, EntryKind.NOOP, elapsed_ms=700)
+            result(log.write(LogWrite(truncate_after=20, entries=(kept,), hard_state=HardState(2, 2, 20))))
+        self.assertEqual([700, 700], [each.elapsed_ms for each in plan_for(base, other).entries])
+
     def test_the_base_has_all_that_is_known_as_committed(self) -> None:
         """Figure 8: a later term can be that of a leader whom no majority has followed since (H-20)."""
         knows = make(1, (1, 20), (2, 30), commit=30)

@@ -7,65 +7,74 @@ from unittest import TestCase
 from tests.kits.core_cluster import Cluster, Node
 from tests.kits.core_scripts import led
 from zlayer_consensus.errors import InvalidMessage
-from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, HeartbeatRequest
+from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, NewEntry
 
 LONG = 60.0
 YEAR_MS = 365 * 86_400_000
 CENTURIES_MS = 300 * YEAR_MS
 
 
+def record(node: Node) -> float:
+    """Have a leader append an entry; return its cluster time in seconds."""
+    node.input("propose", [NewEntry(b"x", frees=True)], 0)
+    return node.core.elapsed_ms / 1000
+
+
 class PassingTests(TestCase):
     def passed(self, c: Cluster, node: Node, seconds: float) -> float:
-        """Let time pass; return how much of it the node has counted."""
-        before = node.core.elapsed_ms
+        """Let time pass between two entries; return how much of it the leader has counted."""
+        before = record(node)
         c.advance(seconds)
-        return (node.core.elapsed_ms - before) / 1000
+        return record(node) - before
 
-    def assert_beat(self, seconds: float, passed: float) -> None:
-        """It moves with the heartbeats, so it may be one of them behind."""
-        self.assertTrue(seconds - 0.201 <= passed <= seconds + 0.201, passed)
+    def assert_passes(self, c: Cluster, node: Node) -> None:
+        self.assertAlmostEqual(LONG, self.passed(c, node, LONG), delta=0.0011)
 
     def test_it_passes_while_a_majority_confirms_the_leader(self) -> None:
         for size in (1, 2, 3):
-            c, lead = led(size)
-            self.assert_beat(60.0, self.passed(c, lead, 60.0))
+            self.assert_passes(*led(size))
 
     def test_it_passes_with_a_minority_down(self) -> None:
         c, lead = led()
         c[3].crash()
-        self.assert_beat(60.0, self.passed(c, lead, 60.0))
+        self.assert_passes(c, lead)
 
-    def test_many_reads_do_not_slow_it_down(self) -> None:
-        """Each read has a heartbeat round of its own, and many of them come within a millisecond."""
-        c, lead = led()
-        before = lead.core.elapsed_ms
-        for number in range(5000):
+    def test_fractions_of_a_millisecond_add_up(self) -> None:
+        c, lead = led(1)
+        before = record(lead)
+        for _ in range(500):
             c.now += 0.0002
-            lead.input("read", number)
-            c.settle()
-        self.assert_beat(1.0, (lead.core.elapsed_ms - before) / 1000)
+            lead.write(b"x")
+        self.assertAlmostEqual(0.1, record(lead) - before, delta=0.0011)
+
+    def test_time_from_before_an_entry_is_not_added_after_it(self) -> None:
+        """The acknowledgements of a heartbeat round arrive only after the first entry was appended."""
+        c, lead = led()
+        lead.input("heartbeat")
+        c.sleep(1.0)
+        first = record(lead)
+        c.settle()
+        self.assertEqual(first, record(lead))
 
     def test_it_stands_still_without_a_majority(self) -> None:
-        c, _ = led()
+        c, lead = led()
+        before = record(lead)
+        c.settle()
         c.cut()
-        nodes = list(c.nodes.values())
-        before = max(node.core.elapsed_ms for node in nodes)
         c.advance(LONG)
-        self.assertEqual(before, max(node.core.elapsed_ms for node in nodes))
         c.heal()
         c.advance(10.0)
-        self.assertLessEqual(c.leader().core.elapsed_ms, before + 10_000)
+        self.assertLessEqual(record(c.leader()), before + 10.0)
 
     def test_a_machine_that_was_suspended_or_a_clock_that_leaps_adds_one_election_timeout_at_most(self) -> None:
         for size in (1, 3):
             c, lead = led(size)
-            before = lead.core.elapsed_ms
-            c.sleep(7200.0)
-            lead.input("tick")
+            before = record(lead)
             c.settle()
-            c.leader().input("heartbeat") if size == 1 else c.advance(5.0)
-            most = c.config.election_timeout_max_ms + (0 if size == 1 else 5000)
-            self.assertLessEqual(c.leader().core.elapsed_ms - before, most)
+            lead.input("heartbeat")
+            c.sleep(7200.0)
+            c.settle()
+            self.assertLessEqual(record(lead) - before, c.config.election_timeout_max)
 
     def test_it_stands_still_while_nothing_gets_committed(self) -> None:
         """Heartbeats need no disk. A session that cannot write because the disks hang must not expire."""
@@ -73,24 +82,22 @@ class PassingTests(TestCase):
             c, lead = led(size)
             for node in c.nodes.values():
                 node.hold_disk = True
-            lead.propose(b"waits")
-            passed = self.passed(c, lead, LONG)
-            self.assertLessEqual(passed, c.config.election_timeout_max + 0.4)
+            self.assertLessEqual(self.passed(c, lead, LONG), c.config.election_timeout_max + 0.001)
             for node in c.nodes.values():
                 node.hold_disk = False
             c.advance(5.0)
-            self.assert_beat(60.0, self.passed(c, c.leader(), 60.0))
+            self.assert_passes(c, c.leader())
 
     def test_it_stands_still_while_full_disks_keep_clients_from_writing(self) -> None:
-        c, lead = led()
+        c, _ = led()
         for node in c.nodes.values():
             node.input("space", True)
         c.advance(1.0)
-        self.assertEqual(0.0, self.passed(c, lead, LONG))
+        self.assertEqual(0.0, self.passed(c, c.leader(), LONG))
         for node in c.nodes.values():
             node.input("space", False)
         c.advance(1.0)
-        self.assert_beat(60.0, self.passed(c, lead, 60.0))
+        self.assert_passes(c, c.leader())
 
 
 class LogTests(TestCase):
@@ -108,17 +115,18 @@ class LogTests(TestCase):
         commands = [entry for entry in c[2].machine if entry.kind == EntryKind.COMMAND]
         self.assertEqual([1_000_000, CENTURIES_MS, 5], [entry.time_ms for entry in commands])
 
-    def test_a_new_leader_goes_on_from_what_it_heard(self) -> None:
-        """Nothing was proposed for ten minutes, so no log tells of it."""
+    def test_a_new_leader_does_not_add_an_idle_period_that_the_log_does_not_have(self) -> None:
+        """Otherwise a lease that the restarted leader has granted ends as soon as another member leads."""
         c, lead = led()
-        c.advance(LONG)
-        before = lead.core.elapsed_ms
-        lead.crash()
-        c.advance(10.0)
-        after = c.leader()
-        after.write(b"x")
-        self.assertNotEqual(1, after.id)
-        self.assertTrue(before - 201 <= self.elapsed(after)[0] <= before + 10_000)
+        c.advance(120.0)
+        lead.restart()
+        c.elect(1)
+        granted, at = record(lead), c.now
+        c.settle()
+        lead.input("transfer", "transfer", 2)
+        c.settle()
+        self.assertLessEqual(record(c[2]) - granted, c.now - at + 0.001)
+        self.assertEqual(2, c.leader().id)
 
     def test_after_a_restart_of_all_it_goes_on_from_what_is_stored(self) -> None:
         c, lead = led()
@@ -151,45 +159,43 @@ class LogTests(TestCase):
         self.assertEqual(point.elapsed_ms, c[3].core.elapsed_ms)
 
 
-class GarbageTests(TestCase):
-    """What a peer says is bounded: time that cannot have passed would end all that ever expires."""
+class RangeTests(TestCase):
+    def append(self, lead: Node, term: int, elapsed_ms: int) -> AppendRequest:
+        """Return an append of one more entry."""
+        last = lead.core.last
+        entry = Entry.make(last.index + 1, term, EntryKind.COMMAND, b"", elapsed_ms=elapsed_ms)
+        return AppendRequest(term, 99, 0, last, (entry,), 0)
 
-    def test_a_heartbeat_with_an_absurd_time_moves_nothing(self) -> None:
+    def test_a_time_that_would_overflow_is_refused_without_effect(self) -> None:
         c, lead = led()
-        known = c[2].core.elapsed_ms
-        for elapsed_ms in (known + 3 * YEAR_MS, CENTURIES_MS, (1 << 64) - 1):
-            c.ask(2, 1, HeartbeatRequest(lead.core.term, 0, 1, elapsed_ms))
-        self.assertEqual(known, c[2].core.elapsed_ms)
+        before = c[2].core.elapsed_ms, c[2].core.last
+        with self.assertRaises(InvalidMessage):
+            c[2].input("request", 0, 1, self.append(lead, lead.core.term, 1 << 62))
+        self.assertEqual(before, (c[2].core.elapsed_ms, c[2].core.last))
 
-    def test_an_entry_with_an_absurd_time_is_refused_without_effect(self) -> None:
+    def test_an_old_cluster_fills_a_member_that_lacks_its_entries(self) -> None:
         c, lead = led()
-        known, last = c[2].core.elapsed_ms, c[2].core.last
-        for elapsed_ms in (known + 3 * YEAR_MS, CENTURIES_MS, (1 << 64) - 1):
-            with self.assertRaises(InvalidMessage):
-                c[2].input("request", 0, 1, self.append(lead, elapsed_ms, known))
-        self.assertEqual((known, last), (c[2].core.elapsed_ms, c[2].core.last))
+        c[3].crash()
+        assert lead.core._s.leader is not None
+        lead.core._s.leader.counted += CENTURIES_MS / 1000
+        lead.write(b"x")
+        lead.write(b"y")
+        lead.input("transfer", "transfer", 2)
+        c.settle()
+        c[3].start()
+        c.advance(1.0)
+        self.assertEqual([b"x", b"y"], c[3].commands)
 
-    def test_who_was_away_takes_what_is_in_the_log(self) -> None:
-        """However much it is in all: a cluster may get old, and a new member begins with nothing."""
+    def test_the_time_of_truncated_entries_is_forgotten(self) -> None:
         c, lead = led()
-        times = [number * YEAR_MS for number in range(1, 301)]
-        c.ask(2, 1, self.append(lead, *times))
-        self.assertEqual(times[-1], c[2].core.elapsed_ms)
-        c.ask(2, 1, HeartbeatRequest(lead.core.term, 0, 1, times[-1] + 1000))
-        self.assertEqual(times[-1] + 1000, c[2].core.elapsed_ms)
-
-    def append(self, lead: Node, *times: int) -> AppendRequest:
-        """Return an append of one more entry for each of these times."""
-        last, term = lead.core.last, lead.core.term
-        entries = tuple(
-            Entry.make(index, term, EntryKind.COMMAND, b"", elapsed_ms=elapsed_ms)
-            for index, elapsed_ms in enumerate(times, last.index + 1)
-        )
-        return AppendRequest(term, 99, 0, last, entries, 0)
-
-    def test_an_older_leader_moves_nothing(self) -> None:
-        c, lead = led()
-        known = c[2].core.elapsed_ms
-        c.elect(3)
-        c.ask(2, 1, HeartbeatRequest(lead.core.term - 1, 0, 1, known + 1_000_000))
-        self.assertLess(c[2].core.elapsed_ms, known + 10_000)
+        c.ask(3, 1, self.append(lead, lead.core.term, CENTURIES_MS))
+        c[3].crash()
+        lead.input("transfer", "transfer", 2)
+        c.settle()
+        c[3].start()
+        c.advance(1.0)
+        c[2].input("transfer", "transfer", 3)
+        c.settle()
+        c[3].write(b"x")
+        self.assertEqual([b"x"], c[3].commands)
+        self.assertLess(c[3].core.elapsed_ms, 60_000)

@@ -204,10 +204,10 @@ class ClaimTests(TestCase):
         self.assertEqual(c[3].core.last, last)
 
     def test_the_time_of_a_stranger(self) -> None:
-        """Two years in one heartbeat would end all client sessions."""
+        """Its entries are truncated when a member leads the term, and their cluster time goes with them."""
         c = self.c
-        before = c[2].core.elapsed_ms
-        c.ask(2, STRANGER, HeartbeatRequest(2, 0, 1, elapsed_ms=1 << 35))
-        self.assertEqual(c[2].core.elapsed_ms, before)
-        c.ask(2, 3, HeartbeatRequest(3, 0, 1, elapsed_ms=before + 5))
-        self.assertEqual(c[2].core.elapsed_ms, before + 5)
+        last, before = c[3].core.last, c[3].core.elapsed_ms
+        forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, elapsed_ms=1 << 50)
+        c.ask(3, STRANGER, AppendRequest(2, 1, 0, last, (forged,), 0))
+        c.ask(3, 2, HeartbeatRequest(2, 0, 1))
+        self.assertEqual((c[3].core.last, c[3].core.elapsed_ms), (last, before))

@@ -59,7 +59,7 @@ class OwnLogStoreContract(LogStoreContract):
         store = await self.holding(log, hard_state=HardState(2, 3, 4))
         _, start = await self.reopened(store)
         terms = ((1, 1), (4, 2))
-        expected = RecoveredState(HardState(2, 3, 4), NO_LOG, log[-1].id, terms, (config,), log, elapsed_ms=10)
+        expected = RecoveredState(HardState(2, 3, 4), NO_LOG, log[-1].id, terms, (config,), log)
         self.assertEqual(start, expected)
 
     @contract_test

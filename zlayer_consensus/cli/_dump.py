@@ -287,7 +287,6 @@ def _seal(payload: bytes) -> Item:
         "first": seal.first,
         "last": seal.last,
         "last_term": seal.last_term,
-        "elapsed_ms": seal.elapsed_ms,
         "points": len(seal.points),
         "terms": [list(run) for run in seal.terms],
         "configs": list(seal.configs),
@@ -315,7 +314,6 @@ def segment_fields(each: SegmentFile, name: str) -> dict[str, Any]:
         "vote": header.state.voted_for,
         "commit": header.state.commit,
         "committed": header.committed,
-        "elapsed_ms": header.elapsed_ms,
         "chain": f"{header.chain:08x}",
     }
 

@@ -174,7 +174,7 @@ def _log(directory: DataDirectory, out: Output, index: LogIndex) -> StorageCorru
         "terms": [list(run) for run in runs],
         "first_time_ms": oldest.time_ms if oldest else None,
         "last_time_ms": newest.time_ms if newest else None,
-        "elapsed_ms": index.elapsed_ms,
+        "elapsed_ms": newest.elapsed_ms if newest else None,
     }
     if out.as_json:
         out.put("log", fields)
@@ -184,7 +184,7 @@ def _log(directory: DataDirectory, out: Output, index: LogIndex) -> StorageCorru
     out.text(f"  purged     up to {index.purged.index} (term {index.purged.term})")
     if oldest and newest:
         out.text(f"  time       {at_time(oldest.time_ms)} to {at_time(newest.time_ms)}")
-    out.text(f"  elapsed    {passed(index.elapsed_ms)} since the cluster began")
+        out.text(f"  elapsed    {passed(newest.elapsed_ms)} since the cluster began")
     shown = ", ".join(f"{term} from {begin}" for begin, term in runs[-_RUNS_SHOWN:])
     if shown:
         earlier = f" (and {len(runs) - _RUNS_SHOWN} earlier)" if len(runs) > _RUNS_SHOWN else ""

@@ -85,7 +85,6 @@ def build_node(
         types=application.types,
         wall_clock=time.time,
         # Unlike the reactor's clock, this one stops while the machine is suspended, which is no delay of the loop.
-        loop_clock=time.perf_counter,
         loop_work=loop_work,
     )
 

@@ -371,9 +371,7 @@ _ENDPOINTS = (
     Endpoint(
         "heartbeat",
         "control",
-        _schema(
-            HeartbeatRequest, term=_TERM, commit=_INDEX, round=U64, elapsed_ms=U64, repaired=_REPAIR, distrusted=_BOOL
-        ),
+        _schema(HeartbeatRequest, term=_TERM, commit=_INDEX, round=U64, repaired=_REPAIR, distrusted=_BOOL),
         _schema(
             HeartbeatReply,
             term=_TERM_OR_0,

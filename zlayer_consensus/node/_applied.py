@@ -97,7 +97,7 @@ async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, sta
     state.replacing = False
     state.sessions = loader.table
     state.term, state.index = point.last
-    state.time_ms, state.elapsed_ms = point.time_ms, max(state.elapsed_ms, point.elapsed_ms)
+    state.time_ms, state.elapsed_ms = point.time_ms, point.elapsed_ms
     return point
 
 

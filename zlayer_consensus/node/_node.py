@@ -9,9 +9,11 @@ from typing import Any, Protocol, TypeVar
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, DeferredList, fail, maybeDeferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from zope.interface import implementer
 
+from .._clock import monotonic
 from ..admission import Turns
 from ..config import ConsensusConfig
 from ..errors import ConsensusError, NodeRemoved, NodeStopped
@@ -70,14 +72,13 @@ class ConsensusNode(Service):
     :param state_machine: stores snapshots, and has the application's state machine. The node opens and closes it.
     :param network: calls the peers. The node stops it. Calls from peers do not come through it: pass them to
         :meth:`handle`.
-    :param clock: ``seconds()`` and ``callLater``, best with monotonic time. A reactor's ``seconds`` is the wall clock.
+    :param clock: the reactor, or a clock of a test. With a reactor, the node measures time with the system's monotonic
+        clock.
     :param turns: divides the time of the event loop among reads, and everything else that shares it, such as the sites
         that serve this node's clients; by default the node has its own.
     :param types: the application's types; by default any plain values.
     :param wall_clock: returns seconds since 1970, for the time in the entries.
     :param random: ``random()`` returns numbers in [0, 1), for election timeouts; by default a ``random.Random``.
-    :param loop_clock: returns monotonic seconds, to measure the delays of the event loop; by default ``clock.seconds``.
-        If that is the wall clock, pass ``time.monotonic``.
     :param loop_work: returns the processor seconds of the loop's thread, like ``time.thread_time``, to tell its own
         work from delays by other threads and processes.
     :param pieces: how much work is done at a time; for tests.
@@ -95,12 +96,11 @@ class ConsensusNode(Service):
         log_store: ILogStore,
         state_machine: IStateMachineStore,
         network: INetwork,
-        clock: Any,
+        clock: IReactorTime,
         turns: Turns | None = None,
         types: RaftTypes | None = None,
         wall_clock: Callable[[], float] = time.time,
         random: _Random | None = None,
-        loop_clock: Callable[[], float] | None = None,
         loop_work: Callable[[], float] | None = None,
         pieces: PieceSizes | None = None,
         name: str | None = None,
@@ -118,6 +118,7 @@ class ConsensusNode(Service):
         levels_of(state_machine.machine)
         self.name = name
         config = config or ConsensusConfig()
+        clock = monotonic(clock)
         events = EventLog()
         log = Logger(namespace="zlayer_consensus.node", observer=events)
         self._me = LocalMember(node_id, name or "", address, client_address, config.cluster_name)
@@ -147,8 +148,7 @@ class ConsensusNode(Service):
         self._opened = False
         """Whether the stores have to be closed."""
         self._observers = Observers(self._node, self.metrics)
-        seconds = clock.seconds if loop_clock is None else loop_clock
-        self._probe = LoopProbe(clock, seconds, loop_work, config.loop_probe_interval_ms / 1000)
+        self._probe = LoopProbe(clock, loop_work, config.loop_probe_interval_ms / 1000)
         self.wait = Wait(self._observers, clock)
 
     @property

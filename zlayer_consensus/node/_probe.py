@@ -27,18 +27,14 @@ class LoopProbe:
     If something blocks the loop, the measured delay is at most the true one, and at least that minus the interval.
     While the loop is idle, the interval is at least 250 ms.
 
-    :param clock: schedules the calls.
-    :param seconds: returns monotonic seconds, to measure the delays.
+    :param clock: monotonic time.
     :param work: returns the processor seconds that the loop's thread has used, to tell its own work from delays by
         other threads and processes; None if that is not measured. The interval is then always the same.
     :param interval: seconds from one call to the next while the loop is busy; 0 turns the probe off.
     """
 
-    def __init__(
-        self, clock: IReactorTime, seconds: Callable[[], float], work: Callable[[], float] | None, interval: float
-    ) -> None:
+    def __init__(self, clock: IReactorTime, work: Callable[[], float] | None, interval: float) -> None:
         self._clock = clock
-        self._seconds = seconds
         self._work = work
         self._interval = interval
         self._waits = interval
@@ -69,17 +65,17 @@ class LoopProbe:
         """Return the measured delays, or None if the probe is off."""
         if self._interval <= 0:
             return None
-        first = self._seconds() // _PERIOD_SECONDS - _PERIODS
+        first = self._clock.seconds() // _PERIOD_SECONDS - _PERIODS
         recent = max((late for period, late in self._recent if period > first), default=0.0)
         return LoopMetrics(self._interval, self._longest, recent, self._stalls, self._longest_work, self._own_stalls)
 
     def _ask(self) -> None:
-        self._due = self._seconds() + self._waits
+        self._due = self._clock.seconds() + self._waits
         self._call = self._clock.callLater(self._waits, self._turn)
 
     def _turn(self) -> None:
-        now = self._seconds()
-        # Never negative: the two clocks need not agree to the microsecond.
+        now = self._clock.seconds()
+        # Never negative: a reactor whose timers follow the wall clock may call early.
         late = max(0.0, now - self._due)
         if late > self._longest:
             self._longest = late

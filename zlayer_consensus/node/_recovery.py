@@ -31,15 +31,16 @@ async def recover(
     manifest = await store.open()
     must_yield = log_must_yield(start, manifest)
     check_owner(log_store.identity, manifest)
-    if manifest is None:
-        return start
-    if must_yield:
-        start = await _reset(start, manifest.point, log_store)
-    point = manifest.point
-    levels.check(point.membership.levels)
-    return dataclasses.replace(
-        start, snapshot=point, applied=point.last.index, elapsed_ms=max(start.elapsed_ms, point.elapsed_ms)
-    )
+    if manifest is not None:
+        point = manifest.point
+        if must_yield:
+            start = await _reset(start, point, log_store)
+        levels.check(point.membership.levels)
+        start = dataclasses.replace(start, snapshot=point, applied=point.last.index)
+    last = start.last.index
+    if not start.tail and last > start.applied:  # the cluster time continues from the last entry
+        start = dataclasses.replace(start, tail=tuple(await log_store.read(last, last, 1)))
+    return start
 
 
 async def _reset(start: RecoveredState, point: SnapshotPoint, log_store: ILogStore) -> RecoveredState:

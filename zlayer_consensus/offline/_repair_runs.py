@@ -176,7 +176,7 @@ class _Finder:
         except StorageCorrupt as damage:
             self._end(run, damage)
             self._contradicted = segment.sealed
-        run._done.append((segment, segment.seal(run.index.last, run.index.elapsed_ms)))
+        run._done.append((segment, segment.seal(run.index.last)))
 
     def _is_empty(self, each: SegmentFile) -> bool:
         return not self._files.read(each.path, SEGMENT_HEADER, each.size).strip(b"\0")
@@ -258,7 +258,7 @@ class _Finder:
             reason = "its records do not match the header of the next segment"
         else:
             self._open = True
-            run._done.append((segment, segment.seal(header.last, header.elapsed_ms)))
+            run._done.append((segment, segment.seal(header.last)))
         if reason:
             run.damage = StorageCorrupt(segment.path, segment.end, reason, index.last.index + 1)
 

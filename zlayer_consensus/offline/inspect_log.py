@@ -149,7 +149,7 @@ def examine_log(files: IFileSystem, directory: str) -> tuple[Identity, Findings]
 
 def start_of(index: LogIndex) -> RecoveredState:
     """Return the state that an opening of the log would report, without the entries."""
-    return RecoveredState(index.state, index.purged, index.last, index.terms(), elapsed_ms=index.elapsed_ms)
+    return RecoveredState(index.state, index.purged, index.last, index.terms())
 
 
 @dataclass(frozen=True, slots=True)

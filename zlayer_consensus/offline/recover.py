@@ -173,12 +173,11 @@ def plan_recovery(
         tombstones=tombstones - ids,
         levels=old.levels,
     )
-    elapsed_ms = max(each.elapsed_ms for each in survivors)
     first = base.last.index + 1
     audit = _audit(survivors, base, lost, new_cluster, time_ms, tool)
     entries = (
-        Entry.make(first, term, EntryKind.NOOP, audit, time_ms, elapsed_ms),
-        Entry.make(first + 1, term, EntryKind.CONFIG, membership.encode(), time_ms, elapsed_ms),
+        Entry.make(first, term, EntryKind.NOOP, audit, time_ms, base.elapsed_ms),
+        Entry.make(first + 1, term, EntryKind.CONFIG, membership.encode(), time_ms, base.elapsed_ms),
     )
     return RecoveryPlan(new_cluster, ordered, base.node_id, gone, term, entries)
 

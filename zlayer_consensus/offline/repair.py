@@ -244,9 +244,9 @@ class _Repair:
         plan = self._plan
         taken = [_sequence(path) for path in plan.dropped]
         point = plan.point
-        last, elapsed_ms = (NO_LOG, 0) if point is None else (point.last, point.elapsed_ms)
+        last = NO_LOG if point is None else point.last
         state = plan.state._replace(commit=min(plan.state.commit, last.index))
-        summary = Summary(last, last, state, last.index, elapsed_ms)
+        summary = Summary(last, last, state, last.index)
         self._write_new(self._header(identity, max(taken, default=0) + 1, summary, 0, 0), b"")
 
     def _write_anew(self, identity: Identity, run: Run) -> None:
@@ -278,7 +278,7 @@ class _Repair:
         salt = int.from_bytes(self._random_bytes(4), "little")
         return SegmentHeader(
             identity.cluster_id, identity.node_id, identity.incarnation, seq, _NEW_SEGMENT, salt, chain, previous_end,
-            summary.last, summary.purged, summary.state, summary.committed, summary.elapsed_ms,
+            summary.last, summary.purged, summary.state, summary.committed,
         )  # fmt: skip
 
     def _write_new(self, header: SegmentHeader, record: bytes) -> None:

@@ -153,7 +153,7 @@ def _begin_log(
     salt = int.from_bytes(random_bytes(4), "little")
     header = SegmentHeader(
         identity.cluster_id, identity.node_id, identity.incarnation, 1, _SEGMENT_BYTES, salt, 0, 0,
-        last, last, state, last.index, point.elapsed_ms,
+        last, last, state, last.index,
     )  # fmt: skip
     _, file = SegmentFiles(files, layout.wal, layout.reserve, _SEGMENT_BYTES, 0).create(header, _SEGMENT_BYTES)
     file.close()

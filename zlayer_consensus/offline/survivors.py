@@ -36,7 +36,7 @@ class Holdings:
     :param committed: the highest index known as committed, from the commit index or a snapshot.
     :param snapshot: the index of the newest snapshot; 0 if there is none.
     :param terms: ``(first index, term)`` of each run of entries with the same term after ``purged``.
-    :param elapsed_ms: the cluster time, as far as the member knows it.
+    :param elapsed_ms: the cluster time of the last entry.
     :param membership: the configuration in effect.
     :param ids: the ids of all current and former members in any configuration of the log or snapshot.
     :param cut: if the log was repaired and is still incomplete: the index of the last entry that was cut off, and the
@@ -199,12 +199,15 @@ def survey(files: IFileSystem, directory: str, snapshots: str, advance: _Counter
         ids |= set(point.membership.members) | point.membership.tombstones
     membership = found.membership or Membership()
     last, purged, terms, state = start.last, start.purged, start.terms, start.hard_state
-    committed, elapsed_ms = index.committed, index.elapsed_ms
+    committed, elapsed_ms = index.committed, 0
     if point is not None:
-        committed, elapsed_ms = max(committed, point.last.index), max(elapsed_ms, point.elapsed_ms)
+        committed, elapsed_ms = max(committed, point.last.index), point.elapsed_ms
         if log_must_yield(start, manifest):
             # The next start of the node resets the log to the snapshot.
             membership, last, purged, terms = point.membership, point.last, point.last, ()
+    if last.index > purged.index:
+        [newest] = walk_entries(files, index, last.index, last.index)
+        elapsed_ms = newest.elapsed_ms
     return Holdings(
         found.identity, last, purged, state, committed, 0 if point is None else point.last.index, terms, elapsed_ms,
         membership, frozenset(ids), _cut_off(files, directory, found.identity),

@@ -58,6 +58,7 @@ class RaftCore:
     :param now: monotonic seconds.
     :param levels: the feature levels that this member understands.
     :raises VersionTooOld: if the committed configuration needs more.
+    :raises ValueError: if ``start`` has the last entry neither in its tail nor in its snapshot.
     """
 
     def __init__(
@@ -229,7 +230,7 @@ class RaftCore:
 
     @property
     def elapsed_ms(self) -> int:
-        """The cluster time in ms, as far as this member knows."""
+        """The cluster time of the last entry, in ms."""
         return self._s.elapsed_ms
 
     # -- inputs
@@ -289,7 +290,7 @@ class RaftCore:
         if not 0 <= message.term <= MAX_TERM:
             raise InvalidMessage(f"term {message.term} is out of range")
         if isinstance(message, AppendRequest):
-            _follower.check_append(s, message)
+            _follower.check_append(message)
         if sender not in s.membership.members:
             _strangers.check_request(s, sender, message)
         return self._step(now, self._request, token, sender, message)

@@ -67,10 +67,10 @@ class RecoveredState:
     :param last: position of the last entry (equals ``purged`` if the log is empty).
     :param terms: ``(first index, term)`` of each run of entries with one term, ascending, after ``purged``.
     :param configs: the CONFIG entries after the snapshot (or from the first entry on), ascending.
-    :param tail: the newest entries up to ``last``, without a gap, as many as recovery has in memory; may be empty.
+    :param tail: the newest entries up to ``last``, without a gap, as many as recovery has in memory. A store may
+        leave it empty; the core needs at least the last entry, unless the snapshot ends there.
     :param snapshot: the newest snapshot, if there is one.
     :param applied: the last index that the state machine has applied; usually the snapshot's.
-    :param elapsed_ms: the greatest cluster time in any entry or snapshot, in ms.
     :param repair: the id of a repair after which the log may lack entries that this member acknowledged; otherwise
         empty.
     """
@@ -83,7 +83,6 @@ class RecoveredState:
     tail: tuple[Entry, ...] = ()
     snapshot: SnapshotPoint | None = None
     applied: int = 0
-    elapsed_ms: int = 0
     repair: bytes = b""
 
 

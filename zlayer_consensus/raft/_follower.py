@@ -9,12 +9,11 @@ from functools import partial
 from ..errors import InvalidMessage
 from ._changes import obey_configuration
 from ._effects import SnapshotPoint, Token
-from ._elapsed import MAX_STEP_MS, advance
 from ._membership import Membership
 from ._messages import AppendRequest, HeartbeatReply, HeartbeatRequest
 from ._state import State
 from ._strangers import is_member, note_leader
-from ._types import MAX_INDEX, Entry, EntryKind, Role, unpack_elapsed
+from ._types import MAX_ELAPSED_MS, MAX_INDEX, Entry, EntryKind, Role, unpack_elapsed
 
 __all__ = [
     "check_append",
@@ -30,7 +29,7 @@ __all__ = [
 _CONFIG = int(EntryKind.CONFIG)
 
 
-def check_append(s: State, message: AppendRequest) -> None:
+def check_append(message: AppendRequest) -> None:
     """Refuse an append that no correct leader would send, before anything changes (H-27, A-22)."""
     prev, entries = message.prev, message.entries
     if prev.index < 0 or not 0 <= prev.term <= message.term:
@@ -38,7 +37,6 @@ def check_append(s: State, message: AppendRequest) -> None:
     if prev.index + len(entries) > MAX_INDEX:
         raise InvalidMessage("append: an index is out of range")
     term, index = prev
-    newest_ms = s.logged_ms
     for entry in entries:
         at, entry_term, kind, raw = entry
         index += 1
@@ -47,11 +45,8 @@ def check_append(s: State, message: AppendRequest) -> None:
         if not term <= entry_term <= message.term:
             raise InvalidMessage(f"append: entry {at} of term {entry_term} follows {term}, in term {message.term}")
         term = entry_term
-        (elapsed_ms,) = unpack_elapsed(raw)
-        if elapsed_ms > newest_ms:
-            if elapsed_ms > newest_ms + MAX_STEP_MS:
-                raise InvalidMessage(f"append: entry {at} is {elapsed_ms - newest_ms} ms later than the one before")
-            newest_ms = elapsed_ms
+        if unpack_elapsed(raw)[0] > MAX_ELAPSED_MS:
+            raise InvalidMessage(f"append: the cluster time of entry {at} is out of range")
         if kind == _CONFIG:
             if entry is not entries[-1]:
                 raise InvalidMessage("append: a configuration must be the last entry in its message")
@@ -78,7 +73,6 @@ def on_heartbeat(s: State, token: Token, sender: int, message: HeartbeatRequest)
         _follow(s, sender, message.term)
         follow_commit(s, message.commit)
         if is_member(s, sender):  # a member whose log is complete knows its leader
-            advance(s, message.elapsed_ms)
             s.distrusted = message.distrusted
             if s.repair and message.repaired == s.repair != s.clearing:
                 s.out.repaired = s.clearing = s.repair

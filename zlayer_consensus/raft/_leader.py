@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from . import _changes, _reads
 from ._changes import obey_configuration
 from ._effects import LogRead, PeerAlarm, SendSnapshot
+from ._elapsed import advance_time
 from ._messages import AppendReply, AppendRequest, HeartbeatReply, HeartbeatRequest
 from ._progress import LeaderState, Progress, ProgressState
 from ._quorum import agreed_index, has_quorum
@@ -49,7 +50,9 @@ def become_leader(s: State) -> None:
     s.leader = LeaderState(
         first_index=s.log.last.index + 1,
         heartbeat_due=s.now + s.config.heartbeat_interval,
-        counted_at=s.now,  # time under earlier leaders does not count
+        first_elapsed_ms=s.elapsed_ms,
+        counted_at=s.now,
+        confirmed_at=s.now,
         committed_at=s.now,
     )
     s.unasked.clear()
@@ -64,6 +67,7 @@ def become_leader(s: State) -> None:
 
 def tick_leader(s: State, leader: LeaderState) -> None:
     """Do what is due: heartbeats, quorum and disk checks, commit notices, leadership transfer."""
+    advance_time(s, leader)
     if leader.transfer is not None:
         _changes.tick_transfer(s, leader, leader.transfer)
     _end_streaks(s, leader)
@@ -289,6 +293,7 @@ def advance_commit(s: State) -> None:
     if index <= s.commit or s.log.term_at(index) != s.term:
         return
     s.commit = s.out.commit = index
+    leader.committed_at = s.now
     leader.commit_notice_due = s.now + s.config.heartbeat_interval / 4  # the next append most likely comes first
     if index == s.log.last.index:
         leader.commit_streak.extend(s.now, [peer for peer, reached in match.items() if reached < index])

@@ -63,7 +63,6 @@ class HeartbeatRequest:
     :param commit: the commit index, but at most the receiver's match index, so that the receiver need not check its
         log.
     :param round: the number of the leader's heartbeat round, which the reply repeats.
-    :param elapsed_ms: the cluster time, as the leader counts it.
     :param repaired: the id of the receiver's repair once its log is complete again; otherwise empty.
     :param distrusted: whether the receiver counts towards no majority, because its log lost acknowledged entries
         (H-29).
@@ -72,7 +71,6 @@ class HeartbeatRequest:
     term: int
     commit: int
     round: int
-    elapsed_ms: int = 0
     repaired: bytes = b""
     distrusted: bool = False
 

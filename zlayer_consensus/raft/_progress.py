@@ -148,15 +148,21 @@ class LeaderState:
     """The state that exists only while this member leads.
 
     :param first_index: index of the no-op of this term; once it is committed the leader is *ready*.
-    :param counted_at: the time up to which the cluster time is counted.
+    :param first_elapsed_ms: the cluster time of the last entry before this term.
+    :param counted_at: when the cluster time was last advanced.
+    :param confirmed_at: when a majority last confirmed this leader, by its votes or by a heartbeat round.
     :param committed_at: the last time at which the commit index had advanced, or no entry was uncommitted.
     :param round: number of the newest heartbeat round.
     """
 
     first_index: int
     heartbeat_due: float
+    first_elapsed_ms: int
     counted_at: float
+    confirmed_at: float
     committed_at: float
+    counted: float = 0.0
+    """Seconds of cluster time in this term."""
     peers: dict[int, Progress] = field(default_factory=dict)
     departing: dict[int, LogId] = field(default_factory=dict)
     full_members: tuple[int, ...] = ()
@@ -178,5 +184,3 @@ class LeaderState:
     """When a leader with a full disk may next try to transfer its leadership."""
     confirmed: int = 0
     """The newest heartbeat round that a majority has acknowledged."""
-    committed: int = 0
-    """The commit index at ``committed_at``."""

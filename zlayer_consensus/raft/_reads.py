@@ -11,7 +11,6 @@ had voted for no later leader. So among three voters, leader and follower are a 
 from __future__ import annotations
 
 from ._effects import ReadReady, Token
-from ._elapsed import count_elapsed
 from ._follower import follow_commit
 from ._messages import ReadIndexReply, ReadIndexRequest
 from ._progress import LeaderState, PendingRead
@@ -71,13 +70,14 @@ def assign(s: State, leader: LeaderState) -> None:
 
 
 def confirm(s: State, leader: LeaderState) -> None:
-    """Release the reads whose heartbeat round a quorum has acknowledged, and advance the cluster time."""
+    """Release the reads whose heartbeat round a quorum has acknowledged."""
     acknowledged = {peer: p.round_acked for peer, p in leader.peers.items() if p.trusted}
     acknowledged[s.node_id] = leader.round
     confirmed = agreed_index(s.membership, acknowledged)
     if leader.confirmed < confirmed == leader.round:
         leader.round_streak.extend(s.now, [peer for peer, reached in acknowledged.items() if reached < confirmed])
-    count_elapsed(s, leader, confirmed)
+    if confirmed > leader.confirmed:
+        leader.confirmed, leader.confirmed_at = confirmed, s.now
     while leader.open_reads and leader.open_reads[0][0] <= confirmed:
         _, index, reads = leader.open_reads.popleft()
         s.out.reads += tuple([ReadReady(pending.token, index) for pending in reads if pending.remote_context is None])

@@ -12,6 +12,7 @@ import math
 from collections.abc import Collection, Sequence
 
 from ._effects import LogRead, SendSnapshot
+from ._elapsed import advance_time
 from ._messages import AppendRequest, HeartbeatRequest
 from ._progress import LeaderState, Progress, ProgressState
 from ._quorum import has_quorum
@@ -56,8 +57,9 @@ def append_local(s: State, new_entries: Sequence[NewEntry], time_ms: int) -> int
 
     :param time_ms: the wall clock; 0 or less stands for the time of the last entry.
     """
+    assert s.leader is not None
     term, index = s.term, s.log.last.index
-    time_ms, elapsed_ms = max(time_ms, 0) or s.time_ms, s.elapsed_ms
+    time_ms, elapsed_ms = max(time_ms, 0) or s.time_ms, advance_time(s, s.leader)
     before = s.membership
     s.append(make_entries(new_entries, index + 1, term, time_ms, elapsed_ms))
     if s.membership is not before:
@@ -223,7 +225,7 @@ def send_heartbeat(s: State, leader: LeaderState, peer: int, p: Progress) -> Non
     p.commit_sent = max(p.commit_sent, commit)
     # The repair is over once the entry was committed without the peer, and is durable there.
     done = p.repair if p.repair and min(p.match, s.commit) >= p.repair_until else b""
-    s.send(peer, HeartbeatRequest(s.term, commit, leader.round, s.elapsed_ms, done, p.alarmed))
+    s.send(peer, HeartbeatRequest(s.term, commit, leader.round, done, p.alarmed))
 
 
 def is_live(s: State, p: Progress) -> bool:

@@ -60,6 +60,16 @@ class Inbox:
         self.deadline = math.inf
 
 
+def _last_times(start: RecoveredState) -> tuple[int, int]:
+    if start.tail:
+        return start.tail[-1].times()
+    if start.snapshot is not None and start.snapshot.last == start.last:
+        return start.snapshot.time_ms, start.snapshot.elapsed_ms
+    if start.last != NO_LOG:
+        raise ValueError(f"the last entry, {start.last}, is neither in the tail nor in the snapshot")
+    return 0, 0
+
+
 class State:
     """The whole state of one member. Only the modules of this package use it."""
 
@@ -90,19 +100,15 @@ class State:
         """The commit index. It rises in ``advance_commit`` (leader), ``follow_commit`` and ``install`` (follower)."""
         self.verified = self.commit
         """The log is known to equal the current leader's up to this index."""
-        self.time_ms = start.tail[-1].time_ms if start.tail else 0
-        """The latest wall-clock time in the log, for entries that the leader appends by itself."""
-        self.elapsed_ms = start.elapsed_ms
-        """The cluster time: the greatest that this member has stored or heard of."""
-        self.logged_ms = start.elapsed_ms
-        """The greatest cluster time in an entry or a snapshot of this member."""
+        self.time_ms, self.elapsed_ms = _last_times(start)
+        """The wall-clock time and the cluster time of the last entry, in ms."""
         self.role = Role.FOLLOWER if self.is_voter else Role.LEARNER
         self.unsettled = True
         """Whether there is more to do for the configuration when the commit index next rises."""
         self.leader_id: int | None = None
-        self.stranger_claim = 0, 0, 0
-        """``(term, node id, index)`` of the last stranger that this member has followed. The index is the last one of
-        this term that the log had before, or 0."""
+        self.stranger_claim = 0, 0, 0, 0
+        """``(term, node id, index, cluster time)`` of the last stranger that this member has followed. The index is the
+        last one of this term that the log had before, or 0. The time is that of the last entry before."""
         self.leader_contact = float("-inf")
         self.election_deadline = now
         self.campaign = 0
@@ -217,9 +223,7 @@ class State:
         """Append to the log, as part of this step's write."""
         if self.log.append(entries):
             self._use_configuration()
-        self.time_ms, elapsed_ms = entries[-1].times()
-        if elapsed_ms > self.logged_ms:
-            self._note_elapsed(elapsed_ms)
+        self.time_ms, self.elapsed_ms = entries[-1].times()
         before = self._write.get("entries", ())
         self._write["entries"] = (*before, *entries)  # type: ignore[misc]
 
@@ -234,12 +238,11 @@ class State:
         if self.role in (Role.FOLLOWER, Role.LEARNER):
             self.role = Role.FOLLOWER if self.is_voter else Role.LEARNER
 
-    def _note_elapsed(self, elapsed_ms: int) -> None:
-        self.logged_ms = max(self.logged_ms, elapsed_ms)
-        self.elapsed_ms = max(self.elapsed_ms, elapsed_ms)
-
     def truncate(self, after: int) -> None:
-        """Remove the entries after ``after`` (never committed ones, H-25)."""
+        """Remove the entries after ``after`` (never committed ones, H-25).
+
+        The entry before them may not be in memory, so the caller must append others, or set :attr:`elapsed_ms`.
+        """
         if after < self.commit:
             raise self.broken(f"asked to remove entry {after + 1}, which is committed (commit index {self.commit})")
         if "entries" in self._write:
@@ -255,7 +258,7 @@ class State:
             self._issue()
         self.log.reset(point.last, point.membership)
         self._use_configuration()
-        self._note_elapsed(point.elapsed_ms)
+        self.time_ms, self.elapsed_ms = point.time_ms, point.elapsed_ms
         self._write["reset"] = point.last
         self.verified = point.last.index
 

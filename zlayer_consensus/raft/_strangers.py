@@ -73,15 +73,16 @@ def note_leader(s: State, leader_id: int) -> None:
     If a stranger has claimed the term and a member leads it, the stranger's entries go: those of the true leader can
     have the same positions. Entries from before the claim stay, because the true leader may have counted them.
     """
-    term, stranger, kept = s.stranger_claim
+    term, stranger, kept, elapsed_ms = s.stranger_claim
     if (term, stranger) == (s.term, leader_id):
         return
     if not is_member(s, leader_id):
-        s.stranger_claim = s.term, leader_id, s.log.last.index if s.log.last.term == s.term else 0
+        s.stranger_claim = s.term, leader_id, s.log.last.index if s.log.last.term == s.term else 0, s.elapsed_ms
     elif term == s.term and stranger:
         first = s.log.first_of(term)
         if first is not None and kept < s.log.last.index:
             s.truncate(max(first - 1, kept))
+            s.elapsed_ms = elapsed_ms
         s.verified = s.commit
         s.drop_inbox()
-        s.stranger_claim = 0, 0, 0
+        s.stranger_claim = 0, 0, 0, 0

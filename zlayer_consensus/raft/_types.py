@@ -16,6 +16,7 @@ from ..errors import VersionTooOld
 
 __all__ = [
     "FIRST_LEVELS",
+    "MAX_ELAPSED_MS",
     "MAX_INDEX",
     "MAX_TERM",
     "NO_LOG",
@@ -48,6 +49,8 @@ MAX_TERM = (1 << 62) - 1
 """Largest legal term. A message with a larger one is refused (H-15)."""
 MAX_INDEX = (1 << 62) - 1
 """Largest legal log index."""
+MAX_ELAPSED_MS = (1 << 62) - 1
+"""Largest legal cluster time."""
 
 
 class Role(enum.Enum):

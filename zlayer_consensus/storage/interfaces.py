@@ -125,7 +125,8 @@ class ApplyContext(NamedTuple):
 
     :param index: the entry's log index.
     :param time_ms: the leader's wall clock in ms since 1970, for people to read. It may jump, also backwards.
-    :param elapsed_ms: the time in ms for which the cluster has been running. It never goes back: use it for expiry.
+    :param elapsed_ms: the cluster time in ms; use it for expiry. It never goes back. Between two entries it advances by
+        no more than the real time between them (plus 1 ms), and by less across an election or an outage.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here

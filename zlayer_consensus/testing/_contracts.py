@@ -462,13 +462,6 @@ class LogStoreContract(Base):
         _, start = await self.reopened(store)
         self.assertEqual(list(start.tail), list(log[len(log) - len(start.tail) :]))
 
-    @contract_test
-    async def test_start_reports_time(self) -> None:
-        """The reported elapsed time covers all entries: otherwise it would go back with the next leader (H-83)."""
-        store = await self.holding(entries(1, 1, 1, elapsed_ms=1_000_000), entries(3, 1, elapsed_ms=2_000_000))
-        _, start = await self.reopened(store)
-        self.assertGreaterEqual(start.elapsed_ms, 2_000_000)
-
     # Scrubbing
 
     @contract_test

@@ -84,7 +84,7 @@ __all__ = ["ENVELOPE", "REPLIES", "REQUESTS", "NetworkContract", "RecordingServi
 
 REQUESTS: dict[str, Any] = {
     "vote": VoteRequest(5, LogId(4, 10), 3, True, False),
-    "heartbeat": HeartbeatRequest(5, 7, 9, 1 << 40, b"r" * 16),
+    "heartbeat": HeartbeatRequest(5, 7, 9, b"r" * 16),
     "append": AppendRequest(
         5, 2, 3, LogId(4, 10), (Entry.make(11, 4, EntryKind.COMMAND, b"x" * 9), Entry.make(12, 5, EntryKind.NOOP)), 11
     ),

@@ -154,7 +154,7 @@ class OperationTests(SynchronousTestCase):
     def test_a_batch_describes_its_entries(self) -> None:
         mixed = (entry(5, 1), entry(6, 1, kind=EntryKind.CONFIG), entry(7, 3), entry(8, 3, b""), entry(9, 4))
         batch, pieces = encode_batch(mixed)
-        self.assertEqual(Batch(5, 9, ((5, 1), (7, 3), (9, 4)), (6,), 9), batch)
+        self.assertEqual(Batch(5, 9, ((5, 1), (7, 3), (9, 4)), (6,)), batch)
         self.assertEqual([batch], decode_operations(joined(pieces)))
         self.assertEqual(list(mixed), decode_entries(joined(pieces)))
 
@@ -206,7 +206,7 @@ class OperationTests(SynchronousTestCase):
 
 HEADER = SegmentHeader(
     b"c" * 16, 7, b"i" * 16, 3, 1 << 20, 0xABCDEF01, 0x10203040, 65536,
-    LogId(4, 90), LogId(2, 40), HardState(5, 2, 80), 85, 123456,
+    LogId(4, 90), LogId(2, 40), HardState(5, 2, 80), 85,
 )  # fmt: skip
 
 
@@ -245,10 +245,10 @@ class SegmentHeaderTests(SynchronousTestCase):
 
 
 class SealTests(SynchronousTestCase):
-    SEAL = Seal(8, 90, 91, 120, 6, 99, ((91, 4096), (100, 70000)), ((91, 5), (110, 6)), (95, 96))
+    SEAL = Seal(8, 90, 91, 120, 6, ((91, 4096), (100, 70000)), ((91, 5), (110, 6)), (95, 96))
 
     def test_what_is_encoded_can_be_decoded(self) -> None:
-        empty = Seal(8, 90, 91, 90, 6, 99, (), (), ())
+        empty = Seal(8, 90, 91, 90, 6, (), (), ())
         for seal in (self.SEAL, empty):
             payload = encode_seal(seal)
             self.assertEqual(seal, decode_seal(payload))

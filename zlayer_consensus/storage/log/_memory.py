@@ -21,7 +21,7 @@ from .segment import Segment, SegmentHeader
 __all__ = ["MemLogStore"]
 
 _UNBOUNDED = 1 << 62
-_FRESH = Summary(NO_LOG, NO_LOG, HardState(), 0, 0)
+_FRESH = Summary(NO_LOG, NO_LOG, HardState(), 0)
 
 
 @implementer(ILogStore)
@@ -71,7 +71,6 @@ class MemLogStore:
                 terms=index.terms(),
                 configs=tuple(entry for entry in self._entries if entry.index in configs),
                 tail=tuple(self._entries),
-                elapsed_ms=index.elapsed_ms,
             )
         )
 

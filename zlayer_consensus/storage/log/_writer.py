@@ -46,7 +46,7 @@ def _final(method: Callable[Concatenate[LogWriter, _P], _R]) -> Callable[Concate
 
 _FEW_BYTES = 16 << 10
 """The minimum space to keep in the last segment of a full disk, for the records up to a purge, and a seal."""
-_FRESH = Summary(NO_LOG, NO_LOG, HardState(), 0, 0)
+_FRESH = Summary(NO_LOG, NO_LOG, HardState(), 0)
 
 
 class LogWriter:
@@ -151,7 +151,6 @@ class LogWriter:
             terms=index.terms(),
             configs=tuple(configs),
             tail=tuple(tail),
-            elapsed_ms=index.elapsed_ms,
         )
 
     def _begin(self) -> None:
@@ -326,7 +325,7 @@ class LogWriter:
         size = -(-size // SECTOR) * SECTOR
         return SegmentHeader(
             mine.cluster_id, mine.node_id, mine.incarnation, seq, size, salt, chain, previous_end,
-            summary.last, summary.purged, summary.state, summary.committed, summary.elapsed_ms,
+            summary.last, summary.purged, summary.state, summary.committed,
         )  # fmt: skip
 
     @property

@@ -29,7 +29,6 @@ class Summary(NamedTuple):
     purged: LogId = NO_LOG
     state: HardState = HardState()
     committed: int = 0
-    elapsed_ms: int = 0
 
 
 class LogIndex:
@@ -42,14 +41,13 @@ class LogIndex:
         self.state = summary.state
         self.committed = summary.committed
         """The highest commit, reset or purge position seen. Entries up to this index must not be truncated."""
-        self.elapsed_ms = summary.elapsed_ms
         self.needed = 0
         """The last index before the oldest segment. Entries up to it must have been purged."""
 
     @property
     def summary(self) -> Summary:
         """The state for a new segment's header."""
-        return Summary(self.last, self.purged, self.state, self.committed, self.elapsed_ms)
+        return Summary(self.last, self.purged, self.state, self.committed)
 
     @property
     def active(self) -> Segment:
@@ -81,7 +79,6 @@ class LogIndex:
             raise BrokenRule(f"entry {batch.first} of term {first_term} follows {self.last}")
         self.segments[-1].add(batch, offset)
         self.last = LogId(last_term, batch.last)
-        self.elapsed_ms = max(self.elapsed_ms, batch.elapsed_ms)
 
     def _truncate(self, last: int) -> None:
         if last < self.committed:
@@ -153,7 +150,7 @@ class LogIndex:
 
     def load(self, summary: Summary) -> None:
         """Set the state from a segment's header."""
-        self.last, self.purged, self.state, self.committed, self.elapsed_ms = summary
+        self.last, self.purged, self.state, self.committed = summary
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry or of the purge position; None if it is unknown."""

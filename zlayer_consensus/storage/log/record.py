@@ -69,9 +69,8 @@ _STATE = struct.Struct("<QQQ")
 _INDEX = struct.Struct("<Q")
 _TRUNCATE, _ENTRIES, _SET_STATE, _RESET, _PURGE = 1, 2, 3, 4, 5
 
-# The start of an encoded entry (raft.Entry): index, term, wall-clock time (skipped), elapsed time. The kind is the last
-# byte of its header.
-_ENTRY = struct.Struct("<QQ8xQ")
+# The start of an encoded entry (raft.Entry): index and term. The kind is the last byte of its header.
+_ENTRY = struct.Struct("<QQ")
 _KIND_AT = ENTRY_OVERHEAD - 1
 _MAX_KIND = max(EntryKind)
 _CONFIG = int(EntryKind.CONFIG)
@@ -98,14 +97,12 @@ class Batch(NamedTuple):
 
     :param terms: ``(first index, term)`` of each run of entries with one term.
     :param configs: indexes of the CONFIG entries.
-    :param elapsed_ms: the cluster time of the last entry.
     """
 
     first: int
     last: int
     terms: tuple[tuple[int, int], ...]
     configs: tuple[int, ...]
-    elapsed_ms: int
 
 
 class SetState(NamedTuple):
@@ -231,7 +228,7 @@ def encode_batch(entries: Sequence[Entry]) -> tuple[Batch, list[bytes]]:
     :raises ValueError: if the indexes have a gap, the terms decrease, or an entry's bytes belong to another entry.
     """
     first, count = entries[0].index, len(entries)
-    expected, term, elapsed_ms = first, -1, 0
+    expected, term = first, -1
     terms: list[tuple[int, int]] = []
     configs: list[int] = []
     pieces = [_TAG.pack(_ENTRIES, count)]
@@ -250,11 +247,10 @@ def encode_batch(entries: Sequence[Entry]) -> tuple[Batch, list[bytes]]:
         pieces.append(len(raw).to_bytes(4, "little"))
         raws.append(raw)
     for index, term, _, raw in entries[:: count - 1 or 1]:  # the first and the last
-        encoded_index, encoded_term, elapsed_ms = _ENTRY.unpack_from(raw)
-        if encoded_index != index or encoded_term != term:
+        if _ENTRY.unpack_from(raw) != (index, term):
             raise ValueError(f"the bytes of entry {index} belong to another entry")
     pieces += raws
-    return Batch(first, expected - 1, tuple(terms), tuple(configs), elapsed_ms), pieces
+    return Batch(first, expected - 1, tuple(terms), tuple(configs)), pieces
 
 
 def encode_operation(operation: Reset | Truncate | SetState | Purge) -> bytes:
@@ -310,11 +306,11 @@ def _decode_batch(payload: bytes, at: int, count: int) -> tuple[Batch, int]:
     if not count or min(lengths) < ENTRY_OVERHEAD or at + sum(lengths) > len(payload):
         raise BadRecord("the lengths of the entries do not match the size of the record")
     unpack, expected = _ENTRY.unpack_from, _INDEX.unpack_from(payload, at)[0]
-    first, term, elapsed_ms = expected, -1, 0
+    first, term = expected, -1
     terms: list[tuple[int, int]] = []
     configs: list[int] = []
     for length in lengths:
-        index, entry_term, elapsed_ms = unpack(payload, at)
+        index, entry_term = unpack(payload, at)
         if index != expected:
             raise BadRecord(f"entry {index} is in the place of entry {expected}")
         if entry_term != term:
@@ -330,7 +326,7 @@ def _decode_batch(payload: bytes, at: int, count: int) -> tuple[Batch, int]:
                 raise BadRecord(f"entry {index} has the unknown kind {kind}")
         expected += 1
         at += length
-    return Batch(first, expected - 1, tuple(terms), tuple(configs), elapsed_ms), at
+    return Batch(first, expected - 1, tuple(terms), tuple(configs)), at
 
 
 def walk_payload(payload: bytes) -> Iterator[Entry | Operation]:
@@ -361,7 +357,7 @@ def decode_entries(payload: bytes) -> list[Entry]:
             lengths = struct.unpack_from(f"<{count}I", payload, at)
             at += 4 * count
             for length in lengths:
-                index, term, _ = _ENTRY.unpack_from(payload, at)
+                index, term = _ENTRY.unpack_from(payload, at)
                 entries.append(Entry(index, term, payload[at + _KIND_AT], payload[at : at + length]))
                 at += length
             continue

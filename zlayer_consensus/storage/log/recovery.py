@@ -54,7 +54,7 @@ class Layout:
 
 def encode_seal_record(segment: Segment, summary: Summary) -> bytes:
     """Encode the SEAL record for a segment, as of its end."""
-    payload = encode_seal(segment.seal(summary.last, summary.elapsed_ms))
+    payload = encode_seal(segment.seal(summary.last))
     last = summary.last.index
     return encode_record(SEAL, payload, 0, last + 1, last, segment.end, segment.header.salt, segment.chain)[0]
 
@@ -335,4 +335,4 @@ def leads_to(ended: Summary, segment: SegmentHeader, following: SegmentHeader) -
 
 def summary_of(header: SegmentHeader) -> Summary:
     """Return the log's state as of a segment's start."""
-    return Summary(header.last, header.purged, header.state, header.committed, header.elapsed_ms)
+    return Summary(header.last, header.purged, header.state, header.committed)

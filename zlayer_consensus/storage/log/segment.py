@@ -43,9 +43,9 @@ _MAGIC = b"ZLRAFTL1"
 _CRC32 = 1
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9]{20})\.seg")
 _PREAMBLE = struct.Struct("<8sHBBI")
-_FIELDS = struct.Struct("<16sQ16sQQIIQ" + "Q" * 10)
+_FIELDS = struct.Struct("<16sQ16sQQIIQ" + "Q" * 8)
 
-_SEAL = struct.Struct("<QQQQQQQIII4x")
+_SEAL = struct.Struct("<QQQQQQ8xIII4x")
 
 
 class BadSegment(ValueError):
@@ -72,7 +72,6 @@ class SegmentHeader(NamedTuple):
     :param purged: the position up to which the log was purged.
     :param state: term, vote and commit index. Thanks to this copy, older segments can be deleted (J-02).
     :param committed: entries up to this index must not be truncated.
-    :param elapsed_ms: the cluster time.
     """
 
     cluster_id: bytes
@@ -87,7 +86,6 @@ class SegmentHeader(NamedTuple):
     purged: LogId
     state: HardState
     committed: int
-    elapsed_ms: int
 
 
 class Seal(NamedTuple):
@@ -98,7 +96,6 @@ class Seal(NamedTuple):
     :param first: the index of the segment's first entry that is still in the log; ``last + 1`` if there is none.
     :param last: the index of the segment's last entry.
     :param last_term: the term of the log's last entry.
-    :param elapsed_ms: the cluster time.
     :param points: ``(first index, offset)`` of some records, in ascending order.
     :param terms: ``(first index, term)`` of each run of entries with one term.
     :param configs: the indexes of the CONFIG entries.
@@ -109,7 +106,6 @@ class Seal(NamedTuple):
     first: int
     last: int
     last_term: int
-    elapsed_ms: int
     points: tuple[tuple[int, int], ...]
     terms: tuple[tuple[int, int], ...]
     configs: tuple[int, ...]
@@ -131,7 +127,7 @@ def encode_header(header: SegmentHeader) -> bytes:
     h = header
     fields = _FIELDS.pack(
         h.cluster_id.ljust(16, b"\0"), h.node_id, h.incarnation, h.seq, h.size, h.salt, h.chain, h.previous_end,
-        *h.last, *h.purged, *h.state, h.committed, h.elapsed_ms, 0,
+        *h.last, *h.purged, *h.state, h.committed,
     )  # fmt: skip
     body = fields.ljust(SEGMENT_HEADER - _PREAMBLE.size, b"\0")
     check = crc32(body, crc32(_PREAMBLE.pack(_MAGIC, FORMAT_VERSION, _CRC32, 0, 0)))
@@ -158,14 +154,14 @@ def decode_header(data: bytes) -> SegmentHeader:
     last, purged = LogId(*values[8:10]), LogId(*values[10:12])
     return SegmentHeader(
         cluster_id if any(cluster_id) else b"", node_id, incarnation, seq, size, salt, chain, previous_end,
-        last, purged, HardState(*values[12:15]), values[15], values[16],
+        last, purged, HardState(*values[12:15]), values[15],
     )  # fmt: skip
 
 
 def encode_seal(seal: Seal) -> bytes:
     """Encode a SEAL record's payload."""
     head = _SEAL.pack(
-        seal.next_seq, seal.last - seal.first + 1, seal.floor, seal.first, seal.last, seal.last_term, seal.elapsed_ms,
+        seal.next_seq, seal.last - seal.first + 1, seal.floor, seal.first, seal.last, seal.last_term,
         len(seal.points), len(seal.terms), len(seal.configs),
     )  # fmt: skip
     numbers = [n for pair in (*seal.points, *seal.terms) for n in pair]
@@ -180,7 +176,7 @@ def decode_seal(payload: bytes) -> Seal:
     """
     if len(payload) < _SEAL.size:
         raise BadSegment("the seal is too short")
-    next_seq, count, floor, first, last, last_term, elapsed_ms, points, terms, configs = _SEAL.unpack_from(payload)
+    next_seq, count, floor, first, last, last_term, points, terms, configs = _SEAL.unpack_from(payload)
     pairs = points + terms
     total = 2 * pairs + configs
     if len(payload) != _SEAL.size + 8 * total:
@@ -189,9 +185,7 @@ def decode_seal(payload: bytes) -> Seal:
         raise BadSegment(f"the seal counts {count} entries from {first} to {last}")
     numbers = struct.unpack_from(f"<{total}Q", payload, _SEAL.size)
     paired = tuple(zip(numbers[0 : 2 * pairs : 2], numbers[1 : 2 * pairs : 2], strict=True))
-    return Seal(
-        next_seq, floor, first, last, last_term, elapsed_ms, paired[:points], paired[points:], numbers[2 * pairs :]
-    )
+    return Seal(next_seq, floor, first, last, last_term, paired[:points], paired[points:], numbers[2 * pairs :])
 
 
 def seal_bound(points: int, terms: int, configs: int) -> int:
@@ -272,11 +266,11 @@ class Segment:
         """Return the maximum size of the seal after adding these numbers of points, term runs and CONFIG entries."""
         return seal_bound(len(self._point_indexes) + points, len(self.terms) + terms, len(self.configs) + configs)
 
-    def seal(self, last: LogId, elapsed_ms: int) -> Seal:
+    def seal(self, last: LogId) -> Seal:
         """Return the seal for the current state of the segment."""
         points = tuple(zip(self._point_indexes, self._point_offsets, strict=True))
         return Seal(
-            self.header.seq + 1, self.floor, self.first, self.last, last.term, elapsed_ms, points,
+            self.header.seq + 1, self.floor, self.first, self.last, last.term, points,
             tuple(self.terms), tuple(self.configs),
         )  # fmt: skip
 

@@ -77,7 +77,7 @@ def _check_seal(files: IFileSystem, segment: Segment, index: LogIndex) -> None:
         seal = decode_seal(check_record(header, files.read(segment.path, at, header.size), salt, segment.chain))
     except (BadRecord, BadSegment) as error:
         raise StorageCorrupt(segment.path, at, str(error), segment.header.last.index + 1) from None
-    found = segment.seal(index.last, index.elapsed_ms)
+    found = segment.seal(index.last)
     wrong = [name for name, said, is_so in zip(Seal._fields, seal, found, strict=True) if said != is_so]
     if wrong and not (wrong == ["last_term"] and index.last.term < 0):
         reason = f"the seal does not match the records: {', '.join(wrong)}"

@@ -256,8 +256,6 @@ def _check_report(start: RecoveredState, entries: Sequence[Entry]) -> None:
         raise AssertionError(f"the opening reports {len(start.configs)} configurations, and there are {len(configs)}")
     if start.tail and list(start.tail) != list(entries[-len(start.tail) :]):
         raise AssertionError("the tail that the opening reports is not the log's")
-    if start.elapsed_ms < max((entry.elapsed_ms for entry in entries), default=0):
-        raise AssertionError(f"more time has passed in the log than {start.elapsed_ms} ms")
 
 
 def log_story(make: MakeLog, steps: Iterable[LogStep]) -> Story:

@@ -95,6 +95,8 @@ class Checker:
         self._committed_configs: list[LogId] = []
         self.on_configuration: Callable[[int], object] | None = None
         """Called with the id of a node that has just appended a new configuration."""
+        self.on_entry: Callable[[Entry, int | None], object] | None = None
+        """Called with each entry that a node writes, and the term of the entry before it."""
         self.on_whole: Callable[[int], object] | None = None
         """Called with the id of a node whose repaired log is complete again."""
         self.elections = 0
@@ -117,8 +119,6 @@ class Checker:
         self._votes: dict[tuple[int, int], int] = {}
         self._known: dict[tuple[int, int], tuple[int, int | None]] = {}
         """The check sum and the term of the predecessor for every entry that any node ever had, by (index, term)."""
-        self._times: dict[tuple[int, int], int] = {}
-        """The elapsed time in each of these entries."""
         self._machines: dict[int, tuple[int, int]] = {}
         self._ghosts: dict[int, Copy] = {}
         """The durable logs of repaired nodes before the repair, until their logs are complete again."""
@@ -212,11 +212,8 @@ class Checker:
         known = self._known.setdefault(key, value)
         if known[0] != value[0] or (None not in (known[1], before) and known[1] != before):
             raise self.violated("log matching", f"node {node_id} has another entry {entry.id}: {value}, not {known}")
-        elapsed = self._times[key] = entry.elapsed_ms
-        former = 0 if before is None else self._times.get((entry.index - 1, before), 0)
-        if elapsed < former:
-            text = f"node {node_id} has {entry.id} with the elapsed time {elapsed} ms after one with {former} ms"
-            raise self.violated("time in the log", text)
+        if self.on_entry is not None:
+            self.on_entry(entry, before)
 
     def durable(self, node_id: int, write: LogWrite) -> None:
         """A write was acknowledged."""

@@ -92,6 +92,7 @@ class Faults:
             "upgrade": application.upgrade,
             "failing apply": application.failing_apply,
             "overload": application.overload,
+            "idle": application.idle,
             "hanging name": links.hanging_name,
             "taken address": links.taken_address,
             "streams": links.streams,

@@ -8,6 +8,7 @@ from ._application import Application
 from ._cluster import Cluster
 from ._context import Context
 from ._host import Host
+from ._working_time import WorkingTime
 from ._workload import Workload
 
 __all__ = ["ApplicationFaults"]
@@ -18,13 +19,17 @@ class ApplicationFaults:
 
     :param application: has the releases.
     :param workload: has the clients.
+    :param working: is told of time that is not simulated.
     """
 
-    def __init__(self, context: Context, cluster: Cluster, application: Application, workload: Workload) -> None:
+    def __init__(
+        self, context: Context, cluster: Cluster, application: Application, workload: Workload, working: WorkingTime
+    ) -> None:
         self._context = context
         self._cluster = cluster
         self._application = application
         self._workload = workload
+        self._working = working
 
     def failing_apply(self, random: Random) -> None:
         """Let ``apply`` raise once at one node. The node must stop, and apply the same entry after a restart (H-81)."""
@@ -41,6 +46,18 @@ class ApplicationFaults:
         self._context.trace("overload")
         self._workload.hurry(random.choice((5, 20)))
         self._context.later(0.5 * self._context.span(random), self._workload.hurry, 1)
+
+    def idle(self, random: Random) -> None:
+        """Let the clients pause. Sometimes the pause stands for hours or years, which the leader counts at once."""
+        context = self._context
+        seconds, skipped = context.config.election_timeout_min * random.uniform(1, 4), random.choice((0, 0, 1e4, 1e8))
+        context.count("idle period")
+        context.trace("idle", f"for {seconds:.3f} s, and {skipped:g} s more")
+        self._workload.idle_until = context.timeline.now + seconds
+        for host in self._cluster.leaders()[:1]:
+            assert host.process is not None
+            self._working.skip(skipped)
+            host.process.inside.age(skipped)
 
     def upgrade(self, random: Random) -> None:
         """Upgrade the nodes one after the other. Some may be told to hold back, or return to the old release."""

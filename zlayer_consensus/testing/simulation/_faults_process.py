@@ -192,7 +192,7 @@ class ProcessFaults:
             self._context.trace(
                 "suspend", f"node {host.node_id} for {seconds:.3f} s, which its clock takes for {asleep:g} s more"
             )
-            self._working.leapt()
+            self._working.skip(self._context.config.election_timeout_max)
             host.suspend(seconds, asleep, timers_late=random.random() < 0.5)
 
     def restart(self, random: Random) -> None:

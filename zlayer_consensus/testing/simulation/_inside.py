@@ -10,7 +10,7 @@ __all__ = ["Inside"]
 
 
 class Inside:
-    """A read-only view of a running node.
+    """A view of a running node. Only :meth:`age` changes it.
 
     :param node: the node to look into.
     """
@@ -53,6 +53,11 @@ class Inside:
         if core is None or core._s.leader is None or core._s.leader.transfer is None:
             return None
         return core._s.leader.transfer, core._s.now, core._s.config.election_timeout_max
+
+    def age(self, seconds: float) -> None:
+        """Let a leader count so many more seconds of cluster time, as if it had been idle for that long."""
+        if self.core is not None and self.core._s.leader is not None:
+            self.core._s.leader.counted += seconds
 
     def newest_snapshot(self) -> Manifest | None:
         """Return the manifest of the newest snapshot, if there is one."""

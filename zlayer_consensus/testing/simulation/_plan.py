@@ -295,6 +295,7 @@ APART = {
     "taken address": 0.1,
     "streams": 0.1,
     "lost disk": 0.06,
+    "idle": 0.2,
 }
 """Kinds that are drawn separately, with the share of the runs that have them. All but lost disks happen once in a run.
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...network import DigestRequest, IdentifyReply
-from ...raft import HeartbeatReply
+from ...raft import AppendRequest, HeartbeatReply
 from .._memory_network import MemoryNetwork
 from ._checker import Checker
 from ._context import Context
@@ -71,6 +71,11 @@ class Traffic:
             self._checker.message(kind, sender, receiver, message, request)
             if isinstance(message, HeartbeatReply) and message.term == request.term:
                 self._working.answered(self._hosts[sender], receiver, message)
+            elif kind == "request" and isinstance(message, AppendRequest):  # the leader may die before it writes them
+                term = message.prev.term
+                for entry in message.entries:
+                    self._working.appended(entry, term)
+                    term = entry.term
         elif kind == "reply":
             self._amnesia(self._hosts[sender], self._hosts[receiver], message)
         if self._fuses:

@@ -1,8 +1,8 @@
-"""How long a cluster has worked, measured from outside: sessions may expire by this time only."""
+"""Checks the cluster time against real time, and against the time for which the cluster has worked."""
 
 from __future__ import annotations
 
-from ...raft import HeartbeatReply, Role
+from ...raft import Entry, HeartbeatReply, LogId, Role
 from ._checker import Checker
 from ._context import Context
 from ._evidence import quorum
@@ -12,7 +12,7 @@ __all__ = ["WorkingTime"]
 
 
 class WorkingTime:
-    """Measures for how long a majority has answered a leader. The elapsed time of the nodes must not exceed it.
+    """Measures for how long a majority has answered a leader. The cluster time must not exceed it.
 
     An outage counts as two of the longest election timeouts: the nodes may count one, and the last answers before the
     outage may have been on their way for another one.
@@ -29,8 +29,10 @@ class WorkingTime:
         self._seconds = self._seen = 0.0
         self._leads = (0, 0)
         self._rounds: dict[int, int] = {}
-        self._told: dict[tuple[int, int], int] = {}
-        """The last known elapsed time in milliseconds for each life of a node, by node id and number of the start."""
+        self._skipped = 0.0
+        """Seconds that count as real time, although they were not simulated."""
+        self._entries: dict[LogId, tuple[int, float]] = {}
+        """For each entry: its cluster time, and the least lead of cluster time over real time up to it, both in ms."""
         self._sessions: dict[int, float] = {}
         """For each session, ``least_ms`` at the time of its last use."""
         self.registrations = 0
@@ -43,7 +45,7 @@ class WorkingTime:
 
     @property
     def most_ms(self) -> float:
-        """The upper bound, which the elapsed time of the nodes must not exceed."""
+        """The upper bound, which the cluster time must not exceed."""
         since = min(self._timeline.now - self._seen, self._limit)
         return (self._seconds + since + 3 * self._limit) * self._rate
 
@@ -65,22 +67,37 @@ class WorkingTime:
         self._seconds += now - self._seen if now - self._seen <= self._limit else 2 * self._limit
         self._seen = now
 
-    def leapt(self) -> None:
-        """A clock leaps, or a machine was suspended: its node may count this as one election timeout."""
-        self._seconds += self._limit
+    def skip(self, seconds: float) -> None:
+        """Let the nodes count more time than is simulated: a clock has leapt, or an idle period was cut short."""
+        self._seconds += seconds
+        self._skipped += seconds
 
     def look(self, process: Process) -> None:
-        """Check the elapsed time of a node."""
-        core, host = process.inside.core, process.host
-        life = host.node_id, host.starts
-        if core is None or core.elapsed_ms == self._told.get(life, 0):
-            return
-        self._told[life] = core.elapsed_ms
-        if core.role is Role.LEADER and quorum(core.membership, {host.node_id}):
+        """Note that the cluster works if a node leads and is a majority by itself."""
+        core = process.inside.core
+        if core is not None and core.role is Role.LEADER and quorum(core.membership, {process.host.node_id}):
             self._works()
-        if core.elapsed_ms > self.most_ms:
-            text = f"node {host.node_id} says that {core.elapsed_ms} ms have passed, and the cluster has worked"
-            raise self._checker.violated("elapsed time", f"{text} for {self.most_ms:.0f} ms at the most")
+
+    def appended(self, entry: Entry, previous_term: int | None) -> None:
+        """Check the cluster time of an entry when it is first written or sent, which is when it was appended.
+
+        Since any earlier entry of its log, the cluster time has advanced by no more than real time, plus 1 ms.
+        """
+        if entry.id in self._entries:
+            return
+        elapsed_ms = entry.elapsed_ms
+        lead = elapsed_ms - (self._timeline.now + self._skipped) * self._rate
+        previous_ms, least = self._entries.get(LogId(previous_term or 0, entry.index - 1), (0, lead))
+        self._entries[entry.id] = elapsed_ms, min(lead, least)
+        if elapsed_ms < previous_ms:
+            problem = f"after an entry with {previous_ms} ms"
+        elif lead > least + 1.001:
+            problem = f"{lead - least:.0f} ms more than real time allows since an earlier entry"
+        elif elapsed_ms > self.most_ms:
+            problem = f"and the cluster has worked for {self.most_ms:.0f} ms at the most"
+        else:
+            return
+        raise self._checker.violated("cluster time", f"entry {entry.id} has the time {elapsed_ms} ms, {problem}")
 
     def used(self, session: int, since_ms: float) -> None:
         """A client has used a session, at some time after ``least_ms`` was ``since_ms``."""
@@ -94,4 +111,4 @@ class WorkingTime:
             text = (
                 f"session {session} has expired after {idle:.0f} ms at the most, and lives for {config.session_ttl_ms}"
             )
-            raise self._checker.violated("elapsed time", text)
+            raise self._checker.violated("cluster time", text)

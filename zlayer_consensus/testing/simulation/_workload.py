@@ -79,6 +79,8 @@ class Workload:
         ]
         self._pace = 1
         """How many times faster than usual the clients ask."""
+        self.idle_until = 0.0
+        """The simulated time before which the clients begin no operation."""
         self._waiting: dict[Attempt, None] = {}
         self._order = 0
 
@@ -101,7 +103,8 @@ class Workload:
 
     def _tick(self, client: Client) -> None:
         if not self._context.calm:
-            client.tick()
+            if self._context.timeline.now >= self.idle_until:
+                client.tick()
             self._tick_later(client)
 
     def hurry(self, pace: int) -> None:

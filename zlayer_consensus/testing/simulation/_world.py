@@ -86,12 +86,13 @@ class World:
         members = MemberFaults(context, cluster, quorums)
         changes = ChangeFaults(context, cluster, network, quorums, members)
         strangers = StrangerFaults(context, cluster, network, checker)
-        around = ApplicationFaults(context, cluster, application, workload)
+        around = ApplicationFaults(context, cluster, application, workload, working)
         self.faults = Faults(processes, links, disks, copies, members, changes, strangers, around)
         self._calm = Calm(context, cluster, network, traffic, quorums, checker, workload)
 
         timeline.after = self._after
         checker.on_configuration = changes.configured
+        checker.on_entry = working.appended
         checker.on_whole = self._whole
 
         self.timeline = timeline

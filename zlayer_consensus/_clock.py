@@ -1,0 +1,56 @@
+"""Monotonic time. A reactor's ``seconds`` is the wall clock, which an administrator or NTP can set."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from zope.interface import implementer
+
+__all__ = ["monotonic", "monotonic_source"]
+
+
+def monotonic_source() -> Callable[[], float]:
+    """Return a function that returns monotonic seconds, including the time for which the machine was suspended.
+
+    After a suspension, a leader must notice that its leadership has expired. ``CLOCK_MONOTONIC`` would hide that time;
+    it is used only where there is no other clock.
+    """
+    boot_time = getattr(time, "CLOCK_BOOTTIME", None)
+    if boot_time is not None:
+        try:
+            time.clock_gettime(boot_time)
+        except OSError:
+            # libc knows this clock, but the kernel does not.
+            return time.monotonic
+        return partial(time.clock_gettime, boot_time)
+    return time.monotonic
+
+
+@implementer(IReactorTime)
+class _MonotonicClock:
+    """Reads monotonic time, and leaves the timers to a reactor."""
+
+    def __init__(self, reactor: IReactorTime) -> None:
+        self._reactor = reactor
+        self._source = monotonic_source()
+
+    def seconds(self) -> float:
+        return self._source()
+
+    def callLater(self, delay: float, callable: Callable[..., Any], *args: object, **kwargs: object) -> IDelayedCall:
+        return self._reactor.callLater(delay, callable, *args, **kwargs)
+
+    def getDelayedCalls(self) -> Sequence[IDelayedCall]:
+        return self._reactor.getDelayedCalls()
+
+
+def monotonic(clock: IReactorTime) -> IReactorTime:
+    """Return a clock whose ``seconds`` is monotonic: ``clock`` itself, unless it reads the wall clock.
+
+    The reactor is not changed, so its timers still fire early or late when the wall clock is set.
+    """
+    return _MonotonicClock(clock) if clock.seconds is time.time else clock
