@@ -41,6 +41,12 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusDiskNearlyFull": (
         {"zconsensus_disk_free_bytes": "90x8 19x80", "zconsensus_disk_needed_bytes": "10x99"}, 11, 13,
     ),
+    "ZconsensusStoreFull": (
+        {"zconsensus_store_memory_bytes": "99x8 100x40", "zconsensus_store_quota_bytes": "100x99"}, 2, 3,
+    ),
+    "ZconsensusStoreNearlyFull": (
+        {"zconsensus_store_memory_bytes": "79x8 81x80", "zconsensus_store_quota_bytes": "100x99"}, 11, 13,
+    ),
     "ZconsensusSlowDisk": (
         {
             'etcd_disk_wal_fsync_duration_seconds_bucket{le="0.5"}': "0+9x99",

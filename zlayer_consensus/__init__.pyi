@@ -31,6 +31,7 @@ from .errors import (
     PeerRefused as PeerRefused,
     PeerUnreachable as PeerUnreachable,
     ProposalTooLarge as ProposalTooLarge,
+    QuotaExceeded as QuotaExceeded,
     ResultUnavailable as ResultUnavailable,
     SessionExpired as SessionExpired,
     SessionSequenceReused as SessionSequenceReused,

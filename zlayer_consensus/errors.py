@@ -197,6 +197,27 @@ class OutOfSpace(ConsensusError):
         self.missing = missing
 
 
+class QuotaExceeded(ConsensusError):
+    """The state has reached its quota. Reads, and commands that do not add to the state, are still accepted.
+
+    :param size: the size of the state, in bytes.
+    :param limit: the leader's quota, in bytes.
+    """
+
+    code = "quota_exceeded"
+    http_status = 507
+    may_have_happened = False
+    travels = True
+    exit_code = ExitCode.UNAVAILABLE
+
+    def __init__(self, size: int, limit: int) -> None:
+        super().__init__(
+            f"the store takes {size:,} bytes of memory, and its quota is {limit:,}; delete data, or raise quota_bytes"
+        )
+        self.size = size
+        self.limit = limit
+
+
 class ProposalTooLarge(ConsensusError):
     """The encoded request is larger than ``max_proposal_bytes``."""
 

@@ -67,6 +67,21 @@ groups:
           summary: "The disk of {{ $labels.instance }} is nearly full, or will be in four hours"
           runbook: "When a disk is full (docs/troubleshooting.rst)"
 
+      - alert: ZconsensusStoreFull
+        expr: zconsensus_store_memory_bytes >= zconsensus_store_quota_bytes
+        labels: { severity: critical }
+        annotations:
+          summary: "The store of {{ $labels.instance }} has reached its quota; as leader, the node refuses puts"
+          runbook: "When the store is full (docs/troubleshooting.rst)"
+
+      - alert: ZconsensusStoreNearlyFull
+        expr: zconsensus_store_memory_bytes / zconsensus_store_quota_bytes > 0.8
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The store of {{ $labels.instance }} takes {{ $value | humanizePercentage }} of its quota"
+          runbook: "When the store is full (docs/troubleshooting.rst)"
+
       - alert: ZconsensusSlowDisk
         expr: >-
           histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~"zconsensus.*"}[5m])) > 0.5

@@ -67,6 +67,16 @@ class ClusterTests(NodeTestCase):
         self.cluster.run(5)
         self.assertEqual(self.findings(self.answers()), [])
 
+    def test_a_store_near_its_quota(self) -> None:
+        self.cluster.run(5)
+
+        def takes(size: int) -> Callable[[dict[str, Any]], object]:
+            return lambda status: status.update(store={"memory_bytes": size, "quota_bytes": 10**7})
+
+        self.expect("HARMLESS", takes(9 * 10**6))
+        self.expect("HARMLESS", takes(10**7), self.follower.node_id)
+        self.expect("UNAVAILABLE", takes(10**7))
+
     def test_a_member_is_down(self) -> None:
         self.cluster.run(5)
         follower = self.follower.node_id

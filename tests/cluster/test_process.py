@@ -347,6 +347,14 @@ class ProcessTests(SynchronousTestCase):
                 time.sleep(0.05)
             self.assertEqual(node.get("/ready")[0], 200)
 
+    def test_quota(self) -> None:
+        node = self.node()
+        node.write(1, extra="[storage]\nquota_bytes = 1048576\n")
+        with node.running():
+            self.assertEqual([node.get(f"/v1/kv/{key}", "PUT", bytes(600_000))[0] for key in "abc"], [200, 200, 507])
+            self.assertIn("zconsensus_store_quota_bytes 1.048576e+06", str(node.get("/metrics")[1]))
+            self.assertEqual([node.get("/v1/kv/a", "DELETE")[0], node.get("/v1/kv/c", "PUT", b"")[0]], [200, 200])
+
     def test_data_directory_that_is_locked(self) -> None:
         """Another node's configuration that names the same directory changes nothing there (S-20)."""
         node, other = self.node(), self.node()

@@ -130,6 +130,9 @@ class NodeCluster:
         client = f"client{node_id}:{self.client_port}"
         return InitialMember(node_id, self.address(node_id), client, self.names.get(node_id, ""))
 
+    def check_command(self, node_id: int, command: Any) -> None:
+        """Accept every command; a test may replace this."""
+
     def make(self, node_id: int, log: Any = None, machine: Any = None, **settings: Any) -> ConsensusNode:
         """Make a node and start it. One that was there before finds its log again, unless another one is given."""
         if log is None and node_id in self.logs:
@@ -146,6 +149,7 @@ class NodeCluster:
             network=self.network.endpoint(self.address(node_id)),
             clock=self.clock,
             types=self.types,
+            check_command=lambda command: self.check_command(node_id, command),
             wall_clock=lambda: START_OF_TIME + self.clock.seconds() + self.wall_error,
             random=self.random,
         )

@@ -422,6 +422,20 @@ class RestoreTests(MachineTestCase):
         self.assertEqual(list(old.items()), [])
         self.assertEqual(len(self.machine), 1000)
 
+    def test_memory_depends_on_the_keys_alone(self) -> None:
+        """Not on how they came about: overwritten, deleted, rolled back, or restored."""
+        self.apply(Put(b"a", b"x" * 1000))
+        one = self.machine.memory_bytes
+        self.apply(Put(b"a", b"y"))
+        self.apply(Put(b"b", b"z" * MAX_RESULT_BYTES))
+        self.assertRaises(DomainError, self.apply, Txn(success=(Put(b"c", b""), Range(b"b"), Range(b"b"))))
+        self.apply(Put(b"a", b"y" * 1000))
+        self.apply(Delete(b"b"))
+        pieces, files = self.begin_snapshot()
+        self.assertEqual([self.machine.memory_bytes, self.restored(list(pieces), files).memory_bytes], [one, one])
+        self.apply(Delete(b"a"))
+        self.assertEqual(self.machine.memory_bytes, 0)
+
     def test_index_is_in_the_snapshot(self) -> None:
         self.machine.apply(encode(Put(b"a", b"")), ApplyContext(41, 0, 0))
         pieces, files = self.begin_snapshot()

@@ -27,6 +27,8 @@ _LONG_STALL_MS: Final = ConsensusConfig().election_timeout_min_ms
 """Shorter pauses cost no leader its leadership, and are usual on a busy machine."""
 _LAG: Final = 1000
 """Entries that a member may lack; as many as for a learner that counts as caught up."""
+_NEARLY_FULL: Final = 0.8
+"""The part of its quota from which on a store is nearly full."""
 _BUSY: Final = 0.8
 """The part of its client connections from which on a node is nearly out of them."""
 
@@ -430,6 +432,21 @@ def _disk_space(member: _Member) -> Iterator[Finding]:
         )
 
 
+def _quota(member: _Member) -> Iterator[Finding]:
+    store = member.status.get("store")
+    if store is None or store["memory_bytes"] < _NEARLY_FULL * store["quota_bytes"]:
+        return
+    # The leader's quota decides, but any member may become the leader.
+    refuses = store["memory_bytes"] >= store["quota_bytes"] and member.status["role"] == "leader"
+    yield Finding(
+        ExitCode.UNAVAILABLE if refuses else ExitCode.HARMLESS,
+        member.name,
+        f"has a store of {size(store['memory_bytes'])}, and a quota of {size(store['quota_bytes'])}",
+        "The cluster refuses puts." if refuses else "A leader whose store has reached its quota refuses puts.",
+        "delete keys, or raise quota_bytes in [storage] on every node, and restart them one after the other",
+    )
+
+
 def _snapshots(member: _Member) -> Iterator[Finding]:
     if member.status["snapshot_problem"]:
         yield Finding(
@@ -529,6 +546,7 @@ _OF_CLUSTER: Final[Sequence[Callable[[_Cluster], Iterator[Finding]]]] = (
 )
 _OF_MEMBER: Final[Sequence[Callable[[_Member], Iterator[Finding]]]] = (
     _disk_space,
+    _quota,
     _snapshots,
     _backups,
     _damage,

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from twisted.web.resource import Resource
 
 from ..admission import Turns
+from ..kv import KeyValueMachineBase
 from ..network import (
     Head,
     HttpAnswer,
@@ -71,6 +73,9 @@ def build_node(
     :param turns: divides the time of the event loop among everything that clients cause.
     :param loop_work: returns the processor seconds for which the event loop has worked.
     """
+    machine, check = application.machine, None
+    if isinstance(machine, KeyValueMachineBase):
+        check = partial(machine.check_quota, limit=config.storage.quota_bytes)
     return ConsensusNode(
         node_id=config.node_id,
         address=config.peer_address,
@@ -83,6 +88,7 @@ def build_node(
         clock=reactor,
         turns=turns,
         types=application.types,
+        check_command=check,
         wall_clock=time.time,
         # Unlike the reactor's clock, this one stops while the machine is suspended, which is no delay of the loop.
         loop_work=loop_work,

@@ -113,11 +113,13 @@ class StorageConfig:
     :param segment_bytes: size of one segment file of the log. Purging frees whole segments.
     :param reserve_bytes: size of the file that is reserved for the log when the disk is full.
     :param values: where the key-value store keeps its values: ``memory`` or ``disk``.
+    :param quota_bytes: the memory from which on the key-value store accepts no more puts.
     """
 
     segment_bytes: int = 16 << 20
     reserve_bytes: int = 4 << 20
     values: str = "memory"
+    quota_bytes: int = 1 << 30
 
 
 @attrs.frozen(kw_only=True)
@@ -828,8 +830,11 @@ def _storage(storage: _Table, application: str) -> StorageConfig:
         storage.refuse("values", values, "must be " + " or ".join(f'"{each}"' for each in VALUES))
     if values != StorageConfig().values and application != "kv":
         storage.refuse("values", values, f'works with application = "kv" only, not with "{application}"')
+    quota_bytes = storage.integer("quota_bytes", 1 << 20, 1 << 50, StorageConfig().quota_bytes)
     storage.finish()
-    return StorageConfig(segment_bytes=segment_bytes, reserve_bytes=reserve_bytes, values=values)
+    return StorageConfig(
+        segment_bytes=segment_bytes, reserve_bytes=reserve_bytes, values=values, quota_bytes=quota_bytes
+    )
 
 
 def _log(log: _Table) -> LogConfig:

@@ -197,6 +197,7 @@ class NodeService(Service):
             syncs={"log": stores[0].syncs, "snapshots": stores[1].syncs},
             traffic=network.traffic,
             backups=self._backups,
+            quota_bytes=config.storage.quota_bytes,
         )
         clients = config.clients or Clients()
         client = client_root(node, self._application, config, clients, self._reactor, around)

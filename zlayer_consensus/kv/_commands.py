@@ -47,6 +47,7 @@ __all__ = [
     "decode_result",
     "encode",
     "frees_space",
+    "has_put",
     "prefix_end",
     "validate",
 ]
@@ -247,9 +248,16 @@ def frees_space(command: Command) -> bool:
     """
     if isinstance(command, Compact):
         return True
-    operations = (*command.success, *command.failure) if isinstance(command, Txn) else (command,)
-    deletes = any(isinstance(operation, Delete) for operation in operations)
-    return deletes and not any(isinstance(operation, Put) for operation in operations)
+    return any(isinstance(each, Delete) for each in _operations_of(command)) and not has_put(command)
+
+
+def has_put(command: Command) -> bool:
+    """Return whether a command is a put, or a transaction with a put in either branch."""
+    return any(isinstance(each, Put) for each in _operations_of(command))
+
+
+def _operations_of(command: Command) -> tuple[Command, ...]:
+    return (*command.success, *command.failure) if isinstance(command, Txn) else (command,)
 
 
 def prefix_end(prefix: bytes) -> bytes:

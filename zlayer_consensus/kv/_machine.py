@@ -10,7 +10,7 @@ from typing import Any
 
 from zope.interface import implementer
 
-from ..errors import ConfigError, DomainError
+from ..errors import ConfigError, DomainError, QuotaExceeded
 from ..storage.interfaces import ApplyContext, IStateDigest, IStateMachine, IVersionedCommands
 from ..types import declare_raft_types
 from ._commands import (
@@ -35,6 +35,7 @@ from ._commands import (
     Txn,
     command_level,
     decode,
+    has_put,
 )
 from ._records import check_record
 from ._snapshot import BLOCK_ITEMS, INLINE, Snapshot, SnapshotLoader
@@ -80,6 +81,24 @@ class KeyValueMachineBase:
     def compacted_revision(self) -> int:
         """The oldest revision that can still be read."""
         return self._store.compacted
+
+    @property
+    def memory_bytes(self) -> int:
+        """The approximate memory that the keys take, with their values unless those are on disk."""
+        return self._store.memory_bytes
+
+    def check_quota(self, command: bytes, limit: int) -> None:
+        """Refuse a command that may put a key, if :attr:`memory_bytes` has reached ``limit``.
+
+        This is for the ``check_command`` of a :class:`~zlayer_consensus.ConsensusNode`. :meth:`apply` knows no quota,
+        because the replicas' settings may differ.
+
+        :raises QuotaExceeded: if the command is refused.
+        :raises DomainError: if it is found to be invalid.
+        """
+        size = self._store.memory_bytes
+        if size >= limit and has_put(decode(command)):
+            raise QuotaExceeded(size, limit)
 
     def __len__(self) -> int:
         return len(self._store)

@@ -26,6 +26,8 @@ HISTORY_BYTES: Final = 16 << 20
 
 _MAX_SCANNED: Final = 10_000
 """Maximum number of keys that a read at a past revision examines for one page, as few of them may have existed then."""
+_KEY_OVERHEAD: Final = 120
+"""Approximate memory that a key takes besides its bytes and those of its record: two objects and a slot in a dict."""
 _SUM_MASK: Final = (1 << 128) - 1
 
 Page = tuple[list[tuple[bytes, bytes]], bytes | None]
@@ -54,6 +56,8 @@ class Store:
         self._size = self.values.size
         self.history = History(history_changes, history_bytes, self.values)
         self._records = OrderedMap()
+        self.memory_bytes = 0
+        """Approximate memory of the keys and their records. The history, which is bounded, does not count."""
         self._sum = 0
         self._pending = 0
         self._observers: list[Callable[[bytes, bytes | None], None]] = []
@@ -214,9 +218,12 @@ class Store:
 
     def _replace(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         self._sum = (self._sum + share_of(new) - share_of(old)) & _SUM_MASK
+        if old is not None:
+            self.memory_bytes -= _KEY_OVERHEAD + len(key) + len(old)
         if new is None:
             self._records.remove(key)
         else:
+            self.memory_bytes += _KEY_OVERHEAD + len(key) + len(new)
             self._records.set(key, new)
 
     # --- snapshots

@@ -44,6 +44,7 @@ class NodeContext:
     :param turns: divides work for clients among the turns of the event loop.
     :param wall_clock: seconds since 1970.
     :param events: keeps the latest lines of ``log``.
+    :param check_command: see :class:`ConsensusNode`.
     """
 
     me: LocalMember
@@ -55,6 +56,7 @@ class NodeContext:
     log: Logger
     events: EventLog
     pieces: PieceSizes
+    check_command: Callable[[Any], None] | None = None
 
 
 class Part:

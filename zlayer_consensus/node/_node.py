@@ -77,6 +77,10 @@ class ConsensusNode(Service):
     :param turns: divides the time of the event loop among reads, and everything else that shares it, such as the sites
         that serve this node's clients; by default the node has its own.
     :param types: the application's types; by default any plain values.
+    :param check_command: called with each command that is proposed at this node, or forwarded to it, while it leads.
+        To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, and nothing else. Unlike ``apply``, it
+        may depend on local settings. The state that it sees lacks the commands under way, so it suits limits that need
+        not be exact.
     :param wall_clock: returns seconds since 1970, for the time in the entries.
     :param random: ``random()`` returns numbers in [0, 1), for election timeouts; by default a ``random.Random``.
     :param loop_work: returns the processor seconds of the loop's thread, like ``time.thread_time``, to tell its own
@@ -99,6 +103,7 @@ class ConsensusNode(Service):
         clock: IReactorTime,
         turns: Turns | None = None,
         types: RaftTypes | None = None,
+        check_command: Callable[[Any], None] | None = None,
         wall_clock: Callable[[], float] = time.time,
         random: _Random | None = None,
         loop_work: Callable[[], float] | None = None,
@@ -135,6 +140,7 @@ class ConsensusNode(Service):
             log=log,
             events=events,
             pieces=pieces or PieceSizes(),
+            check_command=check_command,
         )
         self._log_store = log_store
         self._store = state_machine
@@ -358,6 +364,7 @@ class ConsensusNode(Service):
         :raises NotLeader: this call has done nothing. The same is true for ``Overloaded``, ``OutOfSpace``,
             ``ProposalTooLarge``, ``TransferInProgress``, ``ConversionError``, ``SessionSequenceReused`` and
             ``NodeStopped``.
+        :raises QuotaExceeded: this call has done nothing: the leader's ``check_command`` has refused the command.
         :raises CommandTooNew: this call has done nothing: not all members are upgraded to a version that knows the
             command.
         :raises SessionExpired: this call has done nothing, but an earlier one with the same sequence may have been
@@ -374,6 +381,7 @@ class ConsensusNode(Service):
                 raise NodeStopped()
             payload = self._encode(request)
             parts.levels.check(request)
+            parts.command_check.check(request, session, sequence)
             proposal = parts.proposals.submit(payload, EntryKind.COMMAND, session, sequence, timeout, frees_space)
             if not (self._forward if forward is None else forward):
                 proposal.forward = False

@@ -19,6 +19,7 @@ from ._admin import Admin
 from ._applied import AppliedState
 from ._applier import Applier
 from ._bootstrap import Bootstrap
+from ._command_check import CommandCheck
 from ._context import NodeContext
 from ._deadlines import Deadlines
 from ._digests import Digests
@@ -126,8 +127,17 @@ class Parts:
         self.admin = Admin(node, core, self.driver, self.book, self.forwards, observers)
         self.bootstrap = Bootstrap(node, core, self.driver, log_store, self.book, observers)
         self.levels = CommandLevels(core, applied.machine)
+        self.command_check = CommandCheck(node, core, applied)
         forwarded = ForwardServer(
-            node, core, types, self.book, self.proposals, self.admin, self.levels, recovered.hard_state
+            node,
+            core,
+            types,
+            self.book,
+            self.proposals,
+            self.admin,
+            self.levels,
+            self.command_check,
+            recovered.hard_state,
         )
         self.status = StatusReports(node, self.peers, observers.metrics)
         self.requests = PeerRequests(

@@ -65,6 +65,7 @@ from ..types import RaftTypes
 from ._address_book import AddressBook
 from ._admin import Admin
 from ._bootstrap import Bootstrap
+from ._command_check import CommandCheck
 from ._context import NodeContext, Part
 from ._digests import Digests
 from ._driver import Driver
@@ -328,6 +329,7 @@ class ForwardServer(Part):
         proposals: Proposals,
         admin: Admin,
         levels: CommandLevels,
+        command_check: CommandCheck,
         start: HardState,
     ) -> None:
         super().__init__(node)
@@ -337,6 +339,7 @@ class ForwardServer(Part):
         self._proposals = proposals
         self._admin = admin
         self._levels = levels
+        self._command_check = command_check
         self._duplicates = DuplicateFilter(node.me.node_id, start)
         self._operations = 0
 
@@ -393,7 +396,9 @@ class ForwardServer(Part):
             _, owner = decode_registration(payload)
             payload = SessionSettings.of(self._config).encode(owner)
         elif len(payload) <= self._config.max_proposal_bytes:
-            self._levels.check(self._types.decode_request(payload))
+            command = self._types.decode_request(payload)
+            self._levels.check(command)
+            self._command_check.check(command, session, sequence)
         proposal = self._proposals.submit(payload, kind, session, sequence, timeout_ms / 1000, frees)
         proposal.forward, proposal.indexed, proposal.encoded = False, True, True
         return proposal

@@ -154,6 +154,11 @@ class SessionTable:
         known = self._sessions.get(session)
         return None if known is None else known.owner
 
+    def has_applied(self, session: int, sequence: int) -> bool:
+        """Return whether the table has the record of a command, so that it would not be applied again."""
+        known = self._sessions.get(session)
+        return known is not None and sequence in known.replies
+
     def look_up(self, session: int, sequence: int, elapsed_ms: int, payload: bytes) -> bytes | ConsensusError | None:
         """Return None if a command is to be applied, or the reply if it was applied before.
 

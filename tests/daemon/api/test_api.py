@@ -20,7 +20,7 @@ from twisted.web.server import Site
 
 from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.fake_node import MAX_PROPOSAL, FakeNode
-from tests.kits.node_cluster import NodeCluster
+from tests.kits.node_cluster import NodeCluster, log_lines
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import make_sites
 from zlayer_consensus.daemon._clients import Client, Clients, Right
@@ -550,7 +550,13 @@ class StatusTests(ApiTestCase):
             "snapshot": None,
             "joint": False,
             "digest": {"index": 1, "value": self.node.machine.digest().hex()},
-            "store": {"revision": 2, "compacted_revision": 1, "keys": 1},
+            "store": {
+                "revision": 2,
+                "compacted_revision": 1,
+                "keys": 1,
+                "memory_bytes": self.node.machine.memory_bytes,
+                "quota_bytes": 1 << 30,
+            },
         }
         self.assertEqual({name: status[name] for name in expected}, expected)
         self.assertEqual(
@@ -960,6 +966,42 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(self.ask(self.leader, "GET", "/v1/kv/key").header("X-ZLayer-Version"), "1")
         reused = self.ask(self.follower, "PUT", "/v1/kv/key", b"y", headers)
         self.assertEqual((reused.status, reused.json["code"]), (409, "session_sequence_reused"))
+
+    def limit(self, quotas: dict[int, int]) -> None:
+        """Give each node a quota."""
+        nodes: Any = self.cluster.nodes
+        self.patch(
+            self.cluster, "check_command", lambda at, command: nodes[at].machine.check_quota(command, quotas[at])
+        )
+
+    def test_a_full_store_refuses_puts_until_keys_are_deleted(self) -> None:
+        """The leader decides, whichever node is asked, and the replicas stay equal although their quotas differ."""
+        lines = log_lines(self)
+        self.limit(dict.fromkeys(self.cluster.nodes, 1) | {self.leader: 1000})
+        keys = [f"/v1/kv/{number}" for number in range(10)]
+        answers = [self.ask(self.follower, "PUT", key).status for key in keys]
+        self.assertEqual(answers, [200] * 6 + [507] * 4, "even empty values take memory")
+        put, delete = ({"op": op, "key": b64(b"0")} for op in ("put", "delete"))
+        hidden = json.dumps({"success": [delete], "failure": [{**put, "value": ""}]}).encode()
+        for node_id in (self.leader, self.follower):
+            for refused in (self.ask(node_id, "PUT", keys[9]), self.ask(node_id, "POST", "/v1/txn", hidden)):
+                self.assertEqual((refused.json["code"], refused.json["attributes"]["limit"]), ("quota_exceeded", 1000))
+            self.assertEqual(self.ask(node_id, "GET", keys[9]).status, 404)
+        self.assertEqual(len([line for line in lines if "refuses writes: the store takes" in line]), 1)
+        self.assertTrue(self.ask(self.follower, "DELETE", keys[1]).json["deleted"])
+        self.assertEqual([self.ask(self.follower, "PUT", key).status for key in keys[8:]], [200, 507])
+        self.assertEqual(
+            self.ask(self.follower, "POST", "/v1/txn", json.dumps({"success": [delete]}).encode()).status, 200
+        )
+        self.cluster.settle()
+        self.assertEqual(len({self.ask(each, "GET", "/v1/status").json["digest"]["value"] for each in self.http}), 1)
+
+    def test_the_write_that_fills_the_store_can_be_repeated(self) -> None:
+        self.limit(dict.fromkeys(self.cluster.nodes, 1))
+        session = str(self.ask(self.follower, "POST", "/v1/sessions").json["session"])
+        for node_id, sequence, status in ((self.leader, 1, 200), (self.follower, 1, 200), (self.leader, 2, 507)):
+            headers = {"X-ZLayer-Session": session, "X-ZLayer-Sequence": str(sequence)}
+            self.assertEqual(self.ask(node_id, "PUT", "/v1/kv/key", b"x", headers).status, status)
 
     def with_clients(self, *names: str) -> list[dict[str, str]]:
         """Let the nodes ask for tokens; return the headers of each client."""

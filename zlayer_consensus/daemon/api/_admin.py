@@ -125,6 +125,8 @@ class AdminApi:
                 "revision": store.revision,
                 "compacted_revision": store.compacted_revision,
                 "keys": len(store),
+                "memory_bytes": store.memory_bytes,
+                "quota_bytes": self._around.quota_bytes,
             }
         return reply_json(request, value)
 

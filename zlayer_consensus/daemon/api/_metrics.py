@@ -120,6 +120,7 @@ class NodeCollector:
         yield from _agreement(now)
         if isinstance(self._machine, KeyValueMachineBase) and not now.replacing:
             yield from _store(self._machine, now, self._around.site)
+            yield from _quota(self._machine, self._around.quota_bytes)
         if self._around.site is not None:
             yield from _requests(self._around.site)
         yield from self._expiries()
@@ -392,6 +393,15 @@ def _scheduled(backups: ScheduledBackups) -> Iterator[Metric]:
         backups.last.time_ms / 1000 if backups.last else 0,
     )
     yield _gauge("zconsensus_backup_problem", "1 if the last attempt to take a backup failed.", bool(backups.problem))
+
+
+def _quota(machine: KeyValueMachineBase, limit: int) -> Iterator[Metric]:
+    yield _gauge(
+        "zconsensus_store_memory_bytes",
+        "Approximate memory of the store's keys, and of their values unless those are on disk.",
+        machine.memory_bytes,
+    )
+    yield _gauge("zconsensus_store_quota_bytes", "The memory from which on this node, as leader, refuses puts.", limit)
 
 
 def _store(machine: KeyValueMachineBase, m: Metrics, site: LimitedSite | None) -> Iterator[Metric]:

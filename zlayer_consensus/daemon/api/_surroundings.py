@@ -10,6 +10,7 @@ import attrs
 from ..._histogram import Histogram
 from ...network import LimitedSite, Traffic
 from .._backups import ScheduledBackups
+from .._config import StorageConfig
 from .._gc import CollectorStats
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ class Surroundings:
     :param syncs: the durations of syncs, by ``log`` and ``snapshots``.
     :param traffic: the bytes to and from each peer.
     :param backups: takes backups by schedule.
+    :param quota_bytes: the quota of the key-value store.
     """
 
     collector_stats: CollectorStats | None = None
@@ -36,3 +38,4 @@ class Surroundings:
     syncs: Mapping[str, Histogram] = attrs.field(factory=dict)
     traffic: Traffic | None = None
     backups: ScheduledBackups | None = None
+    quota_bytes: int = StorageConfig().quota_bytes
