@@ -73,7 +73,7 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusCertificateExpires": (
         {"zconsensus_certificate_expiry_timestamp_seconds": f"{15 * 86400}x8 {13 * 86400}x80"}, 2, 3,
     ),
-    "ZconsensusCertificateUnusable": ({"zconsensus_certificate_problem": "0x8 1x80"}, 6, 8),
+    "ZconsensusBackgroundTaskFails": ({"zconsensus_failing_tasks": "0x8 1x80"}, 6, 8),
     "ZconsensusSnapshotsFail": ({"zconsensus_snapshot_problem": "0x8 1x80"}, 16, 18),
     "ZconsensusBackupsFail": ({"zconsensus_backup_problem": "0x8 1x400"}, 60, 64),
     "ZconsensusStatesDiffer": ({"zconsensus_state_alarms_total": "0x8 1x80"}, 2, 3),

@@ -142,13 +142,13 @@ groups:
           summary: "The {{ $labels.listener }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook: "Renewal (docs/security.rst)"
 
-      - alert: ZconsensusCertificateUnusable
-        expr: zconsensus_certificate_problem == 1
+      - alert: ZconsensusBackgroundTaskFails
+        expr: zconsensus_failing_tasks > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot use its new {{ $labels.listener }} certificate, and keeps the old one"
-          runbook: "Renewal (docs/security.rst)"
+          summary: "A background task of {{ $labels.instance }} keeps failing, such as reloading its certificates"
+          runbook: "When a background task fails (docs/troubleshooting.rst)"
 
       - alert: ZconsensusSnapshotsFail
         expr: zconsensus_snapshot_problem == 1

@@ -278,17 +278,18 @@ class ClusterTests(NodeTestCase):
             (f"HARMLESS {who} has a certificate in [tls.peer] to replace: ends at", ends(9)),
             (f"CONFIGURATION {who} has a certificate in [tls.peer] to replace: ended at", ends(-9)),
             (
-                f"HARMLESS {who} has a certificate in [tls.peer] and [tls.client] to replace: no key",
-                lambda status: status["certificates"].update(
-                    {
-                        kind: {"ends_ms": status["time_ms"] + 99 * day, "problem": "no key"}
-                        for kind in ("peer", "client")
-                    }
+                f"HARMLESS {who} has a certificate in [tls.peer] and [tls.client] to replace: ends at",
+                lambda status: status.update(
+                    certificates={kind: {"ends_ms": status["time_ms"] + 60_000} for kind in ("peer", "client")}
                 ),
             ),
             (
                 f"HARMLESS {who} has a clock 60 s ahead",
                 lambda status: status.update(time_ms=status["time_ms"] + 60_000),
+            ),
+            (
+                f"HARMLESS {who} fails at reloading [tls.peer]: the key is too small",
+                lambda status: status.update(failing_tasks={"reloading [tls.peer]": "the key is too small"}),
             ),
             (f"APPLICATION_FAILED {who} cannot save its state", lambda status: status.update(snapshot_problem="a set")),
             (

@@ -19,6 +19,7 @@ from klein import Klein
 from twisted.internet.defer import succeed
 from twisted.internet.error import CannotListenError
 from twisted.internet.task import Clock
+from twisted.logger import Logger
 from twisted.python.usage import UsageError
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.test.requesthelper import DummyRequest
@@ -36,6 +37,7 @@ from zlayer_consensus.daemon._node_service import NodeService
 from zlayer_consensus.daemon.api._page import PageResource
 from zlayer_consensus.daemon.service import Options
 from zlayer_consensus.errors import ExitCode
+from zlayer_consensus.node._background import BackgroundTasks
 from zlayer_consensus.storage import Identity, RealFileSystem
 from zlayer_consensus.storage.log.identity import write_identity
 
@@ -325,8 +327,7 @@ class CollectorTests(SynchronousTestCase):
         seconds = count()  # so that each collection is a long one
         tune_collector(CollectorStats(lambda: next(seconds)))
         clock = Clock()
-        collecting = collect_periodically(clock, clock.seconds)  # the loop works all the time
-        self.addCleanup(collecting.stop)
+        collect_periodically(BackgroundTasks(clock, Logger()).repeat, clock.seconds)  # the loop works all the time
         history = deque([number] for number in range(300_000))
         looked_at = []
 
@@ -347,8 +348,7 @@ class CollectorTests(SynchronousTestCase):
         """Every round wakes the processor; as soon as there is work again, the rounds are as frequent as before."""
         clock = Clock()
         worked = 0.0
-        collecting = collect_periodically(clock, lambda: worked)
-        self.addCleanup(collecting.stop)
+        collect_periodically(BackgroundTasks(clock, Logger()).repeat, lambda: worked)
         rounds = 0
 
         def note(phase: str, _info: dict[str, int]) -> None:

@@ -458,6 +458,17 @@ def _snapshots(member: _Member) -> Iterator[Finding]:
         )
 
 
+def _failing_tasks(member: _Member) -> Iterator[Finding]:
+    for name, problem in member.status["failing_tasks"].items():
+        yield Finding(
+            ExitCode.HARMLESS,
+            member.name,
+            f"fails at {name}: {problem}",
+            "",
+            "correct this; the node tries again by itself, and its log says more",
+        )
+
+
 def _backups(member: _Member) -> Iterator[Finding]:
     backup = member.status["backup"]
     if backup and backup["problem"]:
@@ -483,13 +494,13 @@ def _damage(member: _Member) -> Iterator[Finding]:
 
 def _certificates(member: _Member) -> Iterator[Finding]:
     name = member.status["name"]
-    places: dict[tuple[int, str], list[str]] = {}  # both listeners usually have the same certificate
+    places: dict[int, list[str]] = {}  # both listeners usually have the same certificate
     for kind, certificate in member.status["certificates"].items():
-        places.setdefault((certificate["ends_ms"], certificate["problem"] or ""), []).append(f"[tls.{kind}]")
-    for (ends_ms, defect), tables in places.items():
+        places.setdefault(certificate["ends_ms"], []).append(f"[tls.{kind}]")
+    for ends_ms, tables in places.items():
         left = ends_ms - member.now_ms
-        if defect or left < _SOON_MS:
-            problem = defect or f"{'ended' if left < 0 else 'ends'} at {at_time(ends_ms)}"
+        if left < _SOON_MS:
+            problem = f"{'ended' if left < 0 else 'ends'} at {at_time(ends_ms)}"
             yield Finding(
                 ExitCode.HARMLESS if left > 0 else ExitCode.CONFIGURATION,
                 member.name,
@@ -548,6 +559,7 @@ _OF_MEMBER: Final[Sequence[Callable[[_Member], Iterator[Finding]]]] = (
     _disk_space,
     _quota,
     _snapshots,
+    _failing_tasks,
     _backups,
     _damage,
     _certificates,

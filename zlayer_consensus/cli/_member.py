@@ -131,7 +131,8 @@ async def _with_progress(
             advance(100 - shown)
             return membership
         finally:
-            looking.stop()
+            if looking.running:  # else it has raised an exception, which follows
+                looking.stop()
             await ended
 
 

@@ -10,11 +10,13 @@ import gc
 import itertools
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from twisted.internet.task import LoopingCall
 
 __all__ = ["CollectorStats", "collect_periodically", "tune_collector"]
+
+_Repeat = Callable[[str, Callable[[], None], float], LoopingCall]
 
 _LONG: Final = 0.01
 """After a full collection that took more seconds than this, the surviving objects are frozen."""
@@ -80,13 +82,13 @@ def tune_collector(collector_stats: CollectorStats) -> None:
     gc.callbacks.append(collector_stats.note)
 
 
-def collect_periodically(clock: Any, work: Callable[[], float] = time.thread_time) -> LoopingCall:
-    """Run a small collection every 200 ms, or 500 ms while the event loop is idle, until the returned call is stopped.
+def collect_periodically(repeat: _Repeat, work: Callable[[], float] = time.thread_time) -> None:
+    """Run a small collection every 200 ms, or 500 ms while the event loop is idle.
 
     The collector triggers on allocations minus deallocations. A cache that drops an old object for each new one keeps
     that difference constant, so no collection runs for seconds, and the next one meets all objects made meanwhile.
 
-    :param clock: an ``IReactorTime``.
+    :param repeat: the node's method of this name.
     :param work: returns the processor seconds that the calling thread has used.
     """
     rounds = itertools.count(1)
@@ -100,7 +102,4 @@ def collect_periodically(clock: Any, work: Callable[[], float] = time.thread_tim
         idle = worked - before < _IDLE_SHARE * (collecting.interval or 0)
         collecting.interval = _IDLE_INTERVAL if idle else _INTERVAL
 
-    collecting = LoopingCall(collect)
-    collecting.clock = clock
-    _ = collecting.start(_INTERVAL, now=False)
-    return collecting
+    collecting = repeat("collecting garbage", collect, _INTERVAL)

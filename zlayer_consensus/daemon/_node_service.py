@@ -161,10 +161,6 @@ class NodeService(Service):
             _log.warn("{line}", line=config.exposure)
         for warning in config.warnings:
             _log.info("{warning}", warning=warning)
-        for tls in config.certificates.values():
-            self._regular.append(refreshing := LoopingCall(tls.refresh))
-            refreshing.clock = self._reactor
-            _ = refreshing.start(_REFRESH_SECONDS)
         for name, port in self._ports.items():
             host = getattr(port.getHost(), "host", "")
             near = loopback_warning(self._description(name), host, getattr(config, f"{name}_address"))
@@ -180,6 +176,9 @@ class NodeService(Service):
         work = install_busy_polling(self._reactor) if config.busy_poll else time.thread_time
         node = self._node = build_node(config, self._application, stores, network, self._reactor, self._turns, work)
         _ = node.when_stopped().addBoth(self._node_stopped)
+        for name, tls in config.certificates.items():
+            tls.refresh()
+            node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
         # Peers may call from now on. Until the node runs, it refuses their requests.
         serve_raft(self._sites["peer"], node, self._reactor, network.traffic)
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
@@ -203,7 +202,7 @@ class NodeService(Service):
         client = client_root(node, self._application, config, clients, self._reactor, around)
         tune_collector(collector_stats)
         sys.setswitchinterval(_SWITCH_SECONDS)
-        self._regular.append(collect_periodically(self._reactor))
+        collect_periodically(node.repeat)
         await node.start()
         gc.freeze()  # the recovered state lives as long as the node: full collections need not look at it
         if clients:
@@ -222,9 +221,7 @@ class NodeService(Service):
         )
         joins = bool(config.join) or config.existing
         if not cluster_id:
-            self._regular.append(watching := LoopingCall(self._look_for_volume))
-            watching.clock = self._reactor
-            _ = watching.start(_REFRESH_SECONDS, now=False)
+            node.repeat("checking the data directory", self._look_for_volume, _REFRESH_SECONDS)
         if cluster_id or not joins:
             # A node that belongs to a cluster creates none; it only takes the members' addresses from the list.
             await node.bootstrap(initial_members(config))

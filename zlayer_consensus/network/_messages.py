@@ -302,7 +302,7 @@ class StatusReply:
 
     :param leader_id: the leader that it knows, or 0.
     :param snapshot: the index of its newest snapshot, or 0.
-    :param problem: why it is not ready, or cannot take snapshots, as text for people; else empty.
+    :param problem: why it is not ready, cannot take snapshots, or a background task fails, as text; else empty.
     :param free_bytes, needed_bytes: free disk space, and the space below which the disk counts as full. Both are 0 if
         the stores are in memory.
     :param writes: how many writes it has carried out as the leader, since its start.

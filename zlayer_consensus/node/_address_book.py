@@ -246,7 +246,7 @@ class AddressBook(Part):
         # Find a leader that has moved before requests are forwarded to its old address.
         leader = self._core.membership.members.get(leader_id)
         if leader is not None and leader_id in self._sought:  # the search under way may be pausing
-            _ = self._life.background(self._locate(leader), "Looking for the leader")
+            _ = self._life.background(lambda: self._locate(leader), "looking for the leader")
         self.unreachable(leader_id)
 
     def unreachable(self, node_id: int) -> None:
@@ -286,7 +286,7 @@ class AddressBook(Part):
         node_id = member.node_id
         if node_id not in self._sought:
             self._sought.add(node_id)
-            searching = self._life.background(self._search(node_id), "Looking for a member")
+            searching = self._life.background(lambda: self._search(node_id), "looking for a member")
             _ = searching.addBoth(lambda _: self._sought.discard(node_id))
 
     async def _search(self, node_id: int) -> None:

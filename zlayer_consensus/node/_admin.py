@@ -257,7 +257,7 @@ class Admin(Part):
             and "~" not in member.name  # its successor is a member already
         ):
             self._replacing = True
-            _ = self._life.background(self._replace_lost(node_id), "Replacing a member")
+            _ = self._life.background(lambda: self._replace_lost(node_id), "replacing a member")
 
     async def _replace_lost(self, node_id: int) -> None:
         try:

@@ -170,9 +170,10 @@ class Digests(Part):
 
     def _compared(self, result: Any) -> None:
         self._comparing = None
-        if result is not None and self._life.running:
-            # This says nothing about any member's state.
-            self._log.failure("Comparing digests failed", result)
+        if result is None:
+            self._life.background_tasks.succeeded("comparing digests")
+        elif self._life.running:  # this says nothing about any member's state
+            self._life.background_tasks.failed("comparing digests", result)
 
     async def _compare(self) -> None:
         core = self._core

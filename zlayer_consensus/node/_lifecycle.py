@@ -12,11 +12,15 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ..errors import ConsensusError, InvariantBroken, NodeStopped, StorageFailed
+from ._background import BackgroundTasks
 from ._local_member import LocalMember
 
 __all__ = ["Lifecycle", "end_all", "error_in"]
 
 T = TypeVar("T")
+
+_RETRY_SECONDS = 10.0
+"""How long background work pauses after a defect."""
 
 
 def error_in(failure: Failure) -> BaseException:
@@ -68,6 +72,7 @@ class Lifecycle:
         self._leaving: Deferred[None] | None = None
         self._last_call: IDelayedCall | None = None
         self._tasks: set[Deferred[Any]] = set()
+        self.background_tasks = BackgroundTasks(clock, log)
 
     @property
     def running(self) -> bool:
@@ -126,17 +131,27 @@ class Lifecycle:
         _ = work.addBoth(ended)
         return outer
 
-    def background(self, coroutine: Coroutine[Any, Any, object], what: str) -> Deferred[object]:
-        """Like :meth:`task`, for work that nobody waits for: a failure of ``what`` is logged as a defect."""
+    def background(self, begin: Callable[[], Coroutine[Any, Any, object]], name: str) -> Deferred[None]:
+        """Like :meth:`task`, for work that nobody waits for. After an exception, it is reported and begun again."""
 
-        def failed(failure: Failure) -> None:
-            if not failure.check(NodeStopped):
-                self._log.failure("{what} failed", failure, what=what)
+        async def persist() -> None:
+            while True:
+                try:
+                    await begin()
+                except Exception:  # a defect, unless the node stops
+                    if self.over:
+                        return
+                    self.background_tasks.failed(name, Failure())
+                else:
+                    self.background_tasks.succeeded(name)
+                    return
+                await self.sleep(_RETRY_SECONDS)
 
-        return self.task(coroutine).addErrback(failed)
+        return self.task(persist()).addErrback(lambda _stopped: None)
 
     def cancel_tasks(self) -> None:
         """Cancel all tasks."""
+        self.background_tasks.stop()
         tasks, self._tasks = self._tasks, set()
         for task in tasks:
             task.cancel()

@@ -127,6 +127,8 @@ class Metrics:
     :param snapshot_bytes: its size.
     :param snapshot_problem: why the last attempt to take a snapshot failed; empty if it did not. The node continues,
         but its log grows.
+    :param failing_tasks: the background tasks whose last attempt has failed, by name, with the reason. They are tried
+        again.
     :param membership: the effective configuration (as appended).
     :param replication: the peers by node id, at the leader only.
     :param understands: the feature levels that this node understands. The cluster's are ``membership.levels``.
@@ -201,6 +203,7 @@ class Metrics:
     scrub: ScrubMetrics | None = None
     name: str = ""
     snapshot_problem: str = ""
+    failing_tasks: Mapping[str, str] = field(default_factory=dict)
     leader_changes: int = 0
     elections: int = 0
     failed_proposals: int = 0

@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeVar
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, DeferredList, fail, maybeDeferred
 from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from zope.interface import implementer
 
@@ -24,6 +25,7 @@ from ..storage.interfaces import ILogStore, ISnapshotReader, IStateMachineStore
 from ..types import RaftTypes, declare_raft_types
 from ._admin import membership_of
 from ._applied import AppliedState, load_newest_snapshot
+from ._background import GuardedClock
 from ._context import NodeContext, PieceSizes
 from ._deadlines import check_timeout
 from ._digests import digest_kind_of
@@ -130,11 +132,12 @@ class ConsensusNode(Service):
         self._life = Lifecycle(
             self._me, clock, log, start=self._start, leave=self._leave, halt=self._halt, close=self._close
         )
+        guarded = GuardedClock(clock, self._life.broke)
         self._node = NodeContext(
             me=self._me,
             life=self._life,
             config=config,
-            clock=clock,
+            clock=guarded,
             turns=turns or Turns(clock),
             wall_clock=wall_clock,
             log=log,
@@ -154,7 +157,7 @@ class ConsensusNode(Service):
         self._opened = False
         """Whether the stores have to be closed."""
         self._observers = Observers(self._node, self.metrics)
-        self._probe = LoopProbe(clock, loop_work, config.loop_probe_interval_ms / 1000)
+        self._probe = LoopProbe(self._node.clock, loop_work, config.loop_probe_interval_ms / 1000)
         self.wait = Wait(self._observers, clock)
 
     @property
@@ -725,10 +728,26 @@ class ConsensusNode(Service):
             "stopped": self._life.over,
             "term_jumps": self._observers.term_jumps,
             "loop": self._probe.metrics(),
+            "failing_tasks": dict(self._life.background_tasks.problems),
         }
         if self._parts is None:
             return Metrics(not_ready=self._life.why_not_running, **rest)
         return self._parts.metrics(**rest)
+
+    def repeat(self, name: str, work: Callable[[], str | None], seconds: float) -> LoopingCall:
+        """Call a function every ``seconds`` from now on, until the node stops. An exception does not end the series.
+
+        While the function fails, :attr:`Metrics.failing_tasks` and the node's status say so.
+
+        :param name: what the task does, unique in this node, such as ``reloading certificates``.
+        :param work: must not block or return a Deferred. It fails by raising an exception, of which the first in a row
+            is logged, or by returning a text that says what is wrong, which is not logged.
+        :return: the call, to stop it sooner.
+        :raises NodeStopped: if the node has stopped.
+        """
+        if self._life.over:
+            raise NodeStopped(self._life.cause)
+        return self._life.background_tasks.repeat(name, work, seconds)
 
     def ask_status(self, node_id: int, since_ms: int = 0) -> Deferred[StatusReply]:
         """Ask a member how it is, and for its latest log lines. Each member answers for itself.

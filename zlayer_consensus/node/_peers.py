@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from typing import cast
 
 from twisted.internet.defer import CancelledError, Deferred, fail
@@ -251,7 +252,7 @@ class Peers(Part):
         for member in self._core.membership.members.values():
             if member.node_id != self._me.node_id and member.incarnation not in self._greeted:
                 self._greeted.add(member.incarnation)
-                _ = self._life.background(self._greet(member), "Greeting a member")
+                _ = self._life.background(partial(self._greet, member), "greeting a member")
 
     async def _greet(self, member: Member) -> None:
         delay = _GREET_FROM

@@ -47,8 +47,7 @@ class Reach(Part):
 
     def start(self) -> None:
         """Begin the check a little later, because an embedding application may listen only after the start."""
-        check = until_right(self._life.sleep, self._look, self._tell)
-        _ = self._life.background(check, "The check of this node's own address")
+        _ = self._life.background(lambda: until_right(self._life.sleep, self._look, self._tell), "checking its address")
 
     async def _look(self) -> str:
         try:

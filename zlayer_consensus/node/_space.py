@@ -29,6 +29,7 @@ from collections.abc import Callable
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
+from ..errors import ConsensusError
 from ..raft import RaftCore
 from ..storage import DiskSpace
 from ..storage.interfaces import ILogStore, IStateMachineStore
@@ -212,7 +213,7 @@ class Space(Part):
             self._next_look = None
         self._looking = True
         self._bytes_at_look = self._applied.bytes
-        _ = self._log_store.space(self._target()).addCallbacks(self._seen, self._failed)
+        _ = self._log_store.space(self._target()).addCallback(self._seen).addErrback(self._failed)
 
     async def measure(self) -> None:
         """Measure the free space. The next look acts on the result."""
@@ -247,6 +248,8 @@ class Space(Part):
 
     def _failed(self, failure: Failure) -> None:
         self._looking = False
+        if not failure.check(ConsensusError):
+            self._log.failure("Checking the disk failed", failure)
         self._life.fail_with(failure)
 
     def _seen(self, space: DiskSpace) -> None:

@@ -41,6 +41,7 @@ class StatusReports(Part):
         """Say how this node is."""
         now = self._metrics()
         followers = sorted(now.replication.items())[:MAX_FOLLOWERS]
+        failing = "; ".join(f"{name} fails: {problem}" for name, problem in now.failing_tasks.items())
         return StatusReply(
             role=now.role,
             term=now.term,
@@ -50,7 +51,7 @@ class StatusReports(Part):
             applied=now.applied,
             commit=now.commit,
             last=now.last.index,
-            problem=one_line(now.not_ready or now.snapshot_problem),
+            problem=one_line(now.not_ready or now.snapshot_problem or failing),
             full=now.full,
             free_bytes=now.free_bytes or 0,
             needed_bytes=now.needed_bytes,

@@ -128,7 +128,7 @@ class ListenerTls:
         trusted = authority if _is_issued_by(self._loaded.chain, _certificates("authority", authority)) else ""
         return ClientTls(trusted, self.certificate, self.key) if self.authority else ClientTls(trusted)
 
-    def refresh(self) -> None:
+    def refresh(self) -> str:
         """Use changed files for new connections, and warn if the certificate ends soon. Call this every few seconds.
 
         If the files are incomplete, do not fit together or are not valid now, the ones before stay in use.
@@ -140,6 +140,7 @@ class ListenerTls:
         if (self._warned is None or now - self._warned >= _DAY) and (warning := self.warning):
             self._warned = now
             _log.emit(LogLevel.error if self._loaded.invalid(now) else LogLevel.warn, "{warning}", warning=warning)
+        return self.problem
 
     def listen(self, factory: IProtocolFactory, reactor: IReactorTime) -> IProtocolFactory:
         """Return a factory for the listener's port, which puts TLS before the protocols of ``factory``.

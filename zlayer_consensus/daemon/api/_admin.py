@@ -91,6 +91,7 @@ class AdminApi:
             "purged": _log_id(metrics.purged),
             "snapshot": _log_id(metrics.snapshot),
             "snapshot_problem": metrics.snapshot_problem or None,
+            "failing_tasks": dict(metrics.failing_tasks),
             "ready": metrics.ready,
             "not_ready": metrics.not_ready or None,
             "remedy": metrics.remedy or None,

@@ -155,13 +155,7 @@ class NodeCollector:
             ("listener",),
             {(name,): tls.ends.timestamp() for name, tls in self._around.certificates.items()},
         )
-        problems = _gauges(
-            "zconsensus_certificate_problem",
-            "1 if new files of a certificate cannot be used, so that the ones before stay in use.",
-            ("listener",),
-            {(name,): bool(tls.problem) for name, tls in self._around.certificates.items()},
-        )
-        return iter((ends, problems) if self._around.certificates else ())
+        return iter((ends,) if self._around.certificates else ())
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:
@@ -261,6 +255,11 @@ def _log(m: Metrics) -> Iterator[Metric]:
     )
     yield _gauge(
         "zconsensus_snapshot_problem", "1 if the last attempt to take a snapshot failed.", bool(m.snapshot_problem)
+    )
+    yield _gauge(
+        "zconsensus_failing_tasks",
+        "Background tasks whose last attempt has failed, such as reloading certificates.",
+        len(m.failing_tasks),
     )
     yield _gauge(
         "etcd_server_snapshot_apply_in_progress_total", "1 while a leader's snapshot replaces the state.", m.replacing

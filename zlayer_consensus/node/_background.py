@@ -1,0 +1,86 @@
+"""Work that nobody waits for. An exception must neither end it for good, nor go unnoticed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.interfaces import IDelayedCall
+from twisted.internet.task import LoopingCall
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from ._events import one_line
+
+__all__ = ["BackgroundTasks", "GuardedClock"]
+
+
+class BackgroundTasks:
+    """Repeats tasks that a node can do without for a while, and knows which of them fail."""
+
+    def __init__(self, clock: Any, log: Logger) -> None:
+        self._clock = clock
+        self._log = log
+        self._calls: list[LoopingCall] = []
+        self.problems: dict[str, str] = {}
+        """By the name of a task: why its last attempt has failed."""
+
+    def repeat(self, name: str, work: Callable[[], str | None], seconds: float) -> LoopingCall:
+        """See :meth:`ConsensusNode.repeat`."""
+
+        def attempt() -> None:
+            try:
+                problem = work()
+            except Exception:  # it would end the LoopingCall
+                self.failed(name, Failure())
+                return
+            if problem:
+                self.problems[name] = one_line(problem)
+            else:
+                self.succeeded(name)
+
+        call = LoopingCall(attempt)
+        call.clock = self._clock
+        self._calls.append(call)
+        _ = call.start(seconds, now=False)
+        return call
+
+    def failed(self, name: str, failure: Failure) -> None:
+        """Record an exception in a task that will be tried again. Only the first one of a series is logged."""
+        if name not in self.problems:
+            self._log.failure('The background task "{name}" failed, and will be tried again', failure, name=name)
+        self.problems[name] = one_line(f"{type(failure.value).__name__}: {failure.getErrorMessage()}")
+
+    def succeeded(self, name: str) -> None:
+        """Record that a task has worked."""
+        if self.problems.pop(name, None):
+            self._log.info('The background task "{name}" works again', name=name)
+
+    def stop(self) -> None:
+        """Repeat nothing any more."""
+        for call in self._calls:
+            if call.running:
+                call.stop()
+
+
+class GuardedClock:
+    """The clock of a node's parts. Most of their timers set the next one, so an exception would end the series.
+
+    :param broke: called with a description and the exception, if a timer raises one.
+    """
+
+    def __init__(self, clock: Any, broke: Callable[[str, Exception], object]) -> None:
+        self.seconds: Callable[[], float] = clock.seconds
+        self._clock = clock
+        self._broke = broke
+
+    def callLater(self, delay: float, function: Callable[..., object], *args: object) -> IDelayedCall:
+        """Call a function after ``delay`` seconds."""
+        call: IDelayedCall = self._clock.callLater(delay, self._run, function, args)
+        return call
+
+    def _run(self, function: Callable[..., object], args: tuple[object, ...]) -> None:
+        try:
+            function(*args)
+        except Exception as error:  # a defect, after which the part's state is unknown
+            self._broke("A timer", error)
