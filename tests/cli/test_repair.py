@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -37,6 +38,7 @@ from zlayer_consensus.cli._repair import repair
 from zlayer_consensus.errors import ExitCode, StorageFailed
 from zlayer_consensus.raft import Entry, EntryKind, Membership
 from zlayer_consensus.storage import FileLogStore, InlineExecutor, RealFileSystem
+from zlayer_consensus.storage.snapshots.files import SnapshotDirectory
 
 
 class RepairCommandTests(CliTestCase):
@@ -242,6 +244,31 @@ class RepairCommandTests(CliTestCase):
         wal.rename(self.root / "disk")
         wal.symlink_to((self.root / "disk").absolute())
         self.assertIn("is a link or a mount point", self.untouched("--yes", exit_code=4).output)
+
+    def test_no_link_leads_out_of_the_directory(self) -> None:
+        """Neither a repair nor the start of a node changes anything there. A leftover link is itself removed."""
+        self.damage()
+        (self.data / "snap").mkdir(exist_ok=True)
+        outside = (self.root / "outside").absolute()
+        precious = {outside / "LOCK", outside / "a.tmp", outside / "below.tmp" / "b"}
+        for path in precious:
+            path.parent.mkdir(exist_ok=True, parents=True)
+            path.write_text("precious")
+        leftovers = ("wal.replaced", "wal.repaired", "wal.repaired/deep", "snap/1.tmp", "snap/junk")
+        for at, name in enumerate((*leftovers, "snap", "quarantine")):
+            copy = self.root / f"copy-{at}"
+            shutil.copytree(self.data, copy)
+            shutil.rmtree(copy / name, ignore_errors=True)
+            (copy / name).parent.mkdir(exist_ok=True)
+            (copy / name).symlink_to(outside)
+            said = self.run_program("log", "repair", copy, "--yes", exit_code=0 if name in leftovers else 6).output
+            self.assertEqual("symbolic link" in said, name not in leftovers)
+            snapshots = SnapshotDirectory(RealFileSystem(), str(copy))
+            with contextlib.suppress(StorageFailed):
+                snapshots.open(1)
+                snapshots.release()
+            found = {path: path.read_text() for path in outside.rglob("*") if path.is_file()}
+            self.assertEqual(found, dict.fromkeys(precious, "precious"), name)
 
     def test_a_purged_log_without_its_snapshots_is_left_alone(self) -> None:
         purge(self.data, 30)

@@ -166,6 +166,11 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         for call in (self.files.open, self.files.lock, lambda path: self.files.read(path, 0, 1)):
             self.assertRaises(StorageFailed, call, self.path("link"))
 
+    def test_a_link_to_a_directory_is_not_listed(self) -> None:
+        self.files.mkdir(self.path("d"))
+        os.symlink("d", self.path("link"))
+        self.assertIn("symbolic link", str(self.assertRaises(StorageFailed, self.files.list, self.path("link"))))
+
     def test_a_pipe_in_the_place_of_a_file_is_refused(self) -> None:
         """To open it would wait for ever. In another process, since this one could not be stopped then."""
         os.mkfifo(self.path("pipe"))

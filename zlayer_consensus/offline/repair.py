@@ -59,6 +59,7 @@ def locked(files: IFileSystem, directory: str, snapshots: str) -> Iterator[None]
     with ExitStack() as stack:
         stack.callback(files.lock(Layout(directory).lock).release)
         if files.exists(f"{snapshots}/snap"):
+            files.list(f"{snapshots}/snap")  # refuses a symbolic link, before the lock is written through it
             stack.callback(files.lock(f"{snapshots}/snap/LOCK").release)
         yield
 
@@ -139,6 +140,7 @@ class _Repair:
     def _make_aside(self) -> None:
         files, layout = self._files, self._layout
         files.mkdir(layout.quarantine)
+        files.list(layout.quarantine)  # refuses a symbolic link
         files.sync_dir(layout.directory)
         files.mkdir(self._aside)
         files.sync_dir(layout.quarantine)
@@ -320,7 +322,7 @@ def _sequence(path: str) -> int:
 
 
 def _names_in(files: IFileSystem, path: str) -> list[str] | None:
-    """Return the names in a directory; None if the path is a file."""
+    """Return the names in a directory; None if the path is a file or a symbolic link."""
     try:
         return files.list(path)
     except StorageFailed:

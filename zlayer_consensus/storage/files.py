@@ -114,7 +114,11 @@ class IFileSystem(Interface):
         """Return whether a file or directory with this path exists."""
 
     def list(path: str) -> list[str]:
-        """Return the names in a directory, sorted."""
+        """Return the names in a directory, sorted.
+
+        :raises StorageFailed: if the path is a file or a symbolic link. So whoever deletes what is listed here stays
+            below the directory.
+        """
 
     def rename(old: str, new: str) -> None:
         """Rename a file or directory within its directory, and replace a file that has the new name. Atomic."""
@@ -379,6 +383,8 @@ class RealFileSystem:
     def list(self, path: str) -> list[str]:
         """See :meth:`IFileSystem.list`."""
         with _translated("list", path):
+            if os.path.islink(path):
+                raise StorageFailed("list", path, "it is a symbolic link; for another disk, use a mount point")
             return sorted(self._opened(os.listdir, path))
 
     def rename(self, old: str, new: str) -> None:

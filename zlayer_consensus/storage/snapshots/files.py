@@ -72,6 +72,7 @@ class SnapshotDirectory:
         files.sync_dir(posixpath.dirname(self._path) or ".")
         files.mkdir(self.root)
         files.sync_dir(self._path)
+        files.list(self.root)  # refuses a symbolic link, before the lock is written through it
         self._lock = files.lock(posixpath.join(self.root, _LOCK))
         try:
             names = files.list(self.root)
