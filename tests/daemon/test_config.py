@@ -207,15 +207,15 @@ class RefusedTests(SynchronousTestCase):
         self.assertNotIn("\n", line)
 
     def test_unknown_key(self) -> None:
-        self.refused("node.idd", "1", 'unknown key; did you mean "id"?', node__idd=1)
-        self.refused("raft.zzz", "1", "unknown key; known are profile, ", raft__zzz=1)
-        self.refused("storage.fsync", "false", "unknown key", storage__fsync=False)
+        self.refused("node.idd", None, 'unknown key; did you mean "id"?', node__idd=1)
+        self.refused("raft.zzz", None, "unknown key; known are profile, ", raft__zzz=1)
+        self.refused("storage.fsync", None, "unknown key", storage__fsync=False)
         self.refused("raft.cluster_name", '"x"', "belongs in [node]", raft__cluster_name="x")
-        self.refused("id", "1", "unknown key", id=1)
-        self.refused("tsl", "{}", "unknown table", tsl={})
-        self.refused("node", "3", "must be a table", node=3)
+        self.refused("id", None, "unknown key", id=1)
+        self.refused("tsl", None, "unknown table", tsl={})
+        self.refused("node", None, "must be a table", node=3)
         row = {"id": 1, "peer": "a:1", "client": "a:2", "weight": 3}
-        self.refused("cluster.members[1].weight", "3", "unknown key", cluster__members=[row])
+        self.refused("cluster.members[1].weight", None, "unknown key", cluster__members=[row])
 
     def test_a_fraction_where_an_integer_belongs(self) -> None:
         """Also when something in the process has resolved the annotations, which changes the class for good."""
@@ -274,9 +274,28 @@ class RefusedTests(SynchronousTestCase):
             ({"certificate": "shop"}, "certificate", '"shop"', "needs an authority in [tls.client]"),
             ({"token": "a", "read": "x"}, "read", '"x"', "must be a list of prefixes"),
             ({"token": "a", "administer": 1}, "administer", "1", "must be true or false"),
-            ({"token": "a", "rights": []}, "rights", "[]", "unknown key"),
+            ({"token": "a", "rights": []}, "rights", None, "unknown key"),
         ):
             self.refused(f"clients.shop.{key}", value, rule, clients={"shop": client})
+
+    def test_no_error_shows_a_secret_in_the_wrong_place(self) -> None:
+        secret = "1234567890123456"
+        files = {"certificate": "c", "authority": "a"}
+        mistakes: list[dict[str, Any]] = [
+            {"clients": {"shop": {"tokn": secret}}},
+            {"clients": {"shop": {"token": "a", "tokn": secret}}},
+            {"clients": {"shop": {"token": int(secret)}}},
+            {"clients": {"shop": {"token": [secret]}}},
+            {"clients": {"shop": {"token": f"{secret}\n"}}},
+            {"clients": {"shop": secret}},
+            {"clients": [{"token": secret}]},
+            {"client": {"shop": {"token": secret}}},
+            {"listen__token": secret},
+            {"tls": {"peer": {**files, "key": f"-----BEGIN PRIVATE KEY-----\n{secret}"}}},
+        ]
+        for changes in mistakes:
+            error = self.assertRaises(ConfigFileError, parse, BOOTSTRAP, **changes)
+            self.assertNotIn(secret, f"{error} {error.value}")
 
     def test_values_of_another_application(self) -> None:
         """Where it keeps its values is its own matter."""
@@ -498,7 +517,7 @@ class TlsTests(SynchronousTestCase):
         self.refused("tls.peer.authority", "is missing", tls__peer={"certificate": "c", "key": "k"})
         self.refused("tls.peer.colour", "unknown key", tls__peer={**files, "colour": "red"})
         self.refused("tls.server", "unknown", tls__server={})
-        self.refused('tls.client.key = "absent"', "No such file", tls__client={**files, "key": "absent"})
+        self.refused("tls.client.key: ", "No such file", tls__client={**files, "key": "absent"})
 
     def test_clients_need_a_certificate_only_if_there_is_an_authority(self) -> None:
         files = self.files("node-4")

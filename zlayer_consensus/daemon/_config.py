@@ -60,6 +60,8 @@ _MONSTERS = {
 }
 """Text that tomllib needs minutes for, or refuses without a line number."""
 _WITHOUT_TLS: tuple[object, ...] = ({}, {"peer": {}}, {"peer": {"insecure": True}}, {"peer": {"insecure": False}})
+_SECRET_FILES = ("token", "key")
+"""Keys that name a file with a secret. Errors show no other value, which may be the secret in the wrong place."""
 _DEEPEST = 8
 _VARIABLE = "ZCONSENSUS_"
 
@@ -471,6 +473,8 @@ class _Table:
 
     def error(self, key: str, value: object, rule: str) -> ConfigFileError:
         """Return the error for one key of this table."""
+        if key in _SECRET_FILES and not (isinstance(value, str) and os.path.exists(self.path(value))):
+            value = _MISSING
         whole = f"{self._name}.{key}" if self._name else key
         return ConfigFileError(self.sources.of(whole), whole, value, rule)
 
@@ -490,7 +494,7 @@ class _Table:
             value = {}
         name = f"{self._name}.{key}" if self._name else key
         if not isinstance(value, dict):
-            self.refuse(key, value, f"must be a table, [{name}]")
+            self.refuse(key, _MISSING, f"must be a table, [{name}]")  # the value may be a secret
         return _Table(self.sources, name, value)
 
     def keys(self) -> list[str]:
@@ -545,7 +549,7 @@ class _Table:
                 close = difflib.get_close_matches(key, self._known, 1)
                 hint = f'did you mean "{close[0]}"?' if close else "known are " + ", ".join(self._known)
                 kind = "table" if isinstance(value, dict) and not self._name else "key"
-                self.refuse(key, value, f"unknown {kind}; {hint}")
+                self.refuse(key, _MISSING, f"unknown {kind}; {hint}")  # the value may be a secret
 
 
 def _data_dir(node: _Table) -> str:
@@ -662,7 +666,6 @@ def _clients(tables: _Table, with_certificates: bool) -> Clients | None:
             clients.add(Client(name, rights), path, certificate)
         except ConfigError as error:
             if error.field == "token" and not os.path.exists(path):
-                # The value is not shown, since it may be the token itself, written in the wrong place.
                 table.missing("token", f"must name a file with the token; the file that it names {error.rule}")
             table.refuse(error.field, {"certificate": certificate, "token": token}[error.field], error.rule)
     return clients or None
