@@ -32,6 +32,8 @@ class CertsTests(SynchronousTestCase):
             (("a/b=c",), "letters, digits"),
             (("a", "a"), "named twice"),
             (("a", "--client", "a"), "named twice"),
+            (("a=10.0.0.1", "--client", "c" * 65), "too long for a certificate"),
+            (("a" * 65 + "=10.0.0.1",), "too long for a certificate"),
             (("authority",), "is the authority's"),
             (("a=b/c",), "neither a host name"),
             (("a=ü.example",), "neither a host name"),

@@ -35,6 +35,8 @@ _SLOW_CLOCKS: Final = timedelta(hours=1)
 _HERE: Final = ("localhost", "127.0.0.1", "::1")
 _Extensions: TypeAlias = list[tuple[x509.ExtensionType, bool]]
 """Each with whether it is critical."""
+_MAX_COMMON_NAME = 64
+"""From RFC 5280. A name is never cut to this length, since nodes recognise clients by it."""
 
 
 class Authority:
@@ -82,8 +84,12 @@ class Authority:
         :param clients: names of clients. Their certificates are no member's.
         :param lifetime: how long the certificates are valid, if the authority is valid for so long.
         :raises ConfigError: if a file that is there cannot be used, or belongs to a client instead of a member, or the
-            other way round. Nothing was made then.
+            other way round; or if a name has more than 64 bytes. Nothing was made then.
         """
+        clients = list(clients)
+        for name in (*members, *clients):
+            if len(name.encode()) > _MAX_COMMON_NAME:
+                raise ConfigError("name", name, f"is too long for a certificate; the limit is {_MAX_COMMON_NAME} bytes")
         made = []
         for name, hosts in members.items():
             present = self._present(name, name)
@@ -120,7 +126,7 @@ class Authority:
             raise ConfigError("key", path, "is damaged; delete it to get a new one") from None
 
     def _issue(self, name: str, lifetime: timedelta, extensions: _Extensions, key: Any) -> str:
-        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         left = self._certificate.not_valid_after_utc - datetime.now(UTC)
         general = [
             (x509.BasicConstraints(ca=False, path_length=None), True),
