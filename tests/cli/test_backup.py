@@ -19,6 +19,7 @@ from click.testing import Result
 from tests.kits.cli import CliTestCase
 from tests.offline.test_backup import Parts, real_snapshot
 from zlayer_consensus import _cbor
+from zlayer_consensus.storage.snapshots.format import frame
 from zlayer_consensus.tls import Authority
 
 
@@ -196,6 +197,22 @@ class BackupCommandTests(CliTestCase):
             self.assertEqual(["state.backup"], os.listdir(self.root))
             self.path.unlink()
 
+    def test_a_temporary_file_that_was_prepared_gets_no_data(self) -> None:
+        """Whoever has made it may have chosen its mode, and have it open."""
+        prepared = Path(f"{self.path}.tmp")
+        with prepared.open("w+b") as spy:
+            prepared.chmod(0o666)
+            self.take()
+            self.assertEqual(b"", spy.read())
+        self.assertEqual((self.good, 0o600), (self.path.read_bytes(), os.stat(self.path).st_mode & 0o777))
+
+    def test_a_temporary_file_of_another_kind(self) -> None:
+        prepared = Path(f"{self.path}.tmp")
+        for make in (os.mkfifo, lambda path: os.symlink("nowhere", path)):
+            make(prepared)
+            self.assertIn("is not an unfinished backup", self.take(exit_code=2).output)
+            prepared.unlink()
+
     def test_a_file_of_somebody_else_is_not_written_over(self) -> None:
         precious = Path(f"{self.path}.tmp")
         precious.write_text("precious")
@@ -307,6 +324,25 @@ class RestoreCommandTests(CliTestCase):
     def test_what_is_there_is_left_alone(self) -> None:
         (self.out / "node-1").mkdir(parents=True)
         self.assertIn("exists already", self.restore("--member", "1=a:1,a:2", exit_code=6).output)
+
+    def test_what_cannot_be_restored_does_not_verify(self) -> None:
+        """The digests of these files are right."""
+        for parts in ((b"junk" * 10,), (frame(b"a") + b"rest",), ()):
+            self.path.write_bytes(Parts(*parts).file())
+            self.run_program("backup", "--verify", self.path, exit_code=5)
+            self.assertNotIn("Traceback", self.restore("--member", "1=a:7001,a:8001", exit_code=5).output)
+
+    def test_a_backup_that_changes_after_it_was_verified(self) -> None:
+        """It is still being copied, for example."""
+        good = Parts(frame(bytes(50_000))).file()
+        for changed in (good[:-100], good[:-100] + b"x" * 100):
+            self.path.write_bytes(good)
+
+            def change(_path: str, changed: bytes = changed) -> None:
+                self.path.write_bytes(changed)
+
+            with mock.patch("zlayer_consensus.cli._restore.sync_directory_of", change):
+                self.assertIn("has changed", self.restore("--member", "1=a:7001,a:8001", exit_code=5).output)
 
     def test_a_damaged_backup_makes_nothing(self) -> None:
         self.path.write_bytes(Parts(b"x").file()[:-3])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import itertools
 import random
+from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
@@ -32,11 +33,12 @@ from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, StorageFailed, StorageFull
 from zlayer_consensus.node import InitialMember, encode_members
 from zlayer_consensus.node._recovery import recover
+from zlayer_consensus.node._sessions import SessionTable
 from zlayer_consensus.offline.backup import _HEAD, BackupDamage, BackupFile, BackupHeader, encode_backup_head
 from zlayer_consensus.offline.restore import NewMember, restore_backup
 from zlayer_consensus.raft import HardState, LogId, Member, Membership, SnapshotPoint
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor, Manifest, MemStateMachine
-from zlayer_consensus.storage.snapshots.format import encode_manifest
+from zlayer_consensus.storage.snapshots.format import encode_manifest, frame
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
 
 MEMBERS = Membership.initial([Member(n, bytes([n]) * 16, f"old-{n}:7001") for n in (1, 2, 3)])
@@ -88,7 +90,7 @@ def real_snapshot() -> Parts:
 
 class FileTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.parts = Parts(b"a" * 100, b"b" * 10, b"c" * 70)
+        self.parts = Parts(frame(b"a" * 100), frame(b"b" * 10), frame(b"c" * 70))
         self.data = self.parts.file()
 
     def read(self, data: bytes) -> BackupFile:
@@ -107,7 +109,19 @@ class FileTests(SynchronousTestCase):
         self.assertEqual(list(self.parts.parts), found)
 
     def test_an_application_without_state(self) -> None:
-        self.assertEqual(0, self.read(Parts().file()).header.manifest.size)
+        """Even its snapshots have the session table, without which no node starts."""
+        self.read(Parts(b"".join(map(frame, SessionTable().snapshot()))).file())
+        self.assertRaises(BackupDamage, self.read, Parts().file())
+
+    def test_files_of_the_application_have_any_form(self) -> None:
+        parts = Parts(frame(b"a"), b"no frames")
+        parts.manifest = replace(parts.manifest, files=1)
+        self.read(parts.file())
+
+    def test_a_header_with_countless_items_is_not_decoded(self) -> None:
+        """An empty list takes one byte in the file, and 56 in memory."""
+        error = self.assertRaises(BackupDamage, self.read, self.sealed(_cbor.dumps([[]] * 100_000)))
+        self.assertRegex(str(error), r"more than \d+ items")
 
     def test_every_damaged_byte_is_noticed(self) -> None:
         """And every length that is not the whole."""
@@ -121,7 +135,7 @@ class FileTests(SynchronousTestCase):
 
     def test_a_part_that_is_not_the_manifests(self) -> None:
         """Though the whole is intact: the snapshot was damaged before."""
-        self.parts.parts = (b"a" * 100, b"x" * 10, b"c" * 70)
+        self.parts.parts = (frame(b"a" * 100), frame(b"x" * 10), frame(b"c" * 70))
         self.assertIn("part 1", str(self.assertRaises(BackupDamage, self.read, self.parts.file())))
 
     def sealed(self, body: bytes, version: int = 1) -> bytes:
@@ -260,7 +274,7 @@ class AnswerTests(ApiTestCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.parts = Parts(b"a" * 600_000, b"b" * 50)
+        self.parts = Parts(frame(b"a" * 600_000), frame(b"b" * 50))
         self.node.readers = [self.parts]
 
     def test_a_backup(self) -> None:

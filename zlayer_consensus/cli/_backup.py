@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import io
 import os
+import stat
 import sys
 import threading
 from collections.abc import Iterator
@@ -155,32 +156,49 @@ class _Arriving(io.RawIOBase):
 
 @contextmanager
 def _made(temporary: str) -> Iterator[BinaryIO]:
-    """Create the temporary file, or reuse that of an unfinished backup, and lock it. Remove it if the block fails.
+    """Create the temporary file, and lock it. Remove it if the block fails.
+
+    An unfinished backup of that name is deleted, not reused: others may own it, read it, or have it open.
 
     :raises CommandFailed: if another backup is writing to it, or it is another kind of file.
     """
-    fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-    with os.fdopen(fd, "r+b") as file:
+    if os.path.lexists(temporary):
+        _remove_unfinished(temporary)
+    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        _lock(temporary, file)
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # The previous holder of the lock may have renamed the file since it was opened here.
-            mine = os.path.exists(temporary) and os.path.samestat(os.stat(temporary), os.fstat(fd))
-        except BlockingIOError:
-            mine = False
-        if not mine:
-            raise CommandFailed(f"another backup is writing to {temporary}", ExitCode.CONFIGURATION)
-        if not BACKUP_MAGIC.startswith(file.read(len(BACKUP_MAGIC))):
-            raise CommandFailed(
-                f"{temporary} exists and is not an unfinished backup; move it, or choose another name",
-                ExitCode.CONFIGURATION,
-            )
-        file.seek(0)
-        try:
-            file.truncate()
             yield file
         except BaseException:
             os.remove(temporary)
             raise
+
+
+def _remove_unfinished(temporary: str) -> None:
+    foreign = CommandFailed(
+        f"{temporary} exists and is not an unfinished backup; move it, or choose another name", ExitCode.CONFIGURATION
+    )
+    if not stat.S_ISREG(os.lstat(temporary).st_mode):
+        raise foreign
+    # Open for writing, which an exclusive lock needs on NFS.
+    with open(os.open(temporary, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        _lock(temporary, file)
+        if not BACKUP_MAGIC.startswith(file.read(len(BACKUP_MAGIC))):
+            raise foreign
+        os.remove(temporary)
+
+
+def _lock(temporary: str, file: BinaryIO) -> None:
+    """Lock the open temporary file.
+
+    :raises CommandFailed: if another backup has it, or has renamed or deleted it since it was opened here.
+    """
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.path.samestat(os.stat(temporary), os.fstat(file.fileno())):
+            return
+    except (BlockingIOError, FileNotFoundError):
+        pass
+    raise CommandFailed(f"another backup is writing to {temporary}", ExitCode.CONFIGURATION)
 
 
 # Verifying a backup

@@ -169,7 +169,7 @@ def _describe_session(settings: Mapping[str, int | str]) -> str:
 
 def _recovery(payload: bytes) -> dict[str, Any]:
     """Decode the entry that ``zconsensus recover`` appends to the log."""
-    values = _cbor.loads(payload)
+    values = _cbor.loads(payload, max_items=_cbor.MANY_ITEMS)
     if not isinstance(values, dict) or "recovery" not in values:
         raise ValueError("it is not the entry of a recovery")
     return {key: _without_bytes(value) for key, value in values.items()}

@@ -14,6 +14,7 @@ from .._addresses import address_rule
 from ..daemon._config import text_rule
 from ..errors import ExitCode
 from ..node import InitialMember, encode_members
+from ..offline.backup import BackupDamage
 from ..offline.restore import NewMember, restore_backup
 from ..raft import name_rule
 from ..storage import RealFileSystem
@@ -53,7 +54,10 @@ def restore(
         os.makedirs(directory, mode=0o700, exist_ok=True)
         sync_directory_of(directory)
         with out.progress(backup.header.manifest.size * len(places), "restoring") as advance:
-            cluster_id = restore_backup(files, backup, places, encode_members(name, members), os.urandom, advance)
+            try:
+                cluster_id = restore_backup(files, backup, places, encode_members(name, members), os.urandom, advance)
+            except BackupDamage as error:
+                raise CommandFailed(f"{path}: {error}", ExitCode.DATA_DAMAGED) from error
     for place in places:
         fields = {
             "directory": place.directory,

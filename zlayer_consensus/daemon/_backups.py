@@ -252,14 +252,14 @@ class _NewFile:
     """A backup that is being written. All methods block.
 
     :param path: its final name, which it gets once it is complete, verified and durable.
-    :param temporary: its name until then. A file that a killed process has left there is overwritten.
+    :param temporary: its name until then. It must not exist.
     """
 
     def __init__(self, path: str, temporary: str) -> None:
         self._path = path
         self._temporary = temporary
         # Only its owner can read it, since it holds the cluster's data.
-        flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
         self._file = os.fdopen(os.open(temporary, flags, 0o600), "w+b")
 
     def write(self, data: bytes) -> None:

@@ -307,7 +307,7 @@ class SessionLoader:
 
         :raises ValueError: if the chunk is not a piece of a session table.
         """
-        plain = _cbor.loads(chunk)
+        plain = _cbor.loads(chunk, max_items=_cbor.MANY_ITEMS)
         if not isinstance(plain, list):
             raise ValueError("a piece of the session table is not a list")
         if self.table is None:

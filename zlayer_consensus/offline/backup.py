@@ -13,7 +13,7 @@ from typing import BinaryIO
 
 from .. import _cbor
 from ..storage.interfaces import Manifest
-from ..storage.snapshots.format import decode_manifest, encode_manifest
+from ..storage.snapshots.format import FrameReader, decode_manifest, encode_manifest
 
 __all__ = ["BACKUP_DIGEST_BYTES", "BACKUP_MAGIC", "BackupDamage", "BackupFile", "BackupHeader", "encode_backup_head"]
 
@@ -96,21 +96,27 @@ class BackupFile:
         self._head = head + body
 
     def verify(self, advance: Callable[[int], None] = lambda _size: None) -> None:
-        """Read the parts and check all digests. Call it before :meth:`pieces`, if at all.
+        """Read the parts, and check all digests and the framing of the chunks. Call it before :meth:`pieces`.
 
         :param advance: called with the number of bytes read since the last call.
         :raises BackupDamage: if the file is damaged or incomplete.
         """
-        whole = hashlib.sha256(self._head)
-        sha = hashlib.sha256()
-        for part, offset, data in self._following():
-            size, digest = self.header.manifest.parts[part]
-            if offset == 0:
-                sha = hashlib.sha256()
-            sha.update(data)
-            whole.update(data)
-            advance(len(data))
-            if offset + len(data) == size and sha.digest() != digest:
+        whole, manifest = hashlib.sha256(self._head), self.header.manifest
+        for part, (size, digest) in enumerate(manifest.parts):
+            sha = hashlib.sha256()
+            frames = FrameReader(size) if part < manifest.streams else None
+            for offset, data in self._read_part(size):
+                sha.update(data)
+                whole.update(data)
+                advance(len(data))
+                try:
+                    if frames is not None:
+                        frames.feed(data)
+                        if offset + len(data) == size:
+                            frames.finish()
+                except ValueError as error:
+                    raise BackupDamage(f"part {part} of the snapshot is damaged: {error}") from None
+            if sha.digest() != digest:
                 raise BackupDamage(f"part {part} of the snapshot is damaged")
         end = self._file.read(BACKUP_DIGEST_BYTES + 1)
         if len(end) < BACKUP_DIGEST_BYTES:
@@ -126,22 +132,23 @@ class BackupFile:
         :raises BackupDamage: if the file ends too early.
         """
         self._file.seek(self._start)
-        return self._following()
-
-    def _following(self) -> Iterator[tuple[int, int, bytes]]:
         for part, (size, _) in enumerate(self.header.manifest.parts):
-            offset = 0
-            while offset < size:
-                data = self._file.read(min(_PIECE, size - offset))
-                if not data:
-                    raise BackupDamage("it ends too early")
+            for offset, data in self._read_part(size):
                 yield part, offset, data
-                offset += len(data)
+
+    def _read_part(self, size: int) -> Iterator[tuple[int, bytes]]:
+        offset = 0
+        while offset < size:
+            data = self._file.read(min(_PIECE, size - offset))
+            if not data:
+                raise BackupDamage("it ends too early")
+            yield offset, data
+            offset += len(data)
 
 
 def _header_of(body: bytes) -> BackupHeader:
     try:
-        fields = _cbor.loads(body)
+        fields = _cbor.loads(body, max_items=_cbor.FEW_ITEMS)
         header = BackupHeader(
             fields["cluster_id"],
             fields["cluster_name"],
@@ -161,4 +168,6 @@ def _header_of(body: bytes) -> BackupHeader:
         or not (stale_of is None or type(stale_of) is int)
     ):
         raise BackupDamage("the header cannot be read")
+    if not header.manifest.streams:
+        raise BackupDamage("its snapshot has no state")
     return header

@@ -21,7 +21,7 @@ from ..storage.log.lives import make_lives
 from ..storage.log.recovery import Layout
 from ..storage.log.segment import SegmentHeader
 from ..storage.snapshots._file_store import FileStateMachine
-from .backup import BackupFile
+from .backup import BackupDamage, BackupFile
 from .repair import discard
 
 __all__ = ["NewMember", "restore_backup"]
@@ -69,6 +69,7 @@ def restore_backup(
     :param random_bytes: generates the ids of the cluster and of the incarnations.
     :param advance: called with the number of bytes written since the last call, over all members.
     :raises StorageFailed: if a directory exists, or the disk fails.
+    :raises BackupDamage: if the file has changed since it was verified.
     """
     for each in members:
         for path, why in ((each.directory, "it exists already"), (_temporary(each.directory), "a restore left it")):
@@ -134,6 +135,8 @@ def _save_snapshot(
             _done(receiver.write(part, offset, data))
             advance(len(data))
         _done(receiver.publish())
+    except ValueError as error:
+        raise BackupDamage(f"it has changed since it was verified: {error}") from error
     finally:
         _done(store.close())
 
