@@ -178,6 +178,40 @@ class ReplaceLostTests(ReplaceLost):
         self.assertFalse([line for line in lines if "waits to be added" in line])
         self.assertEqual((self.lead.learner_ids, self.lead.voter_ids), ({1006}, set(self.ids)))
 
+    def not_replaced(self, victim: int, reason: str) -> None:
+        """Expect that the member stays, whoever has taken its address, and that the leader says why."""
+        lines = log_lines(self)
+        self.cluster.run(5.0)
+        self.assertTrue(self.settled(*self.ids))
+        self.assertIn(reason, next(line for line in lines if f"node {victim} is not replaced" in line))
+        self.assertIn(reason, self.cluster.error(self.lead.replace_member(victim), MembershipRefused).detail)
+
+    def test_a_blank_node_with_another_name(self) -> None:
+        victim = self.follower.node_id
+        self.cluster.names[victim] = "trial"
+        self.lose(victim)
+        self.not_replaced(victim, f"is not called node-{victim}")
+
+    def test_a_blank_node_with_another_id(self) -> None:
+        victim = self.follower.node_id
+        self.cluster.crash(victim)
+        self.cluster.names[9], self.cluster.addresses[9] = f"node-{victim}", self.cluster.address(victim)
+        self.cluster.make(9)
+        self.not_replaced(victim, "has another id")
+
+    def test_a_blank_node_with_another_cluster_name(self) -> None:
+        victim = self.follower.node_id
+        self.cluster.crash(victim)
+        self.cluster.make(victim, log=MemLogStore(victim), cluster_name="trial")
+        self.not_replaced(victim, "has another cluster_name than 'zlayer'")
+
+    def test_a_blank_node_that_begins_another_cluster(self) -> None:
+        """All names are the defaults, and only its list of members differs."""
+        victim = self.follower.node_id
+        waiting = self.lose(victim).bootstrap([self.cluster.member(victim), self.cluster.member(9)])
+        self.addCleanup(lambda: waiting.addErrback(lambda _: None))
+        self.not_replaced(victim, "is waiting to bootstrap")
+
     def test_a_partition_is_no_loss(self) -> None:
         self.cluster.isolate(self.follower)
         self.cluster.run(10.0)

@@ -208,6 +208,7 @@ class IdentifyReply:
     :param peer_address, client_address: the addresses that it advertises.
     :param levels: the feature levels that it understands.
     :param life: the present life of its data directory.
+    :param cluster_name_digest: the SHA-256 digest of its cluster's name.
     """
 
     node_id: int
@@ -221,6 +222,7 @@ class IdentifyReply:
     client_address: str
     levels: FeatureLevels = FIRST_LEVELS
     life: Life = NO_LIFE
+    cluster_name_digest: bytes = bytes(32)
 
 
 class DigestAt(NamedTuple):

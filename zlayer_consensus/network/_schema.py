@@ -503,6 +503,7 @@ _ENDPOINTS = (
             client_address=_ADDRESS,
             levels=_LEVELS,
             life=_LIFE,
+            cluster_name_digest=_sized("32 bytes", bytes, 32),
         ),
         _MAX_MEMBERS + _FRAME,
         2 * _MAX_MEMBERS + _FRAME,

@@ -20,9 +20,12 @@ from ..network import Envelope, IdentifyReply, IdentifyRequest, INetwork
 from ..raft import Member, Membership, RaftCore, Role
 from ..storage.interfaces import ILogStore
 from ._context import NodeContext, Part
+from ._initial_members import name_digest
 
-__all__ = ["AddressBook"]
+__all__ = ["GENERATION", "AddressBook"]
 
+GENERATION = 1000
+"""The successor of node 2 is node 1002, and its successor node 2002. Ids that people choose are rarely among these."""
 _RETRY_FROM = 0.1
 _RETRY_TO = 5.0
 
@@ -193,14 +196,17 @@ class AddressBook(Part):
         :raises MembershipRefused: as for :meth:`verify`, or if the member has its data (``invalid``).
         """
         known = self.address(member)
-        refusals = []
+        refusals, found = [], []
+        # All addresses are asked, since the member may run with its data at a later one.
         for each in dict.fromkeys([known, *([address] if address else self._places(member))]):
             try:
-                return each, await self._verify_lost(member, each)
+                found.append((each, await self._verify_lost(member, each)))
             except MembershipRefused as error:
                 if error.reason == "invalid":
                     raise
                 refusals.append(error)
+        if found:
+            return found[0]
         if address:
             raise refusals[-1]
         detail = f"{refusals[0].detail}. If it has lost its data and runs at another address now, name that, too"
@@ -212,9 +218,26 @@ class AddressBook(Part):
         reply = await self._who_is_at(node_id, address, member.name)
         if reply.incarnation == member.incarnation:
             raise MembershipRefused("invalid", f"node {node_id} has its data, and runs at {address}")
-        if reply.cluster_id or (reply.name != member.name and reply.node_id != node_id):
-            raise _wrong_node(f"node {reply.node_id} ({reply.name})", node_id, address)
+        difference = self._difference(member, reply)
+        if difference:
+            raise _wrong_node(f"node {reply.node_id} ({reply.name}), which {difference},", node_id, address)
         return reply
+
+    def _difference(self, member: Member, reply: IdentifyReply) -> str:
+        """Return why a node is not a member that has lost its data; empty if everything that identifies it matches."""
+        if reply.cluster_id:
+            return "has data"
+        if reply.name != member.name:
+            return f"is not called {member.name}"
+        # The configuration of a successor may still have the id of one of its predecessors.
+        if reply.node_id > member.node_id or (member.node_id - reply.node_id) % GENERATION:
+            return "has another id"
+        # The configured name counts, too: after a restore, the cluster may have been given another one.
+        if reply.cluster_name_digest not in map(name_digest, (self._me.cluster_name, self._config.cluster_name)):
+            return f"has another cluster_name than {self._me.cluster_name!r}"
+        if reply.members:  # it follows no leader meanwhile
+            return "is waiting to bootstrap a cluster"
+        return ""
 
     async def _who_is_at(self, node_id: int, address: str, name: str, timeout: float = 0.0) -> IdentifyReply:
         """Return the identity of the node at an address where ``node_id`` is expected."""

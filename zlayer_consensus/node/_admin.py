@@ -31,7 +31,7 @@ from ..raft import (
     ReplaceMember,
     Role,
 )
-from ._address_book import AddressBook
+from ._address_book import GENERATION, AddressBook
 from ._context import NodeContext, Part
 from ._deadlines import check_timeout
 from ._driver import Driver
@@ -54,8 +54,6 @@ _SCHEMAS: Mapping[str, Mapping[str, type | tuple[type, ...]]] = {
     "transfer_leadership": {"target": (int, type(None))},
 }
 """The operations, with the names and types of their arguments on the wire."""
-_GENERATION = 1000
-"""The successor of node 2 is node 1002, and its successor node 2002. Ids that people choose are rarely among these."""
 _CATCHES_UP = ("add_learner", "add_voter")
 
 
@@ -241,7 +239,7 @@ class Admin(Part):
         _check_levels(node_id, found, membership)
         new_id = node_id
         while new_id in membership.members or new_id in membership.tombstones:
-            new_id += _GENERATION
+            new_id += GENERATION
         clients = found.client_address or member.client_address
         successor = Member(new_id, found.incarnation, address, clients, member.name)
         await self._change(ReplaceMember(node_id, successor), budget)
@@ -265,9 +263,9 @@ class Admin(Part):
             await self._local("replace_member", arguments, self._config.proposal_timeout)
         except ConsensusError as error:
             # Other reasons pass by themselves: the member was heard of a moment ago, or another change is under way.
-            refused = getattr(error, "reason", "") in ("quorum_at_risk", "too_old")
+            refused = getattr(error, "reason", "") in ("quorum_at_risk", "too_old", "wrong_node")
             if refused and self._patience.is_over(self._clock.seconds(), str(error)):
-                self._log.warn("node {peer} lost its data, and is not replaced: {error}", peer=node_id, error=error)
+                self._log.warn("node {peer} is not replaced: {error}", peer=node_id, error=error)
             await self._life.sleep(self._config.election_timeout_max)
         finally:
             self._replacing = False

@@ -9,7 +9,7 @@ from hashlib import sha256
 from .. import _cbor
 from ..raft import Member, default_name
 
-__all__ = ["InitialMember", "cluster_id_of", "decode_members", "encode_members"]
+__all__ = ["InitialMember", "cluster_id_of", "decode_members", "encode_members", "name_digest"]
 
 _CLUSTER_ID_BYTES = 16
 
@@ -59,3 +59,8 @@ def cluster_id_of(cluster_name: str, members: Iterable[Member]) -> bytes:
         for m in sorted(members, key=lambda member: member.node_id)
     ]
     return sha256(_cbor.dumps([cluster_name, rows])).digest()[:_CLUSTER_ID_BYTES]
+
+
+def name_digest(cluster_name: str) -> bytes:
+    """Return the digest by which nodes compare the names of their clusters, which may have any length."""
+    return sha256(cluster_name.encode()).digest()

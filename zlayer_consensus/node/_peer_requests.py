@@ -69,6 +69,7 @@ from ._command_check import CommandCheck
 from ._context import NodeContext, Part
 from ._digests import Digests
 from ._driver import Driver
+from ._initial_members import name_digest
 from ._lifecycle import end_all, error_in
 from ._lives import Lives
 from ._proposals import Applied, Proposal, Proposals, check_session, is_proposable
@@ -282,6 +283,7 @@ class PeerRequests(Part):
             client_address=self._me.client_address,
             levels=core.levels,
             life=self._lives.mine,
+            cluster_name_digest=name_digest(self._me.cluster_name),
         )
 
     def _first_contact(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
