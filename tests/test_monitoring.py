@@ -76,6 +76,9 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusBackgroundTaskFails": ({"zconsensus_failing_tasks": "0x8 1x80"}, 6, 8),
     "ZconsensusSnapshotsFail": ({"zconsensus_snapshot_problem": "0x8 1x80"}, 16, 18),
     "ZconsensusBackupsFail": ({"zconsensus_backup_problem": "0x8 1x400"}, 60, 64),
+    "ZconsensusBackupTooOld": (
+        {"zconsensus_backup_timestamp_seconds": "600x500", "zconsensus_backup_interval_seconds": "1200x500"}, 104, 107,
+    ),
     "ZconsensusStatesDiffer": ({"zconsensus_state_alarms_total": "0x8 1x80"}, 2, 3),
     "ZconsensusDamagedFiles": ({"zconsensus_scrub_damaged_files": "0x8 1x80"}, 2, 3),
 }  # fmt: skip

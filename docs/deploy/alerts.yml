@@ -166,6 +166,14 @@ groups:
           summary: "{{ $labels.instance }} cannot take its scheduled backups"
           runbook: "By schedule (docs/backup.rst)"
 
+      - alert: ZconsensusBackupTooOld
+        expr: time() - zconsensus_backup_timestamp_seconds > zconsensus_backup_interval_seconds + 3600
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The next scheduled backup of {{ $labels.instance }} is more than an hour late"
+          runbook: "By schedule (docs/backup.rst)"
+
       - alert: ZconsensusStatesDiffer
         expr: increase(zconsensus_state_alarms_total[1h]) > 0
         labels: { severity: critical }

@@ -47,7 +47,7 @@ def expect(found: object, expected: object) -> None:
 
 
 def systemd(image: Image) -> None:
-    """A node under systemd: the steps that ``zconsensus init`` prints, a crash, a new certificate, a reboot, a stop."""
+    """A node under systemd: the steps that ``zconsensus init`` prints, a crash, a renewal, a reboot, a backup."""
     image.run("/usr/sbin/userdel zconsensus && rm -r /var/lib/zconsensus")
     machine = Machine(image, "node-1", 1)
     until(lambda: machine.run("systemctl", "is-active", "multi-user.target"))
@@ -71,10 +71,13 @@ def systemd(image: Image) -> None:
     until(lambda: expect(ssl.get_server_certificate(("10.0.0.1", 8001)) != before, True))
     expect(machine.run("systemctl", "show", "--value", "--property=NRestarts", "zconsensus"), "1\n")
 
+    machine.run("install", "--directory", "--owner=zconsensus", "/backups")
+    machine.run("sh", "-c", """printf '[backup]\\ndirectory = "/backups"\\n' >>/etc/zconsensus/node.toml""")
     machine.run("systemctl", "reboot")
     machine.wait()
     machine = Machine(image, "node-1", 1)
     until(lambda: expect(zconsensus("get", "greeting", *config), "hello"))
+    until(lambda: machine.run("sh", "-c", "/srv/zconsensus/bin/zconsensus backup --verify /backups/*.backup"))
     machine.run("systemctl", "stop", "zconsensus")
     expect(machine.run("systemctl", "show", "--value", "--property=Result", "zconsensus"), "success\n")
     machine.run("systemctl", "poweroff")

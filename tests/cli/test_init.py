@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
 from unittest import SkipTest
 
+from tests import DOCS
 from tests.kits.cli import CliTestCase
 from zlayer_consensus.cli._init import SYSTEMD_UNIT
 from zlayer_consensus.daemon._clients import Right
@@ -151,6 +153,10 @@ class InitTests(CliTestCase):
         ):
             self.assertIn(reason, self.init(*arguments, exit_code=2))
             self.assertFalse((self.root / "cluster").exists())
+
+    def test_the_unit_allows_the_documented_directory_for_backups(self) -> None:
+        [directory] = re.findall(r'directory = "(.*)"', (DOCS / "backup.rst").read_text(encoding="utf-8"))
+        self.assertIn(f"ReadWritePaths=-{directory}", SYSTEMD_UNIT.splitlines())
 
     def test_systemd_reads_the_unit(self) -> None:
         if shutil.which("systemd-analyze") is None:

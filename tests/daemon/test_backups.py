@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import tempfile
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 from twisted.internet.defer import Deferred
 
-from tests.kits.node_cluster import START_OF_TIME, NodeTestCase
+from tests.kits.node_cluster import START_OF_TIME, NodeTestCase, log_lines
 from zlayer_consensus.daemon._backups import ScheduledBackups
 from zlayer_consensus.daemon._config import BackupConfig
 from zlayer_consensus.node import ConsensusNode
@@ -118,6 +120,36 @@ class ScheduledBackupTests(NodeTestCase):
         self.patch(InlineExecutor, "run", lambda *_: Deferred())
         self.cluster.run(11.0)
         self.cluster.result(Deferred.fromCoroutine(backups.stop()))
+
+    def hangs(self, what: str, owner: Any, method: str) -> None:
+        """Let a call hang: it is reported, and the backup is finished when the call returns."""
+        lines, plain, gate = log_lines(self), getattr(owner, method), Deferred[None]()
+        patch = self.patch(owner, method, lambda *args: gate.addCallback(lambda _: plain(*args)))
+        backups = self.schedule(self.lead)
+        self.cluster.run(280.0, step=0.1)
+        self.assertEqual(backups.problem, "")
+        self.cluster.run(40.0, step=0.1)
+        self.assertIn(f"has waited for {what}", backups.problem)
+        self.assertEqual(len([line for line in lines if line.startswith("error There is no new backup")]), 1)
+        patch.restore()
+        gate.callback(None)
+        self.cluster.run(25.0, step=0.05)
+        self.assertEqual((backups.problem, backups.last and backups.last.file), ("", self.names()[-1]))
+
+    def test_a_directory_that_hangs_is_reported(self) -> None:
+        self.hangs("its directory", InlineExecutor, "run")
+
+    def test_a_snapshot_that_hangs_is_reported(self) -> None:
+        self.hangs("a snapshot", self.lead, "backup")
+
+    def test_a_read_that_hangs_is_reported(self) -> None:
+        reader = self.cluster.result(self.lead.backup())
+        reader.close()
+        self.hangs("the disk with the snapshot", type(reader), "read")
+
+    def test_a_directory_that_is_read_only(self) -> None:
+        with mock.patch("os.mkdir", side_effect=OSError(errno.EROFS, "Read-only file system")):
+            self.assertIn("ReadWritePaths", self.schedule(self.lead).problem)
 
     def damaged(self, reader: Any) -> Any:
         """Let a reader return other bytes than the snapshot has."""

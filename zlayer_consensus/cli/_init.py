@@ -49,6 +49,8 @@ WorkingDirectory={_DATA}
 StateDirectory=zconsensus
 StateDirectoryMode=0700
 UMask=0077
+# For scheduled backups, if this directory exists. Everything else but the data is read-only.
+ReadWritePaths=-/backups
 
 # After the other exit codes, a restart does not help.
 Restart=on-failure

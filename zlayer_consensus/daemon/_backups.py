@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, succeed
@@ -22,6 +23,7 @@ from ._config import BackupConfig
 
 __all__ = ["LastBackup", "ScheduledBackups", "copy_backup", "header_of"]
 
+_T = TypeVar("_T")
 _PIECE: Final = 256 << 10
 """Bytes that are read and written at a time. No more of a backup is in memory."""
 _LOOK_SECONDS: Final = 10.0
@@ -29,6 +31,8 @@ _LOOK_SECONDS: Final = 10.0
 _MOST_SKIPPED: Final = 63
 """Each attempt costs a snapshot and writes a whole backup, so the pause doubles with each failure, up to so many looks
 that are left out."""
+_STALL_SECONDS: Final = 300.0
+"""After how long a step that has not ended is reported. It is not given up: a blocked thread cannot be interrupted."""
 _STOP_SECONDS: Final = 5.0
 """How long a node that stops waits for a directory that does not answer, such as that of a file server."""
 _TURN_SECONDS: Final = 30.0
@@ -49,15 +53,20 @@ def header_of(node: Any, machine: Any, reader: ISnapshotReader, stale_of: int | 
 
 
 async def copy_backup(
-    header: BackupHeader, reader: ISnapshotReader, write: Callable[[bytes], Awaitable[object]]
+    header: BackupHeader,
+    read: Callable[[int, int, int], Awaitable[bytes]],
+    write: Callable[[bytes], Awaitable[object]],
 ) -> None:
-    """Write a whole backup, one piece at a time."""
+    """Write a whole backup, one piece at a time.
+
+    :param read: reads the snapshot, like :meth:`ISnapshotReader.read`.
+    """
     head = encode_backup_head(header)
     digest = sha256(head)
     await write(head)
-    for part, (size, _) in enumerate(reader.manifest.parts):
+    for part, (size, _) in enumerate(header.manifest.parts):
         for offset in range(0, size, _PIECE):
-            data = await reader.read(part, offset, min(_PIECE, size - offset))
+            data = await read(part, offset, min(_PIECE, size - offset))
             digest.update(data)
             await write(data)
     await write(digest.digest())
@@ -114,7 +123,8 @@ class ScheduledBackups:
         """How many looks are left out now, and after the next failure."""
         self.last: LastBackup | None = None
         self.problem = ""
-        """Why the last attempt has failed, or empty."""
+        """Why the last attempt has failed, or why the present one does not advance; else empty."""
+        self.interval_seconds = 60 * config.every_minutes
 
     def start(self) -> None:
         """Begin to look regularly whether a backup is due."""
@@ -142,7 +152,8 @@ class ScheduledBackups:
         except CancelledError:
             pass
         except (ConsensusError, OSError, BackupDamage) as error:
-            self._failed(str(error))
+            read_only = isinstance(error, OSError) and error.errno == errno.EROFS
+            self._failed(f"{error}; under systemd, add it to the unit's ReadWritePaths" if read_only else str(error))
         except Exception as error:
             _log.failure("A backup failed")
             self._failed(f"{type(error).__name__}: {error}")
@@ -152,8 +163,23 @@ class ScheduledBackups:
             _log.error("There is no new backup in {path}: {problem}", path=self._config.directory, problem=problem)
         self.problem = problem
 
+    async def _step(self, what: str, waiting: Awaitable[_T]) -> _T:
+        """Wait for one step of a backup, and report it as a problem if it takes very long."""
+        problem = f"the backup has waited for {what} for more than {_STALL_SECONDS:.0f} s"
+        alarm = self._clock.callLater(_STALL_SECONDS, self._failed, problem)
+        try:
+            return await waiting
+        finally:
+            if alarm.active():
+                alarm.cancel()
+
+    async def _run(self, call: Callable[..., _T], *args: object) -> _T:
+        """Run a call that touches the directory."""
+        result: _T = await self._step("its directory", self._executor.run(call, *args))
+        return result
+
     async def _take_if_due(self) -> None:
-        metrics, period = self._node.metrics(), 60 * self._config.every_minutes
+        metrics, period = self._node.metrics(), self.interval_seconds
         if not metrics.ready:
             return
         time = int(self._wall_clock())
@@ -162,7 +188,7 @@ class ScheduledBackups:
             return
         cluster = metrics.cluster_id.hex()[:8]
         latest = _name(cluster, time)
-        self.last = await self._executor.run(self._newest, latest)
+        self.last = await self._run(self._newest, latest)
         if self.last is not None and self.last.time_ms >= 1000 * due:
             self.problem = ""
             return
@@ -175,8 +201,8 @@ class ScheduledBackups:
         elif now - self._due_since >= turn * min(_TURN_SECONDS, period / 10):
             self._rest, self._next_rest = self._next_rest, min(2 * self._next_rest + 1, _MOST_SKIPPED)
             await self._take(_name(cluster, due), f".{metrics.name}.tmp")
-            await self._executor.run(self._delete_old, latest)
-            self.last, self.problem = await self._executor.run(self._newest, latest), ""
+            await self._run(self._delete_old, latest)
+            self.last, self.problem = await self._run(self._newest, latest), ""
             self._rest = self._next_rest = 0
 
     async def _take(self, name: str, suffix: str) -> None:
@@ -185,16 +211,20 @@ class ScheduledBackups:
         :param suffix: what its name ends with until it is complete. No other member has the same.
         """
         path = os.path.join(self._config.directory, name)
-        run, reader = self._executor.run, await self._node.backup()
+        reader = await self._step("a snapshot", self._node.backup())
+
+        def read(part: int, offset: int, size: int) -> Awaitable[bytes]:
+            return self._step("the disk with the snapshot", reader.read(part, offset, size))
+
         try:
-            await run(self._make_room, suffix, sum(size for size, _ in reader.manifest.parts))
-            file = await run(_NewFile, path, path + suffix)
+            await self._run(self._make_room, suffix, sum(size for size, _ in reader.manifest.parts))
+            file = await self._run(_NewFile, path, path + suffix)
             try:
                 header = header_of(self._node, self._machine, reader)
-                await copy_backup(header, reader, lambda data: run(file.write, data))
-                size = await run(file.publish)
+                await copy_backup(header, read, lambda data: self._run(file.write, data))
+                size = await self._run(file.publish)
             finally:
-                await run(file.close)
+                await self._run(file.close)
         finally:
             reader.close()
         _log.info("{path} is a new backup of {size:,} bytes", path=path, size=size)

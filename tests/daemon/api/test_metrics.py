@@ -172,7 +172,7 @@ def families() -> list[Metric]:
     machine.syncs = times
     site = make_sites(parse(BOOTSTRAP), clock, ConnectionLimits(400, 10), Turns(clock))["client"]
     site.requests["get", "ok"] = times
-    backups: Any = SimpleNamespace(last=None, problem="")
+    backups: Any = SimpleNamespace(last=None, interval_seconds=60, problem="")
     tls: Any = SimpleNamespace(ends=datetime.now(UTC), problem="")
     collector = NodeCollector(
         SimpleNamespace(metrics=lambda: present),

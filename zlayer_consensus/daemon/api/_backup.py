@@ -66,7 +66,7 @@ class BackupApi:
         request.setHeader(b"x-zlayer-index", b"%d" % manifest.point.last.index)
         outflow = _Outflow(request, self._clock)
         try:
-            await copy_backup(header, reader, outflow.write)
+            await copy_backup(header, reader.read, outflow.write)
         except CancelledError:  # the client has disconnected
             raise
         except Exception as error:

@@ -391,7 +391,12 @@ def _scheduled(backups: ScheduledBackups) -> Iterator[Metric]:
         "When the newest scheduled backup was due, in seconds since 1970; 0 if there is none.",
         backups.last.time_ms / 1000 if backups.last else 0,
     )
-    yield _gauge("zconsensus_backup_problem", "1 if the last attempt to take a backup failed.", bool(backups.problem))
+    yield _gauge("zconsensus_backup_interval_seconds", "The time between scheduled backups.", backups.interval_seconds)
+    yield _gauge(
+        "zconsensus_backup_problem",
+        "1 if the last attempt to take a backup failed, or the present one hangs.",
+        bool(backups.problem),
+    )
 
 
 def _quota(machine: KeyValueMachineBase, limit: int) -> Iterator[Metric]:
