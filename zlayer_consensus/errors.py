@@ -806,6 +806,36 @@ class ClusterUnreachable(ConsensusError):
         self.reasons = reasons
 
 
+class WrongCluster(ConsensusError):
+    """The node belongs to another cluster than the one that the client uses. The request has changed nothing.
+
+    :param cluster_id: the id of the client's cluster, in hexadecimal digits.
+    """
+
+    code = "wrong_cluster"
+    http_status = 421
+    may_have_happened = False
+    travels = False
+    exit_code = ExitCode.UNAVAILABLE
+
+    def __init__(self, cluster_id: str) -> None:
+        super().__init__(f"the node at this address belongs to another cluster than {cluster_id}")
+        self.cluster_id = cluster_id
+
+
+class ClientClosed(ConsensusError):
+    """The client was closed before or during the call. The request has changed nothing."""
+
+    code = "client_closed"
+    http_status = 503
+    may_have_happened = False
+    travels = False
+    exit_code = ExitCode.UNAVAILABLE
+
+    def __init__(self) -> None:
+        super().__init__("the client was closed")
+
+
 # Errors of a request to another node
 
 

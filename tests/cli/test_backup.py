@@ -32,8 +32,13 @@ class Answer(BaseHTTPRequestHandler):
     paths: ClassVar[list[str]] = []
 
     def do_GET(self) -> None:
-        if self.path != "/v1/status":
-            Answer.paths.append(self.path)
+        if self.path.endswith("/v1/status"):
+            status = json.dumps({"cluster_id": "c" * 32}).encode()
+            self.wfile.write(
+                b"HTTP/1.0 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(status), status)
+            )
+            return
+        Answer.paths.append(self.path)
         self.send_response(self.status)
         self.send_header("Content-Length", str(self.announced))
         self.send_header("X-ZLayer-Index", "70")

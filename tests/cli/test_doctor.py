@@ -20,7 +20,7 @@ from treq.testing import StubTreq
 from tests.kits.cli import CLUSTER, CliTestCase, flip, incarnation, make_log, members, segments
 from tests.kits.node_cluster import NodeTestCase
 from zlayer_consensus.cli import _doctor_node
-from zlayer_consensus.cli._doctor_cluster import examine_cluster
+from zlayer_consensus.cli._doctor_cluster import examine_cluster, works
 from zlayer_consensus.cli._doctor_node import examine_node, load_node, silent_process
 from zlayer_consensus.cli._finding import Finding, show_findings
 from zlayer_consensus.cli._output import Output
@@ -49,6 +49,16 @@ class ClusterTests(NodeTestCase):
             status = json.loads(self.successResultOf(self.successResultOf(asked).content()))
             found[node_id] = Answer(f"client{node_id}:8000", status, now_ms=status["time_ms"])
         return found
+
+    def with_view_of(self, node: Any, answers: dict[int, Answer]) -> dict[int, Answer]:
+        """Adds which members a node reaches."""
+        http: Any = StubTreq(client_resource(node, None, clock=self.cluster.clock))
+        asked = http.get("http://127.0.0.1/v1/cluster")
+        http.flush()
+        self.cluster.run(2.1)
+        http.flush()
+        members = json.loads(self.successResultOf(self.successResultOf(asked).content()))["members"]
+        return {**answers, node.node_id: attrs.evolve(answers[node.node_id], others=members)}
 
     def findings(self, answers: Mapping[int, Answer]) -> list[str]:
         """Returns code, subject and problem of each finding."""
@@ -146,6 +156,35 @@ class ClusterTests(NodeTestCase):
         self.assertEqual(found[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters answer")
         self.assertEqual(len(found), 3)
 
+    def test_a_majority_that_has_just_died(self) -> None:
+        """The survivor still calls itself ready."""
+        self.cluster.run(5)
+        survivor = self.lead
+        dead = tuple(node.node_id for node in self.cluster.followers())
+        for node_id in dead:
+            self.cluster.crash(node_id)
+        answers = self.answers(silent=dead)
+        self.assertTrue((answers[survivor.node_id].status or {})["ready"])
+        self.assertFalse(works([*answers.values()]), "also if the survivor does not say whom it reaches")
+        answers = self.with_view_of(survivor, answers)
+        self.assertFalse(works([*answers.values()]))
+        self.assertEqual(self.findings(answers)[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters answer")
+
+    def test_a_leader_that_has_just_died(self) -> None:
+        self.cluster.run(5)
+        dead = self.lead.node_id
+        self.cluster.crash(dead)
+        answers = self.answers(silent=(dead,))
+        self.assertFalse(works([*answers.values()]))
+        self.assertIn("The cluster has no leader", self.findings(answers)[0])
+
+    def test_members_that_reach_this_machine_but_not_each_other(self) -> None:
+        self.cluster.run(5)
+        leader, answers = self.lead, self.answers()
+        for node in self.cluster.followers():
+            self.cluster.crash(node.node_id)  # after they have answered here
+        self.assertFalse(works([*self.with_view_of(leader, answers).values()]))
+
     def test_only_one_member_can_be_reached_from_here(self) -> None:
         """It is ready, so the cluster has a majority. What this machine reaches says nothing about that."""
         self.cluster.run(5)
@@ -154,14 +193,8 @@ class ClusterTests(NodeTestCase):
         for finding in examine_cluster([*answers.values()]):
             self.assertNotIn("majority", finding.problem)
             self.assertNotIn("recover", finding.remedy)
-        node = self.lead
-        http: Any = StubTreq(client_resource(node, None, clock=self.cluster.clock))
-        asked = http.get("http://127.0.0.1/v1/cluster")
-        http.flush()
-        self.cluster.run(1)
-        http.flush()
-        members = json.loads(self.successResultOf(self.successResultOf(asked).content()))["members"]
-        answers[node.node_id] = attrs.evolve(answers[node.node_id], others=members)
+        answers = self.with_view_of(self.lead, answers)
+        self.assertTrue(works([*answers.values()]))
         self.assertEqual(
             self.findings(answers),
             [f"HARMLESS node-{each} (client{each}:8000) cannot be reached from here: refused" for each in others],
@@ -252,7 +285,7 @@ class ClusterTests(NodeTestCase):
             status: Any = answers[self.lead.node_id].status
             own = [each for each in status["members"] if each["id"] == self.lead.node_id]
             status.update(members=[*own, *[each for each in status["members"] if each not in own][: voters - 1]])
-            found = next(each for each in examine_cluster([*answers.values()]) if each.subject == "The cluster")
+            *_, found = (each for each in examine_cluster([*answers.values()]) if each.subject == "The cluster")
             self.assertIn(f"has only {voters} voter", found.problem)
             self.assertIn("zconsensus init DIRECTORY --join", found.remedy)
 
@@ -303,18 +336,17 @@ class ClusterTests(NodeTestCase):
                 lambda status: status.update(clients={"connections": 470, "limit": 480, "refused": 0}),
             ),
             (f"UNAVAILABLE {who} is not ready: it lags", lambda status: status.update(not_ready="it lags")),
-            (
-                f"DATA_DIRECTORY {who} has no data: it waits",
-                lambda status: status.update(
-                    cluster_id="", role="learner", term=0, members=[], not_ready="it waits", remedy="replace it"
-                ),
-            ),
-            (
-                f"CONFIGURATION client{self.lead.node_id}:8000 belongs to another cluster",
-                lambda status: status.update(cluster_id="00", role="follower", term=0),
-            ),
         ):
             self.expect(finding, change)
+
+    def test_a_follower_that_is_not_what_it_was(self) -> None:
+        self.cluster.run(5)
+        node_id = self.follower.node_id
+        blank = {"cluster_id": "", "role": "learner", "term": 0, "members": [], "not_ready": "it waits", "remedy": "a"}
+        lost = f"DATA_DIRECTORY node-{node_id} (client{node_id}:8000) has no data: it waits"
+        self.expect(lost, lambda status: status.update(blank), node_id)
+        foreign = f"CONFIGURATION client{node_id}:8000 belongs to another cluster"
+        self.expect(foreign, lambda status: status.update(cluster_id="00", term=0), node_id)
 
     def test_what_the_leader_says_about_the_others(self) -> None:
         self.cluster.run(5)

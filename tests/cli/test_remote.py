@@ -6,7 +6,10 @@ import json
 import os
 import shutil
 import signal
+import sys
 from collections.abc import Iterator
+from dataclasses import replace
+from io import StringIO
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -18,7 +21,7 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.client.test_client import ONE, THREE, TWO, Cluster
+from tests.client.test_client import ONE, THREE, TUNNEL, TWO, Cluster
 from tests.kits.cli import CliTestCase
 from tests.kits.fake_node import FakeNode, member
 from zlayer_consensus.cli import _member, _remote, _status, program
@@ -52,11 +55,25 @@ class RemoteTestCase(CliTestCase):
         def client(remote: _remote.Remote, reactor: Any) -> ConsensusClient:
             self.remotes.append(remote)
             self.cluster.reactor = reactor
-            return ConsensusClient(reactor, [ONE], timeout=remote.timeout or 10, agent=self.cluster)
+            options: dict[str, Any] = {"discover": remote.discover, "cluster_id": remote.cluster_id}
+            addresses = remote.addresses if TUNNEL in remote.addresses else [ONE]
+            return ConsensusClient(reactor, addresses, timeout=remote.timeout or 10, agent=self.cluster, **options)
 
         patcher = patch.object(_remote.Remote, "client", client)
         patcher.start()
         self.addCleanup(patcher.stop)
+
+    def members_report(self, leader: int) -> None:
+        """Makes all members answer each other."""
+        self.node.leader_id = leader
+        numbers: dict[str, Any] = {
+            name: 0 for name in StatusReply.__slots__ if name not in ("role", "problem", "followers", "events")
+        }
+        for node_id in (1, 2, 3):
+            role = "leader" if node_id == leader else "follower"
+            self.node.statuses[node_id] = StatusReply(
+                **{**numbers, "term": 3, "last": 9}, role=role, problem="", followers=(), events=()
+            )
 
     def run_json(self, *arguments: object, **options: Any) -> list[dict[str, Any]]:
         lines = self.run_program(*arguments, "--json", **options).stdout.splitlines()
@@ -72,6 +89,16 @@ class KeyCommandTests(RemoteTestCase):
         self.assertEqual(self.run_program("get", "colour").stdout_bytes, b"red")
         [found] = self.run_json("get", "colour")
         self.assertEqual((found["key"], found["value"], found["version"]), ({"utf8": "colour"}, {"utf8": "red"}, 1))
+
+    def test_dash_is_standard_input(self) -> None:
+        self.run_program("put", "a", "-", input=b"piped")
+        self.assertEqual(self.run_program("get", "a").stdout, "piped")
+
+    def test_standard_output_is_closed(self) -> None:
+        self.run_program("put", "a", "b")
+        for arguments, exit_code in ((["get", "a"], 2), (["range"], 0), (["status"], 0), (["del", "a"], 0)):
+            with patch.object(sys, "stdout", None), patch.object(sys, "stderr", StringIO()):
+                self.assertEqual(program.main(arguments, standalone_mode=False) or 0, exit_code)
 
     def test_missing_key(self) -> None:
         self.assertIn("there is no key colour", self.run_program("get", "colour", exit_code=1).stderr)
@@ -116,7 +143,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertRegex(shown, r"(?m)^2 +node-2 +\?$")
         self.assertRegex(shown, rf"(?m)^error    node-2 \({TWO}\) does not answer: .*[Rr]efused")
         rows = [row for row in self.run_json("status") if row["kind"] == "member"]
-        self.assertEqual([(row["id"], "term" in row) for row in rows], [(1, True), (2, False), (3, False)])
+        self.assertEqual([(row["id"], "term" in row) for row in rows], [(1, True), (2, False), (3, True)])
 
     def test_status_of_an_empty_log(self) -> None:
         self.assertRegex(self.run_program("status").stdout, r"(?m)^1 .* leader +3 +0 +empty +none ")
@@ -124,14 +151,7 @@ class ClusterCommandTests(RemoteTestCase):
     def test_status_from_where_one_member_can_be_reached(self) -> None:
         """The cluster works, whatever this machine reaches, for example through a tunnel."""
         self.cluster.down = {TWO, THREE}
-        self.node.leader_id = 2
-        numbers: dict[str, Any] = {
-            name: 0 for name in StatusReply.__slots__ if name not in ("role", "problem", "followers", "events")
-        }
-        for node_id, role in ((2, "leader"), (3, "follower")):
-            self.node.statuses[node_id] = StatusReply(
-                **{**numbers, "term": 3, "last": 9}, role=role, problem="", followers=(), events=()
-            )
+        self.members_report(leader=2)
         shown = self.run_program("status").stdout
         self.assertRegex(shown, r"(?m)^2 +node-2 +leader +3 .* 1 to 9 .*\?$")
         self.assertRegex(shown, rf"(?m)^warning  node-2 \({TWO}\) cannot be reached from here: .*[Rr]efused")
@@ -191,7 +211,10 @@ class ClusterCommandTests(RemoteTestCase):
         self.cluster.down = {TWO}
         shown = self.run_program("doctor", "--endpoints", ONE, exit_code=14).stdout
         self.assertRegex(shown, rf"(?m)^error    node-2 \({TWO}\) does not answer: .*[Rr]efused")
-        self.assertIn(f"{THREE} is the address of node-3 ({THREE}), but node-1 ({ONE}) answers there", shown)
+        moved = replace(member(3), client_address=TUNNEL)
+        self.node.membership = Membership.initial([member(1), member(2), moved])
+        shown = self.run_program("doctor", "--endpoints", ONE, exit_code=14).stdout
+        self.assertIn(f"{TUNNEL} is the address of node-3 ({TUNNEL}), but node-1 ({ONE}) answers there", shown)
 
     def test_transfer_and_snapshot(self) -> None:
         self.assertEqual(self.run_program("transfer", 2).stdout, "node 2 leads\n")
@@ -199,6 +222,61 @@ class ClusterCommandTests(RemoteTestCase):
         self.node.applied = 7
         self.assertEqual(self.run_program("snapshot", 3).stdout, "node 3 has saved its state as of entry 7\n")
         self.assertEqual(len(self.run_json("snapshot")), 3)
+
+
+class SnapshotCommandTests(RemoteTestCase):
+    def test_member_that_is_down(self) -> None:
+        """It is not waited for, and the others save their state."""
+        self.cluster.down = {TWO}
+        lines = self.run_program("snapshot", exit_code=14).stdout.splitlines()
+        self.assertEqual([line[:14] for line in lines], ["node 1 has sav", "node 2 has not", "node 3 has sav"])
+        self.assertIn("refused", lines[1])
+
+    def test_member_that_dies_meanwhile(self) -> None:
+        self.cluster.forgetful = {TWO}
+        self.assertEqual(["problem" in each for each in self.run_json("snapshot", exit_code=14)], [False, True, False])
+
+
+class TunnelTests(RemoteTestCase):
+    """At the addresses that the members advertise, this machine finds another cluster."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.cluster.foreign = {ONE, TWO, THREE}
+        self.members_report(leader=1)
+
+    def test_keys_of_the_other_cluster_stay(self) -> None:
+        keys = [f"k{each}" for each in range(9)]
+        for key in keys:
+            self.run_program("put", key, "", "--endpoints", TUNNEL)
+        self.run_program("del", *keys, "--endpoints", TUNNEL)
+        self.assertEqual(self.cluster.other.applied, 0)
+
+    def test_status(self) -> None:
+        """The first endpoint decides, although the other cluster's node calls itself a leader and responds."""
+        shown = self.run_program("status", "--endpoints", f"{TUNNEL},{ONE}").stdout
+        self.assertIn(self.node.cluster_id.hex(), shown.splitlines()[0])
+        self.assertIn(f"node-1 ({ONE}) cannot be reached from here: the node at this address belongs to another", shown)
+
+    def test_snapshot(self) -> None:
+        lines = self.run_program("snapshot", "--endpoints", TUNNEL, exit_code=14).stdout.splitlines()
+        self.assertEqual(["another cluster" in line for line in lines], [False, True, True])
+        self.assertEqual((self.node.calls, self.cluster.other.calls), ([("trigger", "snapshot")], []))
+
+    def test_only_the_endpoints(self) -> None:
+        options = "--endpoints", TUNNEL, "--only-endpoints"
+        self.assertEqual(len(self.run_program("status", *options).stdout.splitlines()), 5)
+        self.assertEqual(self.cluster.statuses, 1)
+        del self.node.statuses[3]
+        shown = self.run_program("status", *options).stdout
+        self.assertIn(f"node-3 ({THREE}) does not answer: the other members do not reach it", shown)
+
+    def test_cluster_id(self) -> None:
+        options = "--endpoints", TUNNEL, "--cluster-id", "0" * 32
+        for command in (("put", "a", "b"), ("status",), ("status", "--wait"), ("transfer",)):
+            self.assertIn("restore and recover give", self.run_program(*command, *options, exit_code=14).stderr)
+        self.assertEqual(self.node.applied, 0)
+        self.run_program("get", "a", "--cluster-id", "", exit_code=2)
 
 
 class InterruptTests(SynchronousTestCase):
@@ -303,6 +381,16 @@ class OptionsTests(RemoteTestCase):
         remote = self.remote(env=variables)
         self.assertEqual((remote.addresses, remote.token, remote.tls), (("a:1", "b:2"), "secret", None))
         self.assertEqual(self.remote("--endpoints", "c:3", env=variables).addresses, ("c:3",))
+        for empty in ("", " , "):  # as from an unset shell variable
+            self.assertIn("it is empty", self.run_program("del", "a", "--endpoints", empty, exit_code=2).stderr)
+
+    def test_token_from_a_pipe(self) -> None:
+        """As with --token-file <(pass show cluster)."""
+        reading, writing = os.pipe()
+        self.addCleanup(os.close, reading)
+        with open(writing, "w") as pipe:
+            pipe.write("secret\n")
+        self.assertEqual(self.remote("--token-file", f"/dev/fd/{reading}").token, "secret")
 
     def test_tls(self) -> None:
         authority, certificate, key = self.files()
@@ -356,3 +444,11 @@ members = [
         self.assertEqual(remote.addresses, ("127.0.0.1:8001", "127.0.0.1:8002"))
         self.assertEqual(remote.token, "t" * 32)
         self.assertIsNotNone(remote.tls)
+        config, alice = ("--config", folder / "node.toml"), self.root / "alice"
+        for token_of_the_user in ("own", ""):
+            self.assertEqual(self.remote(*config, env={"ZCONSENSUS_TOKEN": token_of_the_user}).token, token_of_the_user)
+        remote = self.remote(*config, "--certificate", alice / "certificate.pem", "--key", alice / "key.pem")
+        assert remote.tls is not None
+        self.assertEqual(remote.token, "")
+        expected = folder / "authority.pem", alice / "certificate.pem", alice / "key.pem"
+        self.assertEqual(tuple(map(Path, remote.tls.files)), expected)

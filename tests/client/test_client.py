@@ -29,6 +29,7 @@ from zlayer_consensus.client import (
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.errors import (
+    ClientClosed,
     ClusterUnreachable,
     ConsensusError,
     InternalError,
@@ -41,26 +42,37 @@ from zlayer_consensus.errors import (
     RequestRefused,
     SessionExpired,
     TransferFailed,
+    WrongCluster,
 )
 
 ONE, TWO, THREE = (f"10.0.0.{each}:8000" for each in (1, 2, 3))
+TUNNEL = "127.0.0.1:9000"
 
 
 @implementer(IAgent)
 class Cluster:
     """Three addresses of a cluster, at each of which a request may fail in its own way.
 
-    All of them lead to one node: which member carries a request out makes no difference to the client.
+    All of them lead to one node, which takes the id that belongs to the address: which member carries a request out
+    makes no difference to the client.
     """
 
     def __init__(self, node: FakeNode, clock: Clock) -> None:
         self._agent = RequestTraversalAgent(client_resource(node, node.machine, clock=clock))
+        self._node = node
+        self.other = FakeNode()
+        """A node of another cluster, which answers at the addresses in ``foreign``."""
+        self.other.cluster_id = b"o" * 16
+        self._other_agent = RequestTraversalAgent(client_resource(self.other, self.other.machine, clock=clock))
+        self.foreign: set[str] = set()
+        self.statuses = 0
+        """How often the status was requested."""
         self._recovering: Any = RequestTraversalAgent(Recovering())
         self.down: set[str] = set()
         self.starting: set[str] = set()
         self.silent: set[str] = set()
         self.forgetful: set[str] = set()
-        """They do what they are asked, but the connection is lost before the answer arrives."""
+        """They do what they are asked, but the connection is lost before the answer arrives. The status works."""
         self.asked: list[tuple[str, str]] = []
         """Address, and method and path, of the requests that are not for the status."""
 
@@ -69,11 +81,14 @@ class Cluster:
         for _ in range(4):
             self._agent.flush()
             self._recovering.flush()
+            self._other_agent.flush()
 
     def request(self, method: bytes, uri: bytes, headers: Any = None, bodyProducer: Any = None) -> Deferred[Any]:
         """Answer as the address does."""
         address, _, target = uri.decode().removeprefix("http://").partition("/")
-        if target != "v1/status":
+        if target == "v1/status":
+            self.statuses += 1
+        else:
             self.asked.append((address, f"{method.decode()} /{target}"))
         if address in self.starting:
             refused: Deferred[Any] = self._recovering.request(method, uri, headers, bodyProducer)
@@ -84,9 +99,11 @@ class Cluster:
             if bodyProducer is not None:
                 bodyProducer.startProducing(Sink())
             return Deferred()
-        answer: Deferred[Any] = self._agent.request(method, uri, headers, bodyProducer)
-        self._agent.flush()
-        if address in self.forgetful:
+        agent = self._other_agent if address in self.foreign else self._agent
+        self._node.node_id = {TWO: 2, THREE: 3}.get(address, 1)
+        answer: Deferred[Any] = agent.request(method, uri, headers, bodyProducer)
+        agent.flush()
+        if address in self.forgetful and target != "v1/status":
             return answer.addCallback(lambda _: Failure(ResponseNeverReceived([Failure(ConnectionLost())])))
         return answer
 
@@ -176,11 +193,13 @@ class KeyTests(ClientTestCase):
 class ClusterTests(ClientTestCase):
     def test_status_and_snapshot_of_one_member(self) -> None:
         two = self.client.at(TWO)
-        status = self.result(two.status())
+        self.assertEqual(self.result(two.status()).id, 2)
+        self.assertEqual(self.error(RequestRefused, two.snapshot(3)).reason, "target_mismatch")
+        status = self.result(self.client.status())
         self.assertEqual((status.id, status.role, status.last), (1, "leader", LogPosition(3, 0)))
         self.assertEqual([(peer.id, peer.last_contact) for peer in status.replication], [(2, 0.25), (3, None)])
         self.assertEqual(status.plain["members"][1]["client_address"], TWO)
-        self.assertEqual(self.result(two.snapshot()), LogPosition(3, 0))
+        self.assertEqual(self.result(two.snapshot(2)), LogPosition(3, 0))
         self.cluster.down = {TWO}
         error = self.error(ClusterUnreachable, two.status())
         self.assertEqual(list(error.reasons), [f"http://{TWO}"])
@@ -193,7 +212,7 @@ class ClusterTests(ClientTestCase):
         voters = [(each, "voter") for each in (1, 2, 3)]
         self.assertEqual(ids(self.client.members()), voters)
         self.assertEqual(ids(self.client.add_member(4, "10.0.0.4:7000", wait=True)), [*voters, (4, "learner")])
-        self.assertIn(("add_learner", 4, True, False, 10.0), self.node.calls)
+        self.assertIn(("add_learner", 4, True, False, 9.7), self.node.calls)
         self.assertEqual(ids(self.client.promote_member(4)), [*voters, (4, "voter")])
         self.result(self.client.move_member(4, "10.0.0.5:7000", force=True))
         self.assertIn(("change_address", 4, True), self.node.calls)
@@ -212,9 +231,9 @@ class FailOverTests(ClientTestCase):
     def test_leader_is_found_from_any_member(self) -> None:
         self.node.leader_id = 2
         client = self.make(THREE)
-        # The node that the status comes from calls itself a follower, so the client stays.
+        self.cluster.down = {TWO}  # from here
         self.result(client.get(b"a"))
-        self.node.node_id = 2
+        self.cluster.down = set()
         self.clock.advance(11)
         self.result(client.get(b"a"))
         self.result(client.get(b"a"))
@@ -235,13 +254,14 @@ class FailOverTests(ClientTestCase):
         self.assertEqual(self.result(self.client.get(b"a")).version, 2)
 
     def test_silent_member_is_given_up_and_then_avoided(self) -> None:
+        self.result(self.client.get(b"a"))
         self.cluster.silent = {ONE}
         writing = self.client.put(b"a", b"1")
         self.clock.advance(2.9)
         self.assertNoResult(writing)
         self.assertEqual(self.result(writing, 0.2).version, 1)
         self.result(self.client.put(b"a", b"2"))
-        self.assertEqual(self.addresses(), [ONE, TWO, TWO, TWO])
+        self.assertEqual(self.addresses(), [ONE, ONE, TWO, TWO, TWO])
 
     def test_election_is_waited_for(self) -> None:
         self.node.leader_id = None
@@ -328,7 +348,165 @@ class FailOverTests(ClientTestCase):
             self.assertRaises(ValueError, self.make, *addresses)
 
 
+class OtherClusterTests(ClientTestCase):
+    """The members advertise addresses at which this machine finds another cluster."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.cluster.foreign = {ONE, TWO, THREE}
+        self.client = self.make(TUNNEL)
+
+    def test_no_request_is_executed_there(self) -> None:
+        self.node.leader_id = 2  # where the other cluster's node also calls itself the leader
+        for version in (1, 2, 3):
+            self.assertEqual(self.result(self.client.put(b"a", b"")).version, version)
+        self.assertEqual(self.client.cluster_id, self.node.cluster_id.hex())
+        self.cluster.down = {TUNNEL}
+        for call in (
+            self.client.get(b"a", stale=True),
+            self.client.delete(b"a"),
+            self.client.compact(1),
+            self.client.remove_member(3),
+            self.client.status(),
+            self.client.backup(self.fail),
+        ):
+            error = self.error(ClusterUnreachable, call, 10)
+            self.assertIn("another cluster", error.reasons[f"http://{TWO}"])
+        self.error(WrongCluster, self.client.at(TWO).snapshot())
+        self.assertEqual((self.cluster.other.calls, self.cluster.other.applied), ([], 0))
+
+    def test_leader_that_a_member_names(self) -> None:
+        self.node.failure, self.node.leader_id = NotLeader(2), 2
+        self.error(NotLeader, self.client.put(b"a", b""), 10)
+        self.assertIn(TWO, self.addresses())
+        self.assertEqual(self.cluster.other.applied, 0)
+
+    def test_only_the_given_addresses(self) -> None:
+        client = self.make(TUNNEL, discover=False)
+        self.result(client.put(b"a", b""))
+        self.node.failure, self.node.leader_id = NotLeader(2), 2
+        self.error(NotLeader, client.put(b"a", b""), 10)
+        self.assertEqual((set(self.addresses()), self.cluster.statuses), ({TUNNEL}, 1))
+
+    def test_cluster_that_is_replaced(self) -> None:
+        """As by restore or recover. Only a new client uses the new one."""
+        self.result(self.client.put(b"a", b""))
+        self.cluster.foreign.add(TUNNEL)
+        for _ in range(2):
+            error = self.error(WrongCluster, self.client.put(b"a", b""))
+            self.assertEqual(error.cluster_id, self.node.cluster_id.hex())
+            self.wait(11)
+        self.assertEqual(self.cluster.other.applied, 0)
+        self.assertEqual(self.result(self.make(TUNNEL).put(b"a", b"")).version, 1)
+
+    def test_id_that_is_given(self) -> None:
+        client = self.make(ONE, TUNNEL, cluster_id=self.node.cluster_id.hex())
+        self.result(client.put(b"a", b""))
+        self.assertEqual(self.cluster.other.applied, 0)
+        self.assertRaises(ValueError, self.make, ONE, cluster_id="production")
+
+    def test_node_that_belongs_to_no_cluster(self) -> None:
+        """It has no keys, and may join any cluster. Its status tells an operator so."""
+        self.cluster.other.cluster_id = b""
+        client = self.make(ONE)
+        error = self.error(ClusterUnreachable, client.get(b"a", stale=True), 10)
+        self.assertIn("belongs to no cluster yet", str(error))
+        self.result(self.client.put(b"a", b""))
+        self.error(ClusterUnreachable, self.client.at(ONE).get(b"a", stale=True), 10)
+        self.assertEqual(self.result(self.client.at(ONE).status()).cluster_id, "")
+
+    def test_calls_that_begin_together_ask_for_the_id_once(self) -> None:
+        self.cluster.silent = {TUNNEL}
+        calls = [self.client.get(b"a") for _ in range(50)]
+        self.assertEqual(self.cluster.statuses, 1)
+        self.cluster.silent = set()
+        self.wait(4)
+        self.assertEqual([self.result(each) for each in calls], [None] * 50)
+
+
+class SlowClusterTests(ClientTestCase):
+    def slow_down(self, seconds: float) -> None:
+        """Makes each entry take so long. A node gives up at the request's timeout, by default after 5 s."""
+
+        def slow(act: Any) -> Any:
+            def slowly(*arguments: Any, timeout: float | None = None, **options: Any) -> Deferred[Any]:
+                if (timeout or 5) < seconds:
+                    return deferLater(self.clock, timeout or 5, Failure, OutcomeUnknown("it takes too long"))
+                return deferLater(self.clock, seconds, act, *arguments, **options)
+
+            return slowly
+
+        for name in ("propose_with_index", "register_session"):
+            self.patch(self.node, name, slow(getattr(self.node, name)))
+
+    def test_first_write(self) -> None:
+        """It needs two entries, one of them for the session."""
+        self.slow_down(4)
+        self.assertEqual(self.result(self.client.put(b"a", b""), 10).version, 1)
+
+    def test_each_attempt_gets_more_time(self) -> None:
+        self.result(self.client.put(b"a", b""))
+        self.slow_down(8)
+        self.assertEqual(self.result(self.client.put(b"a", b"", timeout=30), 30).version, 2)
+        count = len(self.addresses())
+        self.assertEqual(self.result(self.client.put(b"a", b""), 10).version, 3)
+        self.assertEqual(len(self.addresses()), count + 1, "the client remembers")
+
+    def test_long_request_does_not_wait_for_a_silent_member(self) -> None:
+        self.result(self.client.get(b"a"))
+        self.cluster.silent = {ONE}
+        self.assertEqual(self.result(self.client.transfer(2, timeout=300), 4), 2)
+
+    def test_timeout_holds(self) -> None:
+        self.node.hold = True
+        self.error(OutcomeUnknown, self.client.transfer(2, timeout=2), 2.05)
+
+    def test_timeout_beyond_what_nodes_accept(self) -> None:
+        self.assertEqual(self.result(self.client.transfer(2, timeout=3600)), 2)
+
+
+class CloseTests(ClientTestCase):
+    def close(self) -> None:
+        closing = self.client.close()
+        self.clock.advance(0)
+        self.successResultOf(closing)
+
+    def test_write_between_two_attempts(self) -> None:
+        self.result(self.client.put(b"a", b""))
+        self.cluster.down = {ONE, TWO, THREE}
+        writing = self.client.put(b"a", b"")
+        self.close()
+        self.error(ClientClosed, writing)
+        self.cluster.down = set()
+        self.wait(10)
+        self.assertEqual(self.result(self.make(ONE).get(b"a")).version, 1)
+
+    def test_calls_of_all_kinds(self) -> None:
+        """Only the writes that were sent may happen. No timer is left."""
+        self.result(self.client.put(b"a", b""))
+        self.cluster.silent = {ONE, TWO, THREE}
+        writes = [self.client.put(b"a", b"") for _ in range(2000)]
+        others: list[Any] = [self.client.get(b"a"), self.client.at(TWO).status(), self.client.transfer()]
+        count = len(self.addresses())
+        self.close()
+        for each in writes[:64]:
+            self.failureResultOf(each, OutcomeUnknown)
+        others += [self.client.get(b"a"), self.client.put(b"a", b"")]
+        for each in writes[64:] + others:
+            self.failureResultOf(each, ClientClosed)
+        self.assertEqual((len(self.addresses()), self.clock.getDelayedCalls()), (count, []))
+        self.close()
+
+
 class SessionTests(ClientTestCase):
+    def test_many_writes_wait_for_the_first_session(self) -> None:
+        self.node.hold = True
+        writes = [self.client.put(b"k", b"%d" % each) for each in range(500)]
+        self.node.hold = False
+        self.node.release()
+        self.wait(1)
+        self.assertEqual(sorted(self.result(each).version for each in writes), list(range(1, 501)))
+
     def test_expired_session_is_renewed(self) -> None:
         self.result(self.client.put(b"a", b"1"))
         self.node.sessions.clear()

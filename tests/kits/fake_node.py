@@ -64,6 +64,7 @@ class FakeNode:
         self.sessions: dict[int, dict[int, tuple[bytes, Any]]] = {}
         self.calls: list[tuple[Any, ...]] = []
         self._held: list[tuple[Deferred[Any], Callable[[], Any]]] = []
+        self.cluster_id = b"c" * 16
         self.cluster_name = "fake"
         self.statuses: dict[int, StatusReply] = {}
         """What members say, by id; others do not answer."""
@@ -114,7 +115,7 @@ class FakeNode:
     def metrics(self) -> Metrics:
         return Metrics(
             node_id=self.node_id,
-            cluster_id=b"c" * 16,
+            cluster_id=self.cluster_id,
             incarnation=b"\1" * 16,
             role="leader" if self.is_leader else "follower",
             term=3,

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import os
+import socket
 from collections import defaultdict
 from collections.abc import Hashable
+from contextlib import suppress
 from copy import copy
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 from weakref import WeakKeyDictionary
 
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.endpoints import TCP4ClientEndpoint, TCP6ClientEndpoint
 from twisted.internet.error import ConnectError
-from twisted.internet.interfaces import IProtocol, IProtocolFactory, IStreamClientEndpoint
+from twisted.internet.interfaces import IProtocol, IProtocolFactory, IStreamClientEndpoint, ISystemHandle
 from twisted.internet.protocol import Factory
 from twisted.python.failure import Failure
 from twisted.web.client import URI, HTTPConnectionPool
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
     from ..tls import ClientTls, PeerTls
 
 __all__ = ["Endpoints", "cause_of", "make_pool", "reason_of"]
+
+_UNSENT_BYTES: Final = 64 << 10
 
 
 class _Connections:
@@ -103,15 +107,42 @@ class _Tracked:
         return protocol
 
 
+@implementer(IStreamClientEndpoint)
+class _ShortQueue:
+    """An endpoint whose sockets accept few bytes that they cannot send yet.
+
+    Otherwise a socket takes megabytes at once, and an upload on a slow link looks like a peer that does not respond.
+    """
+
+    def __init__(self, endpoint: IStreamClientEndpoint) -> None:
+        self._endpoint = endpoint
+
+    def connect(self, factory: IProtocolFactory) -> Deferred[IProtocol]:
+        """Connect."""
+        return self._endpoint.connect(factory).addCallback(self._limit)
+
+    @staticmethod
+    def _limit(protocol: Any) -> Any:
+        if ISystemHandle.providedBy(protocol.transport):
+            handle: Any = protocol.transport.getHandle()
+            with suppress(AttributeError, OSError):  # not every system has this option
+                handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        return protocol
+
+
 @implementer(IAgentEndpointFactory)
 class Endpoints:
     """Creates one endpoint for each address, and keeps track of all connections. IP addresses need no name look-up.
 
     :param connect_timeout: seconds for making a connection.
     :param tls: for ``https``.
+    :param short_queues: whether sockets pause their producers early, so that these see how an upload progresses.
     """
 
-    def __init__(self, reactor: Any, connect_timeout: float, tls: PeerTls | ClientTls | None = None) -> None:
+    def __init__(
+        self, reactor: Any, connect_timeout: float, tls: PeerTls | ClientTls | None = None, short_queues: bool = False
+    ) -> None:
+        self._short_queues = short_queues
         self._connections: defaultdict[tuple[bytes, bytes, int], _Connections] = defaultdict(_Connections)
         self._reactor = reactor
         self._names = Names(reactor)
@@ -147,6 +178,8 @@ class Endpoints:
             endpoint = TCP6ClientEndpoint(self._reactor, name, port, timeout)
         else:
             endpoint = NamedEndpoint(self._reactor, self._names, name, port, timeout)
+        if self._short_queues:
+            endpoint = _ShortQueue(endpoint)
         return endpoint if self._tls is None else self._tls.connect(endpoint, self._member, self._reactor)
 
 

@@ -39,7 +39,8 @@ def doctor_command(ctx: click.Context, /, as_json: bool, color: str, config: str
 
     def ask(more: Iterable[str] = ()) -> list[Answer]:
         remote = remote_from(config=config, **given)
-        remote = attrs.evolve(remote, addresses=tuple(dict.fromkeys([*remote.addresses, *more])))
+        if remote.discover:
+            remote = attrs.evolve(remote, addresses=tuple(dict.fromkeys([*remote.addresses, *more])))
         return remote.ask(lambda client: ask_everybody(client, remote))
 
     if config is None:

@@ -13,13 +13,13 @@ import attrs
 
 from .._addresses import is_loopback
 from ..config import ConsensusConfig
-from ..errors import ClusterUnreachable, ExitCode
+from ..errors import ClusterUnreachable, ExitCode, WrongCluster
 from ._finding import NEW_MEMBER, Finding, clocks_differ
 from ._output import amount, at_time, size
 from ._remote import advice_on
 from ._survey import Answer, best_informed, heard_from_others
 
-__all__ = ["examine_cluster", "lost_majority"]
+__all__ = ["examine_cluster", "lost_majority", "works"]
 
 _SOON_MS: Final = 30 * 86_400_000
 _CLOCKS_APART_MS: Final = 5000
@@ -57,7 +57,14 @@ def lost_majority(answers: Sequence[Answer]) -> Finding | None:
     if best is None:
         return None
     cluster = _Cluster(answers, best)
-    return next(_standstill(cluster), None) if cluster.voters and cluster.spare < 0 else None
+    is_lost = cluster.voters and cluster.spare < 0 and not cluster.is_uncertain
+    return next(_standstill(cluster), None) if is_lost else None
+
+
+def works(answers: Sequence[Answer]) -> bool:
+    """Return whether a leader and a majority of the voters have responded just now."""
+    best = best_informed(answers)
+    return best is not None and not _Cluster(answers, best).stands
 
 
 @attrs.frozen
@@ -125,22 +132,26 @@ class _Cluster:
         return len(self.voters & self.alive) - (len(self.voters) // 2 + 1)
 
     @property
-    def works(self) -> bool:
-        """Whether a member is ready: a majority has confirmed its leader within the last seconds."""
-        return any(each.status["ready"] for each in self.heard)
+    def is_uncertain(self) -> bool:
+        """Whether the members that are missing may only be out of this machine's reach, and nobody could say."""
+        return self.spare < 0 and not self.reports and bool(self.best["ready"])
 
     @property
     def stands(self) -> bool:
-        """Whether the cluster cannot read or write, which explains why no member is ready."""
-        return not self.works and (not self.voters or self.spare < 0 or self.best["leader_id"] is None)
+        """Whether no leader with a majority responds, which explains why no member is ready.
+
+        Readiness is no proof of the opposite: it lasts for two election timeouts after the majority is gone.
+        """
+        statuses = {each.status["id"]: each.status for each in self.heard} | self.reports
+        connected = self.reports.keys() or self.alive
+        leads = any(status["role"] == "leader" for node_id, status in statuses.items() if node_id in connected)
+        return not (leads and 2 * len(self.voters & connected) > len(self.voters))
 
     @property
     def outlook(self) -> str:
         """What it means that a member is missing."""
         if self.stands:
             return ""
-        if self.spare < 0:
-            return "The cluster works, so this may be so from here only."
         return f"The others go on, and can lose {self.spare} more." if self.spare else _LAST
 
     def name(self, node_id: int) -> str:
@@ -150,6 +161,7 @@ class _Cluster:
 
 
 _LAST: Final = "If one more is lost, the cluster stops."
+_ADDRESS: Final = "correct the address; or examine that node on its machine, with zconsensus doctor --config"
 _VOLUME: Final = (
     "correct data_dir if it names the wrong directory, or mount its volume, and restart it; without a majority, it "
     "cannot get the data from the others"
@@ -167,6 +179,10 @@ def _standstill(cluster: _Cluster) -> Iterator[Finding]:
     if not voters:
         problem, stops = "has not begun", "It begins when all of its initial members run at the same time."
         remedy = "start the others; the log of each node names those that it waits for"
+    elif cluster.is_uncertain:
+        problem = f"cannot be judged from here: {len(cluster.voters & cluster.alive)} of {voters} voters answer"
+        stops = "They have not said in time whether they reach the others."
+        remedy = "try again, with a --timeout of at least 3 seconds"
     elif cluster.spare < 0:
         missing = sorted(cluster.voters - cluster.alive)
         problem = f"has no majority: {voters - len(missing)} of {voters} voters answer"
@@ -188,16 +204,21 @@ def _missing(cluster: _Cluster) -> Iterator[Finding]:
             continue
         if owner is None:
             # Configuration files may have addresses of former members, which do no harm.
-            if each.refused or not cluster.members:
+            if each.error and (not isinstance(each.error, ClusterUnreachable) or not cluster.members):
                 yield _silent(each, each.address, cluster.outlook)
         elif owner in cluster.reports and not each.refused:
             problem = "" if cluster.stands else cluster.reports[owner]["problem"]
-            yield _out_of_reach(each, cluster.name(owner), problem)
-        else:
+            if each.error:
+                yield _out_of_reach(each, cluster.name(owner), problem)
+            elif problem:
+                yield _not_ready(cluster.name(owner), problem)
+        elif each.error or owner not in cluster.alive:
             yield _silent(each, cluster.name(owner), cluster.outlook)
 
 
 def _silent(answer: Answer, subject: str, follows: str = "") -> Finding:
+    if isinstance(answer.error, WrongCluster):
+        return Finding(ExitCode.CONFIGURATION, subject, f"does not answer: {answer.error}", follows, _ADDRESS)
     if answer.refused:
         remedy = advice_on(answer.error) or "see its log: journalctl -u zconsensus"
         return Finding(ExitCode.UNAVAILABLE, subject, f"does not say how it is: {answer.error}", "", remedy)
@@ -222,7 +243,9 @@ def _out_of_reach(answer: Answer, name: str, problem: str) -> Finding:
 
 
 def _reason(answer: Answer) -> str:
-    return "; ".join(answer.error.reasons.values()) if isinstance(answer.error, ClusterUnreachable) else ""
+    if isinstance(answer.error, ClusterUnreachable):
+        return "; ".join(answer.error.reasons.values())
+    return str(answer.error or "the other members do not reach it")
 
 
 def _waits_outside(status: Mapping[str, Any]) -> bool:
@@ -241,7 +264,7 @@ def _outsiders(cluster: _Cluster) -> Iterator[Finding]:
         if each.status["cluster_id"]:
             yield Finding(ExitCode.UNAVAILABLE, name, f"is not a member yet: {problem}", "", remedy)
         else:
-            remedy = _VOLUME if cluster.stands else remedy
+            remedy = _VOLUME if cluster.spare < 0 else remedy
             yield Finding(ExitCode.DATA_DIRECTORY, name, f"has no data: {problem}", cluster.outlook, remedy)
 
 
@@ -257,7 +280,7 @@ def _strangers(cluster: _Cluster) -> Iterator[Finding]:
                 each.address,
                 f"belongs to another cluster, {status['cluster_id'] or 'or to none yet'}",
                 f"The others belong to {cluster.best['cluster_id']}.",
-                "correct the address; or examine that node on its machine, with zconsensus doctor --config",
+                _ADDRESS,
             )
         elif owner not in (None, status["id"]):
             yield Finding(
@@ -276,13 +299,14 @@ def _unready(cluster: _Cluster) -> Iterator[Finding]:
         if not status["not_ready"] or status["full"] or _waits_outside(status):
             continue
         if status["remedy"] or not cluster.stands:
-            yield Finding(
-                ExitCode.UNAVAILABLE,
-                each.name,
-                f"is not ready: {status['not_ready']}",
-                "Do not stop another member before it is.",
-                status["remedy"] or "wait; if this lasts, see its log: journalctl -u zconsensus",
-            )
+            yield _not_ready(each.name, status["not_ready"], status["remedy"])
+
+
+def _not_ready(name: str, problem: str, remedy: str = "") -> Finding:
+    remedy = remedy or "wait; if this lasts, see its log: journalctl -u zconsensus"
+    return Finding(
+        ExitCode.UNAVAILABLE, name, f"is not ready: {problem}", "Do not stop another member before it is.", remedy
+    )
 
 
 def _open_members(cluster: _Cluster) -> Iterator[Finding]:

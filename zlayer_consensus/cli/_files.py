@@ -44,10 +44,10 @@ def standard_output() -> BinaryIO:
 
     :raises CommandFailed: if it is closed or a terminal.
     """
-    if sys.stdout is None or sys.stdout.isatty():
-        raise CommandFailed(
-            "standard output is a terminal or closed: redirect it, or name a file", ExitCode.CONFIGURATION
-        )
+    if sys.stdout is None:
+        raise CommandFailed("standard output is closed", ExitCode.CONFIGURATION)
+    if sys.stdout.isatty():
+        raise CommandFailed("standard output is a terminal: redirect it, or name a file", ExitCode.CONFIGURATION)
     return sys.stdout.buffer
 
 

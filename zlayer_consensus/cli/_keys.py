@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import sys
 from typing import Any, Final
 
 import click
@@ -12,7 +11,7 @@ from click.shell_completion import CompletionItem
 
 from ..client import Compare, ConsensusClient, Delete, Deleted, Get, KeyValue, Put, Written
 from ..errors import ExitCode
-from ._files import standard_input
+from ._files import standard_input, standard_output
 from ._output import Output, amount, plain
 from ._remote import Remote, cluster_command, completions
 
@@ -84,12 +83,12 @@ def get_command(ctx: click.Context, remote: Remote, out: Output, key: bytes, rev
         ctx.exit(ExitCode.HARMLESS)
     if out.as_json:
         _show(out, found)
-    elif sys.stdout.isatty():
+    elif out.is_terminal:
         out.text(text_of(found.value) if not _is_text(found.value) else found.value.decode().removesuffix("\n"))
     else:
-        sys.stdout.flush()
-        sys.stdout.buffer.write(found.value)
-        sys.stdout.buffer.flush()
+        stream = standard_output()
+        stream.write(found.value)
+        stream.flush()
 
 
 def _is_text(value: bytes) -> bool:
@@ -105,13 +104,13 @@ def _is_text(value: bytes) -> bool:
 @click.argument("value", required=False)
 @cluster_command
 def put_command(remote: Remote, out: Output, key: bytes, value: str | None) -> None:
-    """Set KEY to VALUE, or to the contents of standard input.
+    """Set KEY to VALUE, or to the contents of standard input if VALUE is - or missing.
 
     \b
       zconsensus put colour red
       zconsensus put logo < logo.png
     """
-    data = standard_input().read() if value is None else os.fsencode(value)
+    data = standard_input().read() if value is None or value == "-" else os.fsencode(value)
     written = remote.ask(lambda client: client.put(key, data))
     text = f"{text_of(key)} {out.good('is set')}, revision {written.revision}"
     out.put("put", {"key": plain(key), **written._asdict()}, text)
@@ -182,7 +181,7 @@ def range_command(
         return count
 
     count = remote.ask(show)
-    if sys.stdout.isatty() and not out.as_json:
+    if out.is_terminal and not out.as_json:
         out.text(out.faint(amount(count, "key")))
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
 import attrs
@@ -18,7 +18,7 @@ from ._doctor_cluster import lost_majority
 from ._exit import CommandFailed
 from ._output import Output, confirmed, printable
 from ._remote import Remote, cluster_command, completions, is_distrusted
-from ._survey import ask_everybody
+from ._survey import Answer, ask_everybody
 
 __all__ = ["member_command", "snapshot_command", "transfer_command"]
 
@@ -81,7 +81,7 @@ def _change(remote: Remote, story: Callable[[ConsensusClient], Awaitable[_T]]) -
 
     async def change(client: ConsensusClient) -> _T:
         answers = await ask_everybody(client, remote)
-        silent = [each.error for each in answers if isinstance(each.error, ClusterUnreachable)]
+        silent = [each.error for each in answers if each.error and not each.refused]
         if len(silent) == len(answers):
             raise silent[0]
         if finding := lost_majority(answers):
@@ -294,19 +294,41 @@ def transfer_command(remote: Remote, out: Output, member: str | None) -> None:
 @click.command("snapshot")
 @click.argument("members", type=_MEMBER, nargs=-1, metavar="[MEMBER]...")
 @cluster_command
-def snapshot_command(remote: Remote, out: Output, members: tuple[str, ...]) -> None:
+@click.pass_context
+def snapshot_command(ctx: click.Context, remote: Remote, out: Output, members: tuple[str, ...]) -> None:
     """Make members save their state now, so that they can shorten their logs. By default, all members do.
 
     The snapshots stay on their disks. To save a copy elsewhere, use zconsensus backup.
+
+    Exit codes: 0 all have saved their state, 14 some have not. A member that fails does not hold up the others.
     """
 
-    async def save(client: ConsensusClient) -> None:
-        found = [await _find(client, each) for each in members] or (await client.members()).members
-        for each in found:
-            if not each.client_address:
-                raise CommandFailed(f"the address of node {each.id} for clients is not known", ExitCode.UNAVAILABLE)
-            position = await client.at(each.client_address).snapshot(timeout=remote.patience)
-            text = f"node {each.id} {out.good('has saved')} its state as of entry {position.index:,}"
-            out.put("snapshot", {"id": each.id, **attrs.asdict(position)}, text)
+    async def save(client: ConsensusClient) -> bool:
+        wanted = [await _find(client, each) for each in members] or (await client.members()).members
+        answers = await ask_everybody(client, remote)
+        return all([await _snapshot(client, each, answers, remote, out) for each in wanted])
 
-    remote.ask(save)
+    if not remote.ask(save):
+        ctx.exit(ExitCode.UNAVAILABLE)
+
+
+async def _snapshot(
+    client: ConsensusClient, member: Member, answers: Sequence[Answer], remote: Remote, out: Output
+) -> bool:
+    """Make a member take a snapshot, at an address where it has just responded; return whether it has."""
+    address = next((each.address for each in answers if each.status and each.status["id"] == member.id), None)
+    error = next((each.error for each in answers if each.address == member.client_address), None)
+    if address is not None:
+        try:
+            position = await client.at(address).snapshot(member.id, timeout=remote.patience)
+        except ConsensusError as failure:
+            error = failure
+        else:
+            text = f"node {member.id} {out.good('has saved')} its state as of entry {position.index:,}"
+            out.put("snapshot", {"id": member.id, **attrs.asdict(position)}, text)
+            return True
+    problem = "; ".join(error.reasons.values()) if isinstance(error, ClusterUnreachable) else str(error or "")
+    problem = problem or "none of the addresses leads to it; name its own in --endpoints"
+    text = f"node {member.id} {out.bad('has not saved')} its state: {printable(problem)}"
+    out.put("snapshot", {"id": member.id, "problem": problem}, text)
+    return False

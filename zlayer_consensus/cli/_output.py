@@ -108,6 +108,11 @@ class Output:
             color = self._stream.isatty() and not os.environ.get("NO_COLOR")
         self._color = color and not as_json
 
+    @property
+    def is_terminal(self) -> bool:
+        """Whether the output goes to a terminal."""
+        return self._stream.isatty()
+
     def on(self, stream: TextIO) -> Output:
         """Return the same output on another stream."""
         return Output(self.as_json, self._wanted, stream)

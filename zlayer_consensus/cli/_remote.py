@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
@@ -24,9 +25,9 @@ from ..errors import (
     NotLeader,
     OutcomeUnknown,
     RequestRefused,
+    WrongCluster,
 )
 from ._exit import CommandFailed
-from ._files import open_regular
 from ._options import FILE, common_options, output
 
 __all__ = [
@@ -42,6 +43,7 @@ __all__ = [
 
 _T = TypeVar("_T")
 _DEFAULT = "127.0.0.1:8001"
+_TOKEN = "ZCONSENSUS_TOKEN"
 _TIMEOUT = 10.0
 _PATIENCE = 300.0
 """The longest time that a node waits for a change of the cluster."""
@@ -115,6 +117,7 @@ class Remote:
     :param addresses: client addresses of members.
     :param doubt: what may be wrong with them, if nobody answers.
     :param timeout: seconds for each request, if the user has said so.
+    :param discover, cluster_id: see :class:`ConsensusClient`.
     """
 
     addresses: tuple[str, ...]
@@ -122,6 +125,8 @@ class Remote:
     token: str
     timeout: float | None
     doubt: str
+    discover: bool = True
+    cluster_id: str = ""
 
     @property
     def patience(self) -> float:
@@ -151,9 +156,16 @@ class Remote:
 
         :raises click.UsageError: if an address is invalid.
         """
-        timeout = self.timeout or _TIMEOUT
         try:
-            return ConsensusClient(reactor, self.addresses, tls=self.tls, token=self.token, timeout=timeout)
+            return ConsensusClient(
+                reactor,
+                self.addresses,
+                discover=self.discover,
+                cluster_id=self.cluster_id,
+                tls=self.tls,
+                token=self.token,
+                timeout=self.timeout or _TIMEOUT,
+            )
         except ValueError as error:
             shown = ",".join(each for each in self.addresses if "@" not in each)  # an error shows no password
             raise click.UsageError(f"--endpoints {shown}: {error}") from None
@@ -198,6 +210,8 @@ def is_distrusted(error: MembershipRefused) -> bool:
 
 def advice_on(error: ConsensusError | None) -> str:
     """Return what to do about a node's refusal, or an empty string."""
+    if isinstance(error, WrongCluster):
+        return "check --endpoints and --cluster-id; restore and recover give a cluster a new id"
     if isinstance(error, MembershipRefused) and is_distrusted(error):
         return (
             "its certificate must come from the cluster's authority: write its files with zconsensus init --join, in "
@@ -233,12 +247,38 @@ def _seconds(_ctx: click.Context, _param: click.Parameter, value: float | None) 
     return value
 
 
+def _endpoints(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
+    if value is not None and not value.replace(",", "").strip():  # the default may be another cluster
+        raise click.BadParameter("it is empty")
+    return value
+
+
+def _cluster_id(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
+    if value is not None and not re.fullmatch("[0-9a-f]{32}", value):
+        raise click.BadParameter("it must be the 32 hexadecimal digits that zconsensus status shows")
+    return value
+
+
 _OPTIONS = (
     click.option(
         "--endpoints",
         envvar="ZCONSENSUS_ENDPOINTS",
+        callback=_endpoints,
         metavar="HOST:PORT,…",
         help=f"Client addresses of one or more members; by default {_DEFAULT}.",
+    ),
+    click.option(
+        "--only-endpoints",
+        is_flag=True,
+        envvar="ZCONSENSUS_ONLY_ENDPOINTS",
+        help="Do not use the addresses that the members advertise; for proxies and tunnels.",
+    ),
+    click.option(
+        "--cluster-id",
+        envvar="ZCONSENSUS_CLUSTER_ID",
+        callback=_cluster_id,
+        metavar="ID",
+        help="Use only the cluster with this id; by default that of the first endpoint that responds.",
     ),
     click.option(
         "--config",
@@ -275,7 +315,17 @@ _OPTIONS = (
 )
 
 
-_NAMES = ("endpoints", "config", "authority", "certificate", "key_file", "token_file", "timeout")
+_NAMES = (
+    "endpoints",
+    "only_endpoints",
+    "cluster_id",
+    "config",
+    "authority",
+    "certificate",
+    "key_file",
+    "token_file",
+    "timeout",
+)
 
 
 def completions(ctx: click.Context, story: Callable[[ConsensusClient], Awaitable[list[str]]]) -> list[CompletionItem]:
@@ -294,6 +344,8 @@ def completions(ctx: click.Context, story: Callable[[ConsensusClient], Awaitable
 
 def remote_from(
     endpoints: str | None,
+    only_endpoints: bool | None,
+    cluster_id: str | None,
     config: str | None,
     authority: str | None,
     certificate: str | None,
@@ -305,6 +357,7 @@ def remote_from(
     addresses = [each.strip() for each in (endpoints or "").split(",") if each.strip()]
     doubt = "And is --endpoints right? It takes their addresses for clients"
     tls = None
+    has_identity = bool(token_file or certificate) or _TOKEN in os.environ
     if config is not None:
         from ..daemon._config import load_config  # which takes longer than most requests
 
@@ -315,25 +368,28 @@ def remote_from(
             doubt = f"Their addresses come from {config}, and may be old: name a present one with --endpoints HOST:PORT"
         if node.client_tls is not None:
             tls = node.client_tls.for_callers(node.peer_tls.authority if node.peer_tls else node.client_tls.authority)
-        if token_file is None and node.clients is not None:
+        # A token counts for more than a certificate, so the operator's would override any identity of the user's own.
+        if not has_identity and node.clients is not None:
             token_file = node.clients.operators_token() or None
     if not addresses:
         addresses = [_DEFAULT]
         doubt = "Name their addresses for clients with --endpoints, or a node's configuration file with --config"
     if authority or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
-        tls = ClientTls(authority or "", certificate or "", key_file or "")
-    return Remote(tuple(addresses), tls, _token(token_file), timeout, doubt)
+        configured = tls.files if tls else ("", "", "")
+        own = (certificate or "", key_file or "") if certificate or key_file else configured[1:]
+        tls = ClientTls(authority or configured[0], *own)
+    return Remote(tuple(addresses), tls, _token(token_file), timeout, doubt, not only_endpoints, cluster_id or "")
 
 
 def _token(path: str | None) -> str:
     """Return the client's token, or an empty string. It is never an argument, which other users could see.
 
-    :param path: of a file with the token; None to look into the environment.
+    :param path: of a file or a pipe with the token; None to look into the environment.
     """
     if path is None:
-        source, text = "ZCONSENSUS_TOKEN", os.environ.get("ZCONSENSUS_TOKEN", "")
+        source, text = _TOKEN, os.environ.get(_TOKEN, "")
     else:
-        with open_regular(path) as file:
+        with open(path, "rb") as file:
             source, text = path, file.read(4096).decode("latin-1")
     words = text.split()[:1]  # while tokens are exchanged, the file has two
     if words and not (words[0].isascii() and words[0].isprintable()):

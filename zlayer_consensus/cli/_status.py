@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -10,8 +9,8 @@ import click
 from twisted.internet.task import deferLater
 
 from ..client import ConsensusClient
-from ..errors import ConsensusError, ExitCode, RequestRefused
-from ._doctor_cluster import examine_cluster
+from ..errors import ConsensusError, ExitCode, RequestRefused, WrongCluster
+from ._doctor_cluster import examine_cluster, works
 from ._finding import show_findings
 from ._output import Output, printable, size
 from ._remote import Remote, cluster_command
@@ -39,7 +38,7 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
 
     Below are the problems that zconsensus doctor finds in the cluster.
 
-    Exit codes: 0 the cluster has a leader, 14 it has none, or does not answer.
+    Exit codes: 0 a leader and a majority of the voters respond, 14 they do not.
     """
 
     async def tell(client: ConsensusClient) -> bool:
@@ -47,24 +46,24 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
             await _all_ready(client, remote, out)
         while watch:
             try:
-                await _look(client, remote, out, clear=sys.stdout.isatty())
+                await _look(client, remote, out, clear=out.is_terminal)
             except ConsensusError as error:
                 out.note(str(error))
             await deferLater(client.clock, _EVERY)
         return await _look(client, remote, out)
 
     try:
-        has_leader = remote.ask(tell)
+        is_working = remote.ask(tell)
     except KeyboardInterrupt:
         if not watch:
             raise
         return
-    if not has_leader:
+    if not is_working:
         ctx.exit(ExitCode.UNAVAILABLE)
 
 
 async def _look(client: ConsensusClient, remote: Remote, out: Output, *, clear: bool = False) -> bool:
-    """Ask all members, and show how they are; return whether the cluster has a leader.
+    """Ask all members, and show how they are; return whether the cluster works.
 
     :param clear: whether to clear the terminal first.
     :raises ConsensusError: if nobody answers.
@@ -78,8 +77,7 @@ async def _look(client: ConsensusClient, remote: Remote, out: Output, *, clear: 
     if best["members"]:  # otherwise the cluster has not begun
         _show(answers, best, out)
     show_findings(examine_cluster(answers), out)
-    roles = {best["role"], *(each["role"] for each in heard_from_others(answers).values())}
-    return bool(best["ready"]) or "leader" in roles
+    return works(answers)
 
 
 async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> None:
@@ -88,6 +86,7 @@ async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> No
     Each member has to say so itself: the others may not have noticed yet that it was restarted.
 
     :raises RequestRefused: if a member does not know the client, which waiting does not change.
+    :raises WrongCluster: if all addresses lead to another cluster.
     """
     told = ""
     while True:
@@ -95,6 +94,8 @@ async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> No
         for each in answers:
             if isinstance(each.error, RequestRefused) and each.error.reason == "unauthorized":
                 raise each.error
+        if all(isinstance(each.error, WrongCluster) for each in answers):
+            raise WrongCluster(client.cluster_id)
         awaited = _awaited(answers)
         if not awaited:
             return

@@ -14,7 +14,7 @@ import attrs
 from twisted.internet.defer import Deferred, gatherResults
 
 from ..client import ConsensusClient
-from ..errors import ClusterUnreachable, ConsensusError
+from ..errors import ClusterUnreachable, ConsensusError, WrongCluster
 from ._remote import Remote
 
 __all__ = ["Answer", "ask_everybody", "best_informed", "heard_from_others"]
@@ -29,7 +29,8 @@ class Answer:
 
     :param address: as it was asked.
     :param status: the node's status; None if there is none.
-    :param error: why there is none. Only :exc:`ClusterUnreachable` means that nobody has answered.
+    :param error: why there is none. Only :exc:`ClusterUnreachable` means that nobody has answered. None if the address
+        was not asked, because only the given endpoints may be used.
     :param now_ms: the time of this machine when the answer came.
     :param others: how this node finds the members, if it was asked; see ``GET /v1/cluster``.
     """
@@ -47,14 +48,14 @@ class Answer:
 
     @property
     def refused(self) -> bool:
-        """Whether the node has answered, but refused the request."""
-        return self.error is not None and not isinstance(self.error, ClusterUnreachable)
+        """Whether a node of this cluster has answered, but refused the request."""
+        return self.error is not None and not isinstance(self.error, ClusterUnreachable | WrongCluster)
 
 
 async def ask_everybody(client: ConsensusClient, remote: Remote) -> list[Answer]:
     """Ask the addresses that the user has given for their status, and then all members that the answers name.
 
-    If some of them do not answer, ask the best informed one how it finds them.
+    Then ask the best informed one which of them it reaches now. Its own status can be several seconds behind.
     """
     timeout = min(_PATIENCE, remote.timeout or _PATIENCE)
 
@@ -66,14 +67,20 @@ async def ask_everybody(client: ConsensusClient, remote: Remote) -> list[Answer]
         return Answer(address, status.plain, now_ms=int(time.time() * 1000))
 
     answers: dict[str, Answer] = {}
-    unknown = set(remote.addresses)
-    while unknown:
+    # One after the other, so that their order decides which cluster is meant, and not their speed.
+    for address in remote.addresses:
+        if not client.cluster_id:
+            answers[address] = await ask(address)
+    while True:
+        named = {member["client_address"] for each in answers.values() for member in each.members} - {""}
+        unknown = {*remote.addresses, *(named if remote.discover else ())} - answers.keys()
+        if not unknown:
+            break
         asked = [Deferred.fromCoroutine(ask(address)) for address in sorted(unknown)]
         answers |= {each.address: each for each in await gatherResults(asked, consumeErrors=True)}
-        known = {member["client_address"] for each in answers.values() for member in each.members}
-        unknown = known - answers.keys() - {""}
+    answers |= {address: Answer(address) for address in named - answers.keys()}
     best = best_informed(answers.values())
-    if best is not None and any(each.status is None for each in answers.values()):
+    if best is not None and best["members"]:
         asked_one = next(each for each in answers.values() if each.status is best)
         try:
             state = await client.at(asked_one.address).cluster(timeout=timeout)
@@ -81,7 +88,7 @@ async def ask_everybody(client: ConsensusClient, remote: Remote) -> list[Answer]
             pass  # what is known from here has to do
         else:
             answers[asked_one.address] = attrs.evolve(asked_one, others=state["members"])
-    return list(answers.values())
+    return [answers[address] for address in sorted(answers)]
 
 
 def heard_from_others(answers: Iterable[Answer]) -> dict[int, Mapping[str, Any]]:

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
 import attrs
 from treq.client import HTTPClient
-from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.defer import CancelledError, Deferred, fail
+from twisted.internet.error import ConnectingCancelledError
+from twisted.internet.interfaces import IConsumer, IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.web.client import Agent, ResponseDone
 from twisted.web.http_headers import Headers
-from twisted.web.iweb import IAgent, IResponse
+from twisted.web.iweb import IAgent, IBodyProducer, IResponse
+from zope.interface import implementer
 
 from .._outgoing import (
     NO_COOKIES,
-    BytesProducer,
     Endpoints,
     ReadyUrl,
     cause_of,
@@ -27,16 +29,25 @@ from .._outgoing import (
     make_pool,
     reason_of,
 )
-from ..errors import PeerUnreachable
+from ..errors import ClientClosed, PeerUnreachable
 from ..tls import ClientTls, refuses_certificate
 from ._answers import Answer
 
-__all__ = ["BrokenOff", "Caller", "Request"]
+__all__ = ["BrokenOff", "Caller", "Request", "reply_margin"]
 
+_T = TypeVar("_T")
 _CONNECT_TIMEOUT: Final = 5.0
 _IDLE_CONNECTIONS: Final = 64
 _IDLE_TIMEOUT: Final = 50.0
 """Seconds; nodes close idle connections after 75, and a request that crosses this would have an unknown outcome."""
+_CHUNK: Final = 64 << 10
+_LONGEST_WAIT: Final = 300.0
+"""The largest ``timeout`` that nodes accept, in seconds."""
+
+
+def reply_margin(timeout: float) -> float:
+    """Return the seconds of a timeout that are left for the response when a node stops waiting."""
+    return min(0.3, timeout / 5)
 
 
 @attrs.frozen
@@ -44,7 +55,8 @@ class Request:
     """A request, whichever member gets it.
 
     :param target: path and query, ready for the wire.
-    :param waits: whether the node waits for a leader before it answers.
+    :param waits: whether the node may wait for the cluster before it responds, and so takes a ``timeout``.
+    :param is_long: whether a node that works may be silent for minutes before it responds.
     """
 
     method: str
@@ -52,11 +64,14 @@ class Request:
     body: bytes | None = None
     headers: Mapping[str, str] = attrs.field(factory=dict)
     waits: bool = False
+    is_long: bool = False
 
     def limited(self, seconds: float) -> Request:
-        """Return the request with a limit for the time that the node waits."""
-        target = f"{self.target}{'&' if '?' in self.target else '?'}timeout={max(seconds, 0.001):.3f}"
-        return attrs.evolve(self, target=target)
+        """Return the request with a timeout that makes the node respond within ``seconds``."""
+        if not self.waits:
+            return self
+        timeout = min(max(seconds - reply_margin(seconds), 0.001), _LONGEST_WAIT)
+        return attrs.evolve(self, target=f"{self.target}{'&' if '?' in self.target else '?'}timeout={timeout:.3f}")
 
 
 class BrokenOff(PeerUnreachable):
@@ -64,38 +79,80 @@ class BrokenOff(PeerUnreachable):
 
 
 class Caller:
-    """Keeps the connections to nodes.
+    """Keeps the connections to nodes, and says in each request who sends it, and to which cluster.
 
-    :param clock: for the time-outs.
+    :param clock: for the timeouts.
     :param token: the client's token; empty if it has none.
+    :param cluster_id: empty if it is not known yet.
     :param agent: sends the requests, instead of one with connections of its own.
     """
 
     def __init__(
-        self, reactor: Any, clock: IReactorTime, tls: ClientTls | None, token: str, agent: IAgent | None
+        self,
+        reactor: Any,
+        clock: IReactorTime,
+        tls: ClientTls | None,
+        token: str,
+        cluster_id: str,
+        agent: IAgent | None,
     ) -> None:
+        self.cluster_id = cluster_id
+        self.closed = False
         self._reactor = reactor
         self._clock = clock
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        self._endpoints = Endpoints(reactor, _CONNECT_TIMEOUT, tls)
+        self._endpoints = Endpoints(reactor, _CONNECT_TIMEOUT, tls, short_queues=True)
         self._pool = make_pool(reactor, _IDLE_CONNECTIONS, _IDLE_TIMEOUT)
         self._agent = agent
         self._clients: dict[str, HTTPClient] = {}
         """By host: with TLS, each has to show its own certificate."""
+        self._pending: dict[Deferred[Any], Callable[[], object]] = {}
+        """The requests and pauses in progress, and what ends each of them."""
 
     def call(
-        self, url: str, request: Request, timeout: float, take: Callable[[bytes], object] | None = None
+        self,
+        url: str,
+        request: Request,
+        silence: float,
+        timeout: float = math.inf,
+        take: Callable[[bytes], object] | None = None,
     ) -> Deferred[Answer]:
-        """Send a request, and return the answer.
+        """Send a request, and return the response.
 
         :param url: the node's, without a slash at the end.
-        :param take: called with the pieces of a successful answer's body, which is then empty in the result. The
-            timeout holds for the time without such a piece.
-        :raises PeerUnreachable: if there is no complete answer in time. Its ``sent`` is false if the node has certainly
-            not carried out the request. It is :exc:`BrokenOff` if ``take`` was called.
+        :param silence: seconds for which neither the request nor the response may stand still.
+        :param timeout: seconds for everything.
+        :param take: called with the chunks of a successful response's body, which is then empty in the result.
+        :raises PeerUnreachable: if there is no complete response in time, or the caller is closed. Its ``sent`` is
+            false if the node has certainly not executed the request. It is :exc:`BrokenOff` if ``take`` was called.
         """
-        sending = _Sending(self._clock, url, request, timeout, take)
-        return sending.begin(self._client(url), {**self._headers, **request.headers}, self._reactor)
+        if self.closed:
+            return fail(PeerUnreachable(url, str(ClientClosed()), sent=False))
+        headers = {**self._headers, **request.headers}
+        if self.cluster_id:
+            headers["X-ZLayer-Cluster"] = self.cluster_id
+        sending = _Sending(self._clock, url, request, silence, timeout, take)
+        response = sending.begin(self._client(url), headers, self._reactor)
+        return self._until_closed(response, lambda: sending.abandon(str(ClientClosed())))
+
+    def pause(self, seconds: float) -> Deferred[None]:
+        """Wait, but no longer than until :meth:`close`."""
+        done: Deferred[None] = Deferred(lambda _: timer.cancel())
+        timer = self._clock.callLater(seconds, done.callback, None)
+
+        def end() -> None:
+            timer.cancel()
+            done.callback(None)
+
+        return self._until_closed(done, end)
+
+    def _until_closed(self, waiting: Deferred[_T], end: Callable[[], object]) -> Deferred[_T]:
+        def ended(result: Any) -> Any:
+            self._pending.pop(waiting, None)
+            return result
+
+        self._pending[waiting] = end
+        return waiting.addBoth(ended)
 
     def _client(self, url: str) -> HTTPClient:
         host = urlsplit(url).hostname or ""
@@ -105,7 +162,11 @@ class Caller:
         return self._clients[host]
 
     async def close(self) -> None:
-        """Close all connections."""
+        """End all requests and pauses at once, and close all connections."""
+        self.closed = True
+        while self._pending:
+            _, end = self._pending.popitem()
+            end()
         self._endpoints.abort()
         # Aborted connections are closed one turn of the reactor later.
         await deferLater(self._reactor, 0)
@@ -120,17 +181,23 @@ class _Sending:
         clock: IReactorTime,
         url: str,
         request: Request,
+        silence: float,
         timeout: float,
         take: Callable[[bytes], object] | None,
     ) -> None:
+        self._clock = clock
         self._url = url
         self._request = request
+        self._silence = silence
         self._timeout = timeout
+        self._deadline = clock.seconds() + timeout
         self._take = take
-        self._body = None if request.method == "GET" else BytesProducer(request.body or b"")
-        self._timer = clock.callLater(timeout, self._late)
+        self._body = None if request.method == "GET" else _Upload(request.body or b"", self._progressed)
+        self._timer = clock.callLater(min(silence, timeout), self._late)
         self._asked: Deferred[Any] | None = None
-        self._is_late = self._has_passed_on = False
+        self._abandoned = ""
+        """Why this side has ended the request."""
+        self._has_progressed = self._has_passed_on = False
 
     def begin(self, http: HTTPClient, headers: Mapping[str, str], reactor: Any) -> Deferred[Answer]:
         """Send the request."""
@@ -146,42 +213,103 @@ class _Sending:
         )
         return self._asked.addCallback(self._read).addErrback(self._failed).addBoth(self._ended)
 
+    def abandon(self, reason: str) -> None:
+        """Fail the request, and close its connection."""
+        assert self._asked is not None
+        self._abandoned = reason
+        self._asked.cancel()
+
     def _read(self, response: IResponse) -> Deferred[Answer]:
         parts: list[bytes] = []
-        is_streamed = self._take is not None and response.code == 200
-        reader = _Reader(self._pass_on if is_streamed else parts.append)
+
+        def received(data: bytes) -> None:
+            if self._take is not None and response.code == 200:
+                self._has_passed_on = True
+                self._take(data)
+            else:
+                parts.append(data)
+            self._progressed()
+
+        self._progressed()
+        reader = _Reader(received)
         response.deliverBody(reader)
         return reader.done.addCallback(lambda _: Answer(response.code, response.headers, b"".join(parts)))
 
-    def _pass_on(self, data: bytes) -> None:
-        assert self._take is not None
-        self._timer.reset(self._timeout)
-        self._has_passed_on = True
-        self._take(data)
+    def _progressed(self) -> None:
+        self._has_progressed = True
+        if self._timer.active():
+            self._timer.reset(max(0.0, min(self._silence, self._deadline - self._clock.seconds())))
 
     def _late(self) -> None:
-        assert self._asked is not None
-        self._is_late = True
-        self._asked.cancel()
+        if self._has_progressed and self._clock.seconds() >= self._deadline:
+            self.abandon(f"the transfer was not complete within {round(self._timeout, 1):g} s")
+        else:
+            self.abandon(f"no answer within {round(min(self._silence, self._timeout), 1):g} s")
 
     def _failed(self, failure: Failure) -> Failure:
         cause = cause_of(failure)
         if isinstance(cause, _TakingFailed):
             return Failure(cause.error)
-        if self._is_late:
-            reason = f"no answer within {round(self._timeout, 1):g} s"
-        elif isinstance(cause, CancelledError):
-            return Failure(cause)
-        else:
-            reason = reason_of(failure)
-        sent = self._body is None or self._body.started
+        if not self._abandoned and isinstance(cause, CancelledError | ConnectingCancelledError):
+            return Failure(CancelledError())
+        sent = self._body is None or self._body.is_written
         kind = BrokenOff if self._has_passed_on else PeerUnreachable
+        reason = self._abandoned or reason_of(failure)
         return Failure(kind(self._url, reason, sent and not refuses_certificate(cause)))
 
     def _ended(self, result: Any) -> Any:
         if self._timer.active():
             self._timer.cancel()
         return result
+
+
+@implementer(IBodyProducer)
+class _Upload:
+    """The body of a request, written as fast as the connection takes it.
+
+    :param progressed: called when the connection has room again.
+    """
+
+    def __init__(self, body: bytes, progressed: Callable[[], None]) -> None:
+        self.length = len(body)
+        self.is_written = False
+        """Whether the node can have got all of it. It executes no request before that."""
+        self._rest = memoryview(body)
+        self._progressed = progressed
+        self._consumer: IConsumer | None = None
+        self._paused = False
+        self._done: Deferred[None] = Deferred(lambda _: self.stopProducing())
+
+    def startProducing(self, consumer: IConsumer) -> Deferred[None]:
+        """Start to write; the result fires after the last chunk."""
+        self._consumer = consumer
+        self._write()
+        return self._done
+
+    def pauseProducing(self) -> None:
+        """Wait until the connection has room."""
+        self._paused = True
+
+    def resumeProducing(self) -> None:
+        """Write more."""
+        self._paused = False
+        self._progressed()
+        self._write()
+
+    def stopProducing(self) -> None:
+        """Drop the body: finished requests are in reference cycles until the garbage collector runs."""
+        self._consumer, self._rest = None, memoryview(b"")
+
+    def _write(self) -> None:
+        while (consumer := self._consumer) is not None and not self._paused:
+            chunk, self._rest = bytes(self._rest[:_CHUNK]), self._rest[_CHUNK:]
+            if self._rest:
+                consumer.write(chunk)
+            else:
+                self.is_written = True
+                self.stopProducing()
+                consumer.write(chunk)
+                self._done.callback(None)
 
 
 class _TakingFailed(Exception):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64decode
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from copy import copy
@@ -17,7 +18,7 @@ from ..errors import RequestRefused
 from ..tls import ClientTls
 from ._answers import Answer
 from ._caller import Caller, Request
-from ._members import Members, Retry
+from ._members import STATUS, Members, Retry
 from ._sessions import Sessions
 from ._types import (
     Compare,
@@ -39,8 +40,6 @@ __all__ = ["ConsensusClient"]
 
 _T = TypeVar("_T")
 _JSON: Final = {"Content-Type": "application/json"}
-_GRACE: Final = 1.0
-"""Seconds for which the client waits longer than it tells the node to, so that the node's own answer arrives."""
 
 
 class ConsensusClient:
@@ -57,12 +56,15 @@ class ConsensusClient:
     :param reactor: for connections.
     :param addresses: client addresses of one or more members, as ``host:port`` or as URLs. The client asks them for the
         others.
+    :param discover: whether to use the addresses that the members advertise, too. Turn it off behind a proxy or tunnel.
+    :param cluster_id: the cluster's id, as ``zconsensus status`` shows it. By default, the client takes it from the
+        first of ``addresses`` that responds. It never changes, and nodes of other clusters refuse the requests.
     :param clock: for all time-outs and pauses. The default is the reactor, whose time is the wall clock's.
     :param tls: for ``https``, which is then the default. The nodes' certificates are checked.
     :param token: the client's token, if the nodes ask for one.
     :param timeout: seconds for each call, unless the method is given others.
     :param agent: sends the requests, for tests without a network.
-    :raises ValueError: if an address is invalid.
+    :raises ValueError: if an address, the cluster's id or the token is invalid.
     """
 
     def __init__(
@@ -70,29 +72,46 @@ class ConsensusClient:
         reactor: Any,
         addresses: Iterable[str],
         *,
+        discover: bool = True,
+        cluster_id: str = "",
         clock: IReactorTime | None = None,
         tls: ClientTls | None = None,
         token: str = "",
         timeout: float = 10.0,
         agent: IAgent | None = None,
     ) -> None:
+        if not re.fullmatch("([0-9a-f]{32})?", cluster_id):
+            raise ValueError("a cluster id has 32 hexadecimal digits in lower case")
+        if not re.fullmatch("[!-~]*", token):
+            raise ValueError("a token has only printable ASCII characters, and no spaces or line breaks")
         self.clock: IReactorTime = IReactorTime(reactor) if clock is None else clock
         self._timeout = timeout
         self._scheme = "http" if tls is None else "https"
-        self._caller = Caller(reactor, self.clock, tls, token, agent)
-        self._members = Members(self._caller, self.clock, addresses, self._scheme)
+        self._caller = Caller(reactor, self.clock, tls, token, cluster_id, agent)
+        self._members = Members(self._caller, self.clock, addresses, self._scheme, discover)
         self._sessions = Sessions(self.clock, self._register)
 
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster that this client uses; empty until a member has responded."""
+        return self._caller.cluster_id
+
     def at(self, address: str) -> ConsensusClient:
-        """Return a client that only asks the member at this address. It shares the connections of this client."""
+        """Return a client that only asks the member at this address.
+
+        Both clients share their connections and their cluster id, and closing one closes the other.
+        """
         client = copy(self)
-        client._members = Members(self._caller, self.clock, [address], self._scheme, follows=False)
+        client._members = Members(self._caller, self.clock, [address], self._scheme, discover=False)
         client._sessions = Sessions(self.clock, client._register)
         return client
 
     def close(self) -> Deferred[None]:
-        """Close all connections. Requests that wait for an answer fail."""
-        self._members.close()
+        """End all calls at once, and close all connections. The client sends nothing after this.
+
+        Calls in progress and later ones fail with :exc:`~zlayer_consensus.errors.ClientClosed`. A write that was sent
+        already fails with :exc:`~zlayer_consensus.errors.OutcomeUnknown`, because it may still happen.
+        """
         return Deferred.fromCoroutine(self._caller.close())
 
     # Keys
@@ -215,7 +234,7 @@ class ConsensusClient:
         """Return the status of one member. Use :meth:`at` to choose it."""
 
         async def run() -> Status:
-            answer = await self._members.ask(Request("GET", "/v1/status"), self._seconds(timeout), Retry.NEVER)
+            answer = await self._members.ask(STATUS, self._seconds(timeout), Retry.NEVER)
             value = answer.json
             status: Status = structure({**value, "plain": value}, Status)
             return status
@@ -314,13 +333,16 @@ class ConsensusClient:
         body = {} if target is None else {"target": target}
         return self._post("/v1/transfer", body, timeout).addCallback(lambda answer: int(answer["leader_id"]))
 
-    def snapshot(self, *, timeout: float | None = None) -> Deferred[LogPosition]:
-        """Make one member take a snapshot, and return its position. Use :meth:`at` to choose the member."""
+    def snapshot(self, node_id: int | None = None, *, timeout: float | None = None) -> Deferred[LogPosition]:
+        """Make one member take a snapshot, and return its position. Use :meth:`at` to choose the member.
+
+        :param node_id: the member that is expected there. Another one refuses, with the reason ``target_mismatch``.
+        """
 
         async def run() -> LogPosition:
-            request = Request("POST", "/v1/snapshot", b"{}", _JSON)
-            seconds = self._seconds(timeout)
-            found = (await self._members.ask(request, seconds, Retry.ALWAYS, seconds)).json["snapshot"]
+            body = json.dumps({} if node_id is None else {"id": node_id}).encode()
+            request = Request("POST", "/v1/snapshot", body, _JSON, is_long=True)
+            found = (await self._members.ask(request, self._seconds(timeout), Retry.NEVER)).json["snapshot"]
             return LogPosition(found["term"], found["index"])
 
         return Deferred.fromCoroutine(run())
@@ -338,9 +360,8 @@ class ConsensusClient:
         """
 
         async def run() -> int:
-            seconds = self._seconds(timeout)
-            request = Request("GET", "/v1/backup" + _query(consistency="stale" if stale else None))
-            answer = await self._members.ask(request, seconds, Retry.NEVER, seconds, take)
+            request = Request("GET", "/v1/backup" + _query(consistency="stale" if stale else None), is_long=True)
+            answer = await self._members.ask(request, self._seconds(timeout), Retry.NEVER, take)
             return answer.number("X-ZLayer-Index")
 
         return Deferred.fromCoroutine(run())
@@ -359,13 +380,15 @@ class ConsensusClient:
         """Send a write, once, however often it takes."""
 
         def send(session: dict[str, str], seconds: float) -> Coroutine[Any, Any, Answer]:
-            return self._members.ask(Request(method, target, body, {**headers, **session}), seconds, Retry.IN_SESSION)
+            request = Request(method, target, body, {**headers, **session}, waits=True)
+            return self._members.ask(request, seconds, Retry.IN_SESSION)
 
         answer: Answer = await self._sessions.write(send, self._seconds(timeout))
         return answer
 
     async def _register(self, seconds: float) -> int:
-        answer = await self._members.ask(Request("POST", "/v1/sessions", b"{}", _JSON), seconds, Retry.ALWAYS)
+        request = Request("POST", "/v1/sessions", b"{}", _JSON, waits=True)
+        answer = await self._members.ask(request, seconds, Retry.ALWAYS)
         return int(answer.json["session"])
 
     def _post(
@@ -381,11 +404,9 @@ class ConsensusClient:
         """Change the cluster. The node may take all the time that there is."""
 
         async def run() -> Any:
-            seconds = self._seconds(timeout)
-            target = path + _query(timeout=f"{seconds:g}", **(options or {}))
             body = None if value is None else json.dumps(value).encode()
-            patience = seconds + _GRACE
-            return (await self._members.ask(Request(method, target, body, _JSON), patience, retry, patience)).json
+            request = Request(method, path + _query(**(options or {})), body, _JSON, waits=True, is_long=True)
+            return (await self._members.ask(request, self._seconds(timeout), retry)).json
 
         return Deferred.fromCoroutine(run())
 

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from enum import Enum
 from typing import Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from .._outgoing import base_url, ready_url
 from ..errors import (
+    ClientClosed,
     ClusterUnreachable,
     ConsensusError,
     NotLeader,
@@ -20,26 +21,25 @@ from ..errors import (
     PeerUnreachable,
     RequestRefused,
     ResultUnavailable,
+    WrongCluster,
 )
 from ._answers import Answer
-from ._caller import BrokenOff, Caller, Request
+from ._caller import BrokenOff, Caller, Request, reply_margin
 
-__all__ = ["Members", "Retry"]
+__all__ = ["STATUS", "Members", "Retry"]
 
-_PATIENCE: Final = 3.0
-"""Seconds after which a member without an answer is given up, and the next one asked."""
-_WAITING: Final = 0.8
-"""The part of an attempt for which a node may wait for a leader. The rest is for its answer."""
+_SILENCE: Final = 3.0
+"""Seconds of silence after which the first attempt ends, and the next member is asked."""
 _FIRST_PAUSE: Final = 0.05
 _LONGEST_PAUSE: Final = 0.5
 """Seconds between two rounds in which no member could help. An election takes a few of these."""
-_SILENCE: Final = 5.0
+_AVOIDED: Final = 5.0
 """Seconds for which a member that has not answered is asked only if no other one is left."""
 _LOOK_EVERY: Final = 10.0
 """Seconds after which the next request leads to another look for the leader."""
 _AGAIN: Final = frozenset({421, 429, 502, 503, 504})
 """Statuses after which another attempt may succeed."""
-_STATUS: Final = Request("GET", "/v1/status")
+STATUS: Final = Request("GET", "/v1/status")
 
 
 class Retry(Enum):
@@ -57,14 +57,17 @@ class Members:
     Requests go to one member, the leader as soon as it is found. If that member does not answer, or cannot help, they
     go to the next one.
 
+    A learned address can lead anywhere: ``127.0.0.1`` on the nodes' machine is not this one. So until the cluster's id
+    is known, only the status is requested, and only from the given addresses. Every later request names the id.
+
     :param addresses: those that the user has given, as ``host:port`` or URLs.
     :param scheme: ``http`` or ``https``, for addresses that are no URLs.
-    :param follows: whether to ask other members than these.
+    :param discover: whether to ask other members than these.
     :raises ValueError: if an address is invalid, or there is none.
     """
 
     def __init__(
-        self, caller: Caller, clock: IReactorTime, addresses: Iterable[str], scheme: str, follows: bool = True
+        self, caller: Caller, clock: IReactorTime, addresses: Iterable[str], scheme: str, discover: bool
     ) -> None:
         self._caller = caller
         self._clock = clock
@@ -76,59 +79,117 @@ class Members:
         self._current = self._given[0]
         self._silent: dict[str, float] = {}
         """The members that have not answered, and until when they are asked last."""
-        self._looking: Deferred[None] | None = None
-        self._next_look = 0.0 if follows else float("inf")
+        self._silence = _SILENCE
+        """Seconds of silence that end a first attempt; more while the cluster is slow."""
+        self._probes: dict[tuple[str, float], list[Deferred[Answer]]] = {}
+        """Those who wait for the status of the same member, and allow the same silence, share one request."""
+        self._discover = discover
+        self._next_look = 0.0
 
     async def ask(
-        self,
-        request: Request,
-        timeout: float,
-        retry: Retry,
-        patience: float = _PATIENCE,
-        take: Callable[[bytes], object] | None = None,
+        self, request: Request, timeout: float, retry: Retry, take: Callable[[bytes], object] | None = None
     ) -> Answer:
         """Send a request until it succeeds, is refused, or the time is over.
 
-        :param patience: seconds for a single attempt.
-        :param take: see :meth:`Caller.call`.
+        :param take: see :meth:`Caller.call`. With it, ``timeout`` limits only the silence of the response.
         :raises ConsensusError: the last error. It is :exc:`OutcomeUnknown` if one of the attempts may have changed
             something.
         """
         end = self._clock.seconds() + timeout
-        attempts = _Attempts(retry)
+        # A write that is sent at the last moment would only turn a definite failure into an unknown outcome.
+        last_start = end - reply_margin(timeout)
+        attempts = _Attempts(retry, self._silence)
         pause = _FIRST_PAUSE
         tried: set[str] = set()
         while True:
-            left = end - self._clock.seconds()
-            url = next((each for each in self._order() if each not in tried), None)
-            if url is None and retry is not Retry.NEVER and left > max(pause, attempts.wait):
-                await deferLater(self._clock, max(pause, attempts.wait))
+            if self._caller.closed:
+                raise attempts.error(ClientClosed())
+            began = self._clock.seconds()
+            url, *others = [each for each in self._order() if each not in tried] or [""]
+            if not url and attempts.foreign.issuperset(self._given):
+                raise attempts.error(WrongCluster(self._caller.cluster_id))
+            if not url and retry is not Retry.NEVER and last_start - began > max(pause, attempts.wait):
+                await self._caller.pause(max(pause, attempts.wait))
                 pause = min(2 * pause, _LONGEST_PAUSE)
                 tried.clear()
                 continue
-            if url is None or left <= 0:
+            if not url or began >= last_start:
                 raise attempts.error()
             tried.add(url)
-            seconds = min(left, patience)
-            # One of the last attempts has to find out that there is no leader. The others are cheaper without a limit.
-            limited = request.limited(_WAITING * seconds) if request.waits and left < 2 * patience else request
+            if retry is Retry.NEVER and not others:
+                attempts.silence = timeout  # there is no other attempt to save time for
             try:
-                answer = await self._caller.call(url, limited, seconds, take)
+                answer = await self._attempt(url, request, attempts, end, take)
             except BrokenOff:
                 raise
             except PeerUnreachable as error:
-                self._silent[url] = self._clock.seconds() + _SILENCE
+                self._avoid(url)
                 attempts.unanswered(url, error)
                 continue
+            finally:
+                # A cluster that is only slow needs more than this attempt has had.
+                allowed = max(_SILENCE, 2 * (self._clock.seconds() - began))
+                attempts.silence = max(attempts.silence, allowed)
             self._silent.pop(url, None)
             if answer.status not in _AGAIN:
                 # Another request may have found the leader meanwhile.
                 if self._current in tried or self._current in self._silent:
                     self._current = url
                 self._follow()
-            if answer.status < 400:
+            if answer.status < 300:
+                if request.waits and not request.is_long:
+                    self._silence = allowed
                 return answer
-            self._redirect(attempts.refused(url, answer))
+            self._redirect(url, attempts.refused(url, answer))
+
+    async def _attempt(
+        self, url: str, request: Request, attempts: _Attempts, end: float, take: Callable[[bytes], object] | None
+    ) -> Answer:
+        """Send a request to one member. The result is the response to its status, if that is an error."""
+        attempts.is_probing = True
+        silence = attempts.silence
+        # The silence of a long request says nothing, so it only goes to a member that has just responded.
+        if request is STATUS or request.is_long or not self._caller.cluster_id:
+            status = await self._probe(url, silence, end - self._clock.seconds())
+            if request is STATUS or status.status != 200:
+                return status
+            if not self._caller.cluster_id:
+                raise PeerUnreachable(url, "the node belongs to no cluster yet", sent=False)
+            silence = math.inf if request.is_long else max(silence, 2 * _SILENCE)
+        attempts.is_probing = False
+        left = max(0.0, end - self._clock.seconds())
+        silence = min(silence, left)
+        return await self._caller.call(url, request.limited(silence), silence, math.inf if take else left, take)
+
+    def _probe(self, url: str, silence: float, timeout: float) -> Deferred[Answer]:
+        """Request a member's status, and take the cluster's id from it unless that is known."""
+
+        def check(answer: Answer) -> Answer:
+            if answer.status == 200:
+                try:
+                    found = bytes.fromhex(answer.json["cluster_id"]).hex()
+                except (ValueError, LookupError, TypeError, RecursionError):
+                    raise PeerUnreachable(url, "the answer was not from a node", sent=False) from None
+                self._caller.cluster_id = self._caller.cluster_id or found
+            return answer
+
+        def share(result: Answer | Failure) -> None:
+            for each in self._probes.pop((url, silence)):
+                if not each.called:
+                    each.callback(result)
+
+        def late(_result: object, seconds: float) -> Answer:
+            raise PeerUnreachable(url, f"no answer within {round(seconds, 1):g} s", sent=False)
+
+        status: Deferred[Answer] = Deferred().addTimeout(timeout, self._clock, late)
+        waiting = self._probes.setdefault((url, silence), [])
+        waiting.append(status)
+        if len(waiting) == 1:
+            _ = self._caller.call(url, STATUS, silence).addCallback(check).addBoth(share)
+        return status
+
+    def _avoid(self, url: str) -> None:
+        self._silent[url] = self._clock.seconds() + _AVOIDED
 
     def _order(self) -> list[str]:
         """Return the members to ask, the best one first."""
@@ -136,9 +197,11 @@ class Members:
         known = list(dict.fromkeys((self._current, *self._given, *self._learned)))
         return [each for each in known if self._silent.get(each, now) <= now] or known
 
-    def _redirect(self, error: ConsensusError) -> None:
-        """Ask the leader from now on, if a node that does not forward has named it."""
-        if isinstance(error, NotLeader) and error.leader_client_address and self._next_look < float("inf"):
+    def _redirect(self, url: str, error: ConsensusError) -> None:
+        """Ask the leader from now on, if a node that does not forward has named it. Avoid other clusters."""
+        if isinstance(error, WrongCluster):
+            self._avoid(url)
+        elif isinstance(error, NotLeader) and error.leader_client_address and self._discover:
             self._current = self._url(error.leader_client_address)
 
     def _url(self, address: str) -> str:
@@ -152,40 +215,36 @@ class Members:
         Every member forwards what only the leader can do, so nothing has to wait for this.
         """
         now = self._clock.seconds()
-        if self._looking is None and now >= self._next_look:
+        if self._discover and self._caller.cluster_id and now >= self._next_look:
             self._next_look = now + _LOOK_EVERY
-            self._looking = looking = Deferred.fromCoroutine(self._look())
-            _ = looking.addBoth(self._looked)
-
-    def _looked(self, result: Failure | None) -> None:
-        self._looking = None
-        if result is not None:
-            # No answer, or one that comes from another kind of server.
-            result.trap(PeerUnreachable, CancelledError, ValueError, LookupError, TypeError)
+            # No response, or one that comes from another kind of server.
+            ignored = PeerUnreachable, ValueError, LookupError, TypeError
+            _ = Deferred.fromCoroutine(self._look()).addErrback(lambda failure: failure.trap(*ignored))
 
     async def _look(self) -> None:
         status = await self._status(self._current)
-        self._learned = [self._url(each["client_address"]) for each in status["members"] if each["client_address"]]
+        found = [self._url(each["client_address"]) for each in status["members"] if each["client_address"]]
+        self._learned = found or self._learned
         leader = self._url(status["leader_client_address"] or "")
         # This client may not reach a member where the others tell their clients to go.
         if leader in self._learned and leader != self._current and (await self._status(leader))["role"] == "leader":
             self._current = leader
 
     async def _status(self, url: str) -> Any:
-        answer = await self._caller.call(url, _STATUS, _PATIENCE)
+        answer = await self._caller.call(url, STATUS, _SILENCE, _LOOK_EVERY)
         return answer.json if answer.status == 200 else {"members": [], "leader_client_address": "", "role": ""}
-
-    def close(self) -> None:
-        """Stop looking for the leader."""
-        self._next_look = float("inf")
-        if self._looking is not None:
-            self._looking.cancel()
 
 
 class _Attempts:
     """What is known of the attempts of a request so far."""
 
-    def __init__(self, retry: Retry) -> None:
+    def __init__(self, retry: Retry, silence: float) -> None:
+        self.silence = silence
+        """Seconds of silence that end the next attempt."""
+        self.is_probing = False
+        """Whether the last attempt has only requested the status."""
+        self.foreign: set[str] = set()
+        """The addresses that lead to another cluster."""
         self._retry = retry
         self._reasons: dict[str, str] = {}
         self._last: ConsensusError | None = None
@@ -211,6 +270,10 @@ class _Attempts:
             unknown = PeerUnreachable(url, f"the answer was {answer.status}, and not from a node", answer.status >= 500)
             self.unanswered(url, unknown)
             return unknown
+        if isinstance(error, WrongCluster):
+            self.foreign.add(url)
+            self._reasons[url] = str(error)
+            return error
         if isinstance(error, RequestRefused) and answer.status == 503:
             self._reasons[url] = error.message  # the node has just started, for example
         else:
@@ -225,16 +288,18 @@ class _Attempts:
         return error
 
     def _may_have_happened(self, reason: str) -> None:
-        if self._retry not in (Retry.ALWAYS, Retry.NEVER):
+        if not self.is_probing and self._retry not in (Retry.ALWAYS, Retry.NEVER):
             self._doubt = reason
             if self._retry is Retry.UNLESS_DONE:
                 raise self.error()
 
-    def error(self) -> ConsensusError:
-        """Return the error with which the request fails."""
+    def error(self, cause: ConsensusError | None = None) -> ConsensusError:
+        """Return the error with which the request fails.
+
+        :param cause: why there is no further attempt, if that says more than the last one.
+        """
+        last = cause or self._last
         if self._doubt:
-            later = (
-                f"; a repetition ended with: {self._last}" if self._last and not self._last.may_have_happened else ""
-            )
-            return OutcomeUnknown(self._doubt + later)
-        return self._last or ClusterUnreachable(self._reasons)
+            told = last is None or last.may_have_happened or self._doubt.endswith(str(last))
+            return OutcomeUnknown(self._doubt + ("" if told else f"; a repetition ended with: {last}"))
+        return last or ClusterUnreachable(self._reasons)

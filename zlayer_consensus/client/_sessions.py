@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from ..errors import DeadlineExceeded, SessionExpired, SessionSequenceStale
@@ -38,9 +39,9 @@ class Sessions:
     def __init__(self, clock: IReactorTime, register: Callable[[float], Awaitable[int]]) -> None:
         self._clock = clock
         self._register = register
-        self._registering = DeferredLock()
+        self._is_registering = self._is_waking = False
         self._session: _Session | None = None
-        self._waiting: list[Deferred[None]] = []
+        self._waiting: deque[Deferred[None]] = deque()
 
     async def write(self, send: Callable[[dict[str, str], float], Awaitable[Any]], timeout: float) -> Any:
         """Send a write in the session.
@@ -54,6 +55,7 @@ class Sessions:
             session = await self._open(end, timeout)
             sequence = session.last = session.last + 1
             session.unfinished[sequence] = None
+            self._wake()  # those that have waited for the registration
             headers = {"X-ZLayer-Session": str(session.number), "X-ZLayer-Sequence": str(sequence)}
             try:
                 return await send(headers, end - self._clock.seconds())
@@ -76,26 +78,34 @@ class Sessions:
             left = end - self._clock.seconds()
             if left <= 0:
                 late(None, 0)
-            session = self._session
-            if session is None:
-                await self._registering.acquire().addTimeout(left, self._clock, late)
+            if self._must_wait:
+                turn: Deferred[None] = Deferred(self._waiting.remove)
+                self._waiting.append(turn)
+                await turn.addTimeout(left, self._clock, late)
+            elif self._session is None:
+                self._is_registering = True
                 try:
+                    session = self._session = _Session(await self._register(left))
+                    return session
+                finally:
+                    self._is_registering = False
                     if self._session is None:
-                        self._session = _Session(await self._register(end - self._clock.seconds()))
-                finally:
-                    self._registering.release()
-            elif session.is_full:
-                place: Deferred[None] = Deferred()
-                self._waiting.append(place)
-                try:
-                    await place.addTimeout(left, self._clock, late)
-                finally:
-                    if place in self._waiting:
-                        self._waiting.remove(place)
+                        self._wake()
             else:
-                return session
+                return self._session
+
+    @property
+    def _must_wait(self) -> bool:
+        return self._is_registering or (self._session is not None and self._session.is_full)
 
     def _wake(self) -> None:
-        """Let the writes that wait look for a place again, in their order."""
-        while self._waiting and (self._session is None or not self._session.is_full):
-            self._waiting.pop(0).callback(None)
+        """Let the writes that wait try again, in their order.
+
+        Each of them may call this again before it returns. That must not nest, because thousands may wait.
+        """
+        if self._is_waking:
+            return
+        self._is_waking = True
+        while self._waiting and not self._must_wait:
+            self._waiting.popleft().callback(None)
+        self._is_waking = False

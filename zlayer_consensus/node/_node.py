@@ -762,6 +762,11 @@ class ConsensusNode(Service):
             return fail(error)
 
     @property
+    def cluster_id(self) -> bytes:
+        """The 16 bytes that identify this node's cluster; empty while it belongs to none."""
+        return self._me.identity.cluster_id
+
+    @property
     def cluster_name(self) -> str:
         """The cluster's original name, if this node took part in the bootstrap; else the configured name."""
         return self._me.cluster_name

@@ -291,7 +291,8 @@ class ClientTls:
     def __init__(self, authority: str = "", certificate: str = "", key: str = "") -> None:
         if bool(certificate) != bool(key):
             raise ConfigError("certificate", certificate, "needs a key, and a key needs a certificate")
-        self._files = authority, certificate, key
+        self.files = authority, certificate, key
+        """The paths of authority, certificate and key."""
         self._stamps = self._stamps_now()
         self._context = self._load()
 
@@ -322,10 +323,10 @@ class ClientTls:
             self._stamps = stamps
 
     def _stamps_now(self) -> object:
-        return [stamp_of(path) for path in self._files if path]
+        return [stamp_of(path) for path in self.files if path]
 
     def _load(self) -> SSL.Context:
-        authority, certificate, key = self._files
+        authority, certificate, key = self.files
         chain = _certificates("certificate", certificate) if certificate else []
         context = _context(chain, _private_key(key, chain[0], certificate) if chain else None)
         if authority:

@@ -73,6 +73,19 @@ class AccessCase(SynchronousTestCase):
         return status
 
 
+class ClusterIdTests(AccessCase):
+    def test_request_for_another_cluster(self) -> None:
+        """It is refused as such, although its token is unknown here, and does not learn this cluster's id."""
+        self.add("shop", write=ALL)
+        own, other = self.node.cluster_id.hex(), "0" * 32
+        response = self.ask("PUT", "/v1/kv/a", "unknown", b"", **{"X-ZLayer-Cluster": other})
+        self.assertEqual((response.code, json.loads(response.body)["code"]), (421, "wrong_cluster"))
+        self.assertNotIn(own.encode(), response.body)
+        for wanted, status in ((other, 421), ("", 400), ("production", 400), (own, 200)):
+            self.assertEqual(self.code("PUT", "/v1/kv/a", "shop", b"", **{"X-ZLayer-Cluster": wanted}), status)
+        self.assertEqual(self.node.applied, 1)
+
+
 class BackupTests(AccessCase):
     def test_client_that_reads_slowly_delays_no_other(self) -> None:
         http: Any = StubTreq(client_resource(self.node, self.node.machine, clients=self.clients))

@@ -5,6 +5,7 @@ The head of a request is enough for most of it, whoever has parsed that, so a bo
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
@@ -15,10 +16,11 @@ from twisted.logger import Logger, LogLevel
 from twisted.web.iweb import IRequest
 
 from ...admission import Kind, RefusalLog
+from ...errors import WrongCluster
 from ...network import Head
 from .._clients import NOBODY, Client, Clients, Right
 from ._browsers import BrowserRules
-from ._http import ApiError
+from ._http import ApiError, bad
 from ._paths import EVENTS, kind_of
 
 __all__ = [
@@ -34,6 +36,7 @@ __all__ = [
 ]
 
 _FOR_EVERYBODY: Final = frozenset({b"health", b"ready", b"ui"})
+_CLUSTER_ID: Final = re.compile(rb"[0-9a-f]{32}")
 _READS: Final = frozenset({b"GET", b"HEAD", b"OPTIONS"})
 _VERBS: Final = {
     Right.READ: "read these keys",
@@ -76,7 +79,7 @@ class Visitor:
 class Gate:
     """Lets requests in. Every request passes here, so that no path can be forgotten.
 
-    :param node: whose members are known hosts.
+    :param node: whose members are known hosts, and whose cluster a request may ask for.
     :param allowed_hosts: other DNS names at which clients reach this node.
     :param seconds: returns monotonic seconds, to limit the rate of log lines.
     """
@@ -84,6 +87,7 @@ class Gate:
     _log = Logger()
 
     def __init__(self, node: Any, clients: Clients, allowed_hosts: Iterable[str], seconds: Callable[[], float]) -> None:
+        self._node = node
         self._browsers = BrowserRules(node, allowed_hosts)
         self._clients = clients
         self._refusals = RefusalLog(self._log, seconds)
@@ -94,13 +98,16 @@ class Gate:
     def admit(self, head: Head) -> Visitor:
         """Identify the client of a request. Rights for certain keys have to be checked later.
 
-        :raises ApiError: 401 if the client is unknown, unless the path is for everybody; 403, 415 or 421.
+        :raises ApiError: 401 if the client is unknown, unless the path is for everybody; 400, 403, 415, 421 or 503.
         """
 
         refused = partial(self._refused, head)
         first = unquote_to_bytes(head.path[1:].partition(b"/")[0])
         try:
             self._browsers.check(head.method, head.path, head.header)
+            # Before the token, which another cluster does not know: 401 would keep the client from asking elsewhere.
+            if (wanted := head.header(b"x-zlayer-cluster")) is not None:
+                self._check_cluster(wanted, head)
         except ApiError as error:
             raise refused(error) from None
         # A browser asks without a token whether it may send one.
@@ -135,6 +142,19 @@ class Gate:
 
     def _identify(self, head: Head) -> Client | None:
         return self._clients.identify(head.header(b"authorization"), lambda: _certified(head.transport))
+
+    def _check_cluster(self, wanted: bytes, head: Head) -> None:
+        """Refuse a request for another cluster, without telling an unauthenticated client the id of this one."""
+        own = self._node.cluster_id
+        if own and wanted == own.hex().encode():
+            return
+        if not _CLUSTER_ID.fullmatch(wanted):
+            raise bad("X-ZLayer-Cluster", "X-ZLayer-Cluster is 32 hexadecimal digits in lower case", "invalid_header")
+        if own:
+            error = WrongCluster(wanted.decode())
+            raise ApiError(error.http_status, error.code, str(error), **error.attributes())
+        if kind_of(head.target) is not Kind.PROBE:  # a member that has lost its data still reports its status
+            raise ApiError(503, "not_ready", "the node belongs to no cluster yet", {b"retry-after": b"1"})
 
     def _refused(self, head: Head, error: ApiError) -> ApiError:
         # A path may have a key in it, and a query anything.

@@ -11,6 +11,7 @@ from twisted.web.iweb import IRequest
 
 from ..._addresses import address_rule
 from ..._version import VERSION
+from ...errors import TargetMismatch
 from ...kv import KeyValueMachineBase
 from ...network import LimitedSite
 from .._backups import ScheduledBackups
@@ -226,7 +227,9 @@ class AdminApi:
     async def snapshot(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/snapshot``: this node takes one now."""
         Options(request.uri, ())
-        json_fields(read_json(request, optional=True), "", ())
+        body = json_fields(read_json(request, optional=True), "", (), ("id",))
+        if "id" in body and integer_field(body["id"], "id", 1) != self._node.node_id:
+            raise TargetMismatch(self._node.node_id, body["id"])
         await self._node.trigger("snapshot")
         return reply_json(request, {"snapshot": _log_id(self._node.metrics().snapshot)})
 

@@ -1,0 +1,134 @@
+"""The client over connections that are slow, or that a NAT has forgotten."""
+
+from __future__ import annotations
+
+import socket
+from typing import Any
+
+from twisted.internet import reactor as _reactor
+from twisted.internet.defer import CancelledError, Deferred, gatherResults
+from twisted.internet.task import Clock, deferLater
+from twisted.internet.testing import MemoryReactorClock, StringTransport
+from twisted.trial.unittest import SynchronousTestCase, TestCase
+from twisted.web.server import Site
+
+from tests.kits.fake_node import FakeNode
+from tests.kits.relay import Relay
+from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus.client._caller import Caller, Request
+from zlayer_consensus.daemon.api._resource import client_resource
+from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, PeerUnreachable
+
+reactor: Any = _reactor
+
+
+class NarrowTransport(StringTransport):
+    """Pauses its producer after each write, as a full socket does."""
+
+    def write(self, data: bytes) -> None:
+        super().write(data)
+        if self.producer is not None:
+            self.producer.pauseProducing()
+
+    def writeSequence(self, data: Any) -> None:
+        self.write(b"".join(data))
+
+
+class SlowLinkTests(SynchronousTestCase):
+    """The test is the node, and moves a part of the bytes each second."""
+
+    VALUE = bytes(1 << 20)
+
+    def setUp(self) -> None:
+        self.reactor = MemoryReactorClock()
+        self.client = ConsensusClient(self.reactor, ["10.0.0.1:8000"], discover=False, cluster_id="c" * 32, timeout=60)
+        self.transport: Any = NarrowTransport()
+
+    def accept(self) -> None:
+        factory: Any = self.reactor.tcpClients[0][2]
+        self.protocol = factory.buildProtocol(None)
+        self.protocol.makeConnection(self.transport)
+
+    def respond(self, body: bytes) -> None:
+        self.protocol.dataReceived(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+
+    def upload(self, timeout: float) -> Deferred[Any]:
+        writing = self.client.put(b"a", self.VALUE, timeout=timeout)
+        self.accept()
+        self.respond(b'{"session": 5}')
+        while self.transport.producer is not None and not self.transport.disconnected:
+            self.transport.producer.resumeProducing()
+            self.reactor.advance(1)
+        return writing
+
+    def test_upload(self) -> None:
+        writing = self.upload(60)
+        self.assertGreater(self.reactor.seconds(), 10)
+        self.assertTrue(self.transport.value().endswith(b"\r\n\r\n" + self.VALUE))
+        self.respond(b'{"revision": 2, "create_revision": 2, "version": 1}')
+        self.assertEqual(self.successResultOf(writing).revision, 2)
+
+    def test_timeout_holds_although_bytes_move(self) -> None:
+        """The node has not got the whole request, so the write has certainly not happened."""
+        error = self.failureResultOf(self.upload(5), ClusterUnreachable).value
+        self.assertIn("the transfer was not complete within 5 s", str(error))
+        self.assertEqual(self.reactor.seconds(), 5)
+
+    def test_download(self) -> None:
+        reading: Deferred[Any] = self.client.get(b"a")
+        self.accept()
+        numbers = b"".join(b"X-ZLayer-%b: 1\r\n" % name for name in (b"Create-Revision", b"Mod-Revision", b"Version"))
+        self.protocol.dataReceived(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n%b\r\n" % numbers)
+        for _ in range(10):
+            self.reactor.advance(2)
+            self.protocol.dataReceived(b"v")
+        self.assertEqual(self.successResultOf(reading).value, b"v" * 10)
+
+    def test_call_that_is_cancelled_while_it_connects(self) -> None:
+        writing = self.client.put(b"a", b"")
+        writing.cancel()
+        self.failureResultOf(writing, CancelledError)
+        self.reactor.advance(1)
+        self.assertEqual(len(self.reactor.tcpClients), 1)
+
+    def test_client_that_is_closed_while_it_connects(self) -> None:
+        writing = self.client.put(b"a", b"")
+        _ = self.client.close()
+        self.failureResultOf(writing, ClientClosed)
+        self.assertTrue(self.reactor.connectors[0].stoppedConnecting)
+
+
+class ForgottenConnectionTests(TestCase):
+    timeout = 30
+
+    async def test_only_the_first_one_costs_time(self) -> None:
+        node, clock = FakeNode(), Clock()
+        port = reactor.listenTCP(0, Site(client_resource(node, node.machine), timeout=None), interface="127.0.0.1")
+        self.addCleanup(port.stopListening)
+        relay = Relay(reactor, f"127.0.0.1:{port.getHost().port}")
+        self.addCleanup(deferLater, reactor, 0.01)  # for the server's side of the connections
+        self.addCleanup(relay.close)
+        client = ConsensusClient(reactor, [relay.address], discover=False, clock=clock)
+        self.addCleanup(client.close)
+        await gatherResults([client.put(b"a", b"") for _ in range(20)])
+        self.assertEqual(relay.accepted, 20)
+        relay.forget()
+        writing = client.put(b"a", b"")
+        clock.pump([3, 0.05])
+        self.assertEqual((await writing).version, 21)
+
+
+class SocketTests(TestCase):
+    async def test_socket_does_not_hide_an_upload(self) -> None:
+        """The node reads nothing. The kernel would take the whole value, which would then count as sent."""
+        listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        clock = Clock()
+        caller = Caller(reactor, clock, None, "", "", None)
+        self.addCleanup(lambda: Deferred.fromCoroutine(caller.close()))
+        call = caller.call(f"http://127.0.0.1:{listener.getsockname()[1]}", Request("PUT", "/", bytes(1 << 20)), 3)
+        for _ in range(100):
+            await deferLater(reactor, 0)
+        clock.advance(3)
+        error: Any = await self.assertFailure(call, PeerUnreachable)
+        self.assertFalse(error.sent)
