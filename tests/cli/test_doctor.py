@@ -399,7 +399,7 @@ class NodeTests(CliTestCase):
 
     def test_a_wrong_setting(self) -> None:
         self.replace("id = 1\n", "idd = 1\n")
-        self.doctor('node.idd = 1: unknown key; did you mean "id"?', ExitCode.CONFIGURATION)
+        self.doctor('node.idd: unknown key; did you mean "id"?', ExitCode.CONFIGURATION)
 
     def test_a_key_that_everybody_can_read(self) -> None:
         (self.folder / "key.pem").chmod(0o644)
