@@ -16,6 +16,7 @@ data:
     certificate = "/tls/certificate.pem"
     key = "/tls/key.pem"
     authority = "/tls/authority.pem"
+    crl = "/tls/crl.pem"
 
     [tls.client]
     certificate = "/tls/certificate.pem"

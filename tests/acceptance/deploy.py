@@ -121,7 +121,10 @@ def kubernetes(image: Image) -> None:
     pods = [pod(image, objects, names, ordinal) for ordinal in range(3)]
     for each in pods:
         until(lambda each=each: probe(objects, each))  # type: ignore[misc]
-    expect(pods[0].run("sh", "-c", "ls /tls /members"), "/members:\n\n/tls:\nauthority.pem\ncertificate.pem\nkey.pem\n")
+    expect(
+        pods[0].run("sh", "-c", "ls /tls /members"),
+        "/members:\n\n/tls:\nauthority.pem\ncertificate.pem\ncrl.pem\nkey.pem\n",
+    )
     scrape(pods[1])
 
     configuration = objects["ConfigMap"]["data"]

@@ -26,6 +26,16 @@ class CertsTests(SynchronousTestCase):
             self.assertEqual(tls.name, name)
         self.assertEqual(self.certs(directory, "node-1").split(), folders[:1], "renewed")
 
+    def test_revoke(self) -> None:
+        directory = self.mktemp()
+        self.certs(directory, "node-1=10.0.0.1", "node-2=10.0.0.2")
+        output = self.certs(directory, "--revoke", "node-2")
+        self.assertIn(f"{directory}/node-2\n", output)
+        self.assertIn("when every node has crl.pem", output)
+        tls = PeerTls(*(f"{directory}/node-1/{kind}.pem" for kind in ("certificate", "key", "authority", "crl")))
+        self.assertEqual(tls.revoked, 1)
+        self.assertIn("has never had a certificate", self.certs(directory, "--revoke", "node-3", code=2))
+
     def test_refused(self) -> None:
         for arguments, reason in (
             ((), "name the nodes"),
@@ -38,6 +48,7 @@ class CertsTests(SynchronousTestCase):
             (("a=b/c",), "neither a host name"),
             (("a=ü.example",), "neither a host name"),
             (("a=10.0.0.1", "b"), "authority': does not exist; name the directory"),
+            (("a=10.0.0.1", "--revoke", "a"), "authority': does not exist; name the directory"),
             (("--client", "a"), "authority': does not exist; name the directory"),
         ):
             self.assertIn(reason, self.certs(self.mktemp(), *arguments, code=2))

@@ -232,6 +232,16 @@ class ClusterTests(NodeTestCase):
         self.assertIn("read=shop/,write,administer at node-2 (client2:8000)", found)
         self.assertIn("read=shop/ at node-1 (client1:8000), node-3 (client3:8000)", found)
 
+    def test_a_revocation_list_that_has_not_reached_every_member(self) -> None:
+        self.cluster.run(5)
+        answers = self.answers()
+        for answer, count in zip(answers.values(), (2, 1, None), strict=True):
+            status: Any = answer.status
+            status["certificates"] = {"peer": {"ends_ms": 2 * status["time_ms"], "revoked": count}}
+        found = "CONFIGURATION node-{0} (client{0}:8000) knows {1} revoked certificates in [tls.peer], and another "
+        found += "member knows 2"
+        self.assertEqual(self.findings(answers), [found.format(2, 1), found.format(3, 0)])
+
     def test_an_address_that_no_member_has_any_more(self) -> None:
         """The node's configuration still names it, for example after a recovery without this member."""
         self.cluster.run(5)
@@ -296,7 +306,7 @@ class ClusterTests(NodeTestCase):
 
         def ends(days: int) -> Callable[[dict[str, Any]], object]:
             return lambda status: status["certificates"].update(
-                peer={"ends_ms": status["time_ms"] + days * day, "problem": None}
+                peer={"ends_ms": status["time_ms"] + days * day, "revoked": None}
             )
 
         for finding, change in (
@@ -313,7 +323,9 @@ class ClusterTests(NodeTestCase):
             (
                 f"HARMLESS {who} has a certificate in [tls.peer] and [tls.client] to replace: ends at",
                 lambda status: status.update(
-                    certificates={kind: {"ends_ms": status["time_ms"] + 60_000} for kind in ("peer", "client")}
+                    certificates={
+                        kind: {"ends_ms": status["time_ms"] + 60_000, "revoked": None} for kind in ("peer", "client")
+                    }
                 ),
             ),
             (

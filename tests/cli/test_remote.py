@@ -191,7 +191,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertIn(("change_address", 4, True), self.node.calls)
         self.assertRegex(self.run_program("member", "replace", 3).stdout, "(?m)^1003 .* voter ")
         self.assertIn("there is no terminal", self.run_program("member", "remove", 4, exit_code=2).stderr)
-        self.run_program("member", "remove", 4, "--yes")
+        self.assertIn("certs DIRECTORY --revoke node-4", self.run_program("member", "remove", 4, "--yes").stderr)
         self.assertEqual([each["id"] for each in self.run_json("member", "list")], [1, 2, 1003])
         missing = self.run_program("member", "remove", 4, "--yes", exit_code=2).stderr
         self.assertIn("there is no member 4; the members are: 1", missing)
@@ -398,6 +398,17 @@ class OptionsTests(RemoteTestCase):
         self.assertIsNotNone(self.remote("--authority", authority, "--certificate", certificate, "--key", key).tls)
         self.assertIn("needs a key", self.run_program("get", "a", "--certificate", certificate, exit_code=2).stderr)
 
+    def test_revocation_list(self) -> None:
+        """It comes from the option, or from the node's configuration."""
+        self.run_program("init", self.root, "a", "b")
+        self.run_program("certs", self.root, "--revoke", "b")
+        folder = self.root / "a"
+        given = "--authority", folder / "authority.pem", "--crl", folder / "crl.pem"
+        for options in (given, ("--config", folder / "node.toml")):
+            tls = self.remote(*options).tls
+            self.assertEqual(tls and tls._revocations.count, 1)
+        self.assertIn("needs the authority", self.run_program("get", "a", *given[2:], exit_code=2).stderr)
+
     def test_configuration_of_a_node_that_does_not_start(self) -> None:
         """Its key is that of another one, which callers do not need. The error names the command that makes a pair."""
         self.run_program("init", self.root, "a", "b")
@@ -451,4 +462,4 @@ members = [
         assert remote.tls is not None
         self.assertEqual(remote.token, "")
         expected = folder / "authority.pem", alice / "certificate.pem", alice / "key.pem"
-        self.assertEqual(tuple(map(Path, remote.tls.files)), expected)
+        self.assertEqual(tuple(map(Path, remote.tls.files[:3])), expected)

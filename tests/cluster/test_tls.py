@@ -9,8 +9,9 @@ from typing import Any
 from tests.kits.processes import PATIENCE, ProcessesTestCase
 from zlayer_consensus.demo._local_cluster import LocalCluster
 from zlayer_consensus.errors import PeerUnreachable, WrongCertificate
-from zlayer_consensus.network import Envelope, HttpNetwork
+from zlayer_consensus.network import Envelope, HttpNetwork, StatusRequest, StreamNetwork
 from zlayer_consensus.raft import Life, LogId, VoteRequest
+from zlayer_consensus.tls import Authority
 
 
 class TlsTests(ProcessesTestCase):
@@ -39,6 +40,35 @@ class TlsTests(ProcessesTestCase):
         self.assertLess((await cluster.status(1))["term"], vote.term)
         await client.put(b"key", b"another value")
         self.look_for_secrets(cluster, json.dumps(status))
+
+    async def test_revoked_member(self) -> None:
+        """Its certificate works under an unknown id until the node reads the list, which also ends its open stream."""
+        from twisted.internet import reactor
+
+        cluster = self.new_cluster()
+        cluster.start(1)
+        authority = Authority(cluster.certificates)
+        authority.issue({"node-2": []})
+        await cluster.wait_ready(timeout=PATIENCE)
+        status, address = await cluster.status(1), cluster.nodes[1].peer_address
+        cluster_id, incarnation = (bytes.fromhex(status[name]) for name in ("cluster_id", "incarnation"))
+        envelope = Envelope(cluster_id, 99, b"9" * 16, 1, incarnation, Life(1, b"x" * 8), target_name="node-1")
+        removed = StreamNetwork(reactor, tls=cluster.peer_tls(2))
+        self.addCleanup(removed.stop)
+        await removed.call(address, envelope, StatusRequest(0), PATIENCE)
+        authority.revoke(["node-2"])
+        with self.assertRaises(PeerUnreachable):
+            for _ in range(int(PATIENCE * 5)):
+                await removed.call(address, envelope, StatusRequest(0), PATIENCE)
+                await cluster.sleep(0.2)
+        error: Any = await self.assertFailure(
+            removed.call(address, envelope, StatusRequest(0), PATIENCE), PeerUnreachable
+        )
+        self.assertIn("revoked", error.reason)
+        self.assertEqual((await cluster.status(1))["certificates"]["peer"]["revoked"], 1)
+        successor = HttpNetwork(reactor, tls=cluster.peer_tls(2))
+        self.addCleanup(successor.stop)
+        await successor.call(address, envelope, StatusRequest(0), PATIENCE)
 
     def look_for_secrets(self, cluster: LocalCluster, status: str) -> None:
         """A-36: no key is in the status or in a log."""

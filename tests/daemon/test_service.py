@@ -12,9 +12,11 @@ import tempfile
 import time
 from collections import deque
 from itertools import count
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from cryptography import x509
 from klein import Klein
 from twisted.internet.defer import succeed
 from twisted.internet.error import CannotListenError
@@ -25,6 +27,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.test.requesthelper import DummyRequest
 
 from tests.kits.node_cluster import log_lines
+from tests.kits.pki import issue, write
 from zlayer_consensus import errors
 from zlayer_consensus._clock import monotonic_source
 from zlayer_consensus.daemon._application import Application
@@ -102,6 +105,15 @@ class OptionsTests(SynchronousTestCase):
         code, out, err, _ = self.run_options("--config", path, "--check")
         self.assertEqual((code, err), (0, ""))
         self.assertIn(f"{path}: node 1", out)
+
+    def test_check_tries_the_certificate(self) -> None:
+        """A member calls the others with it, too."""
+        path, root = self.write(), issue("root", None)
+        server_only = issue("node-1", root, [x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH])])
+        files = write(Path(path).absolute().parent, [server_only], [root])
+        with open(path, "a", encoding="utf-8") as file:
+            file.write('\n[tls.peer]\ncertificate = "{}"\nkey = "{}"\nauthority = "{}"\n'.format(*files))
+        self.assertIn("fails in a handshake: as a client (clientAuth)", self.refused("--config", path, "--check"))
 
     def test_check_loads_the_application(self) -> None:
         for application, problem in (

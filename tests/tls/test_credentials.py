@@ -175,7 +175,7 @@ class FilesTests(SynchronousTestCase):
         other = self.mktemp()
         Authority(other)
         shutil.copy(os.path.join(other, "authority", "certificate.pem"), self.path("authority.pem"))
-        self.refused("certificate", "comes from none of the authorities")
+        self.refused("certificate", "is not valid for the authorities")
 
     def test_new_files_are_taken_up(self) -> None:
         tls = self.load()

@@ -20,13 +20,21 @@ __all__ = ["certs_command", "check_name", "checked_host"]
 @click.argument("directory", type=DIRECTORY)
 @click.argument("nodes", nargs=-1, metavar="[NAME=HOST,HOST…]...")
 @click.option("--client", "clients", multiple=True, metavar="NAME", help="Make a certificate for a client, too.")
+@click.option(
+    "--revoke",
+    multiple=True,
+    metavar="NAME",
+    help="Revoke the certificates of a node or client, and give it a new key.",
+)
 @click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long they are valid.")
-def certs_command(directory: str, nodes: tuple[str, ...], clients: tuple[str, ...], days: int) -> None:
+def certs_command(
+    directory: str, nodes: tuple[str, ...], clients: tuple[str, ...], revoke: tuple[str, ...], days: int
+) -> None:
     """Make certificates for the nodes of a cluster.
 
-    DIRECTORY gets a folder for each node with its certificate, its key, and the certificate of the authority. NAME is
-    the node's name in the cluster. The HOSTs are the names and IP addresses at which clients reach it; members find
-    each other by name, whatever their address is.
+    DIRECTORY gets a folder for each node with its certificate, its key, and the certificate and revocation list of the
+    authority. NAME is the node's name in the cluster. The HOSTs are the names and IP addresses at which clients reach
+    it; members find each other by name, whatever their address is.
 
     \b
       zconsensus certs certificates node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3
@@ -37,6 +45,12 @@ def certs_command(directory: str, nodes: tuple[str, ...], clients: tuple[str, ..
     \b
       zconsensus certs certificates node-1
       scp certificates/node-1/certificate.pem 10.0.0.1:/etc/zconsensus/
+
+    If a member was removed or a key was stolen, revoke its certificates, and copy the new list to every node:
+
+    \b
+      zconsensus certs certificates --revoke node-3
+      scp certificates/node-1/crl.pem 10.0.0.1:/etc/zconsensus/
 
     The authority is made by the first call, which needs HOSTs, and used by later ones. It stays in DIRECTORY/authority:
     whoever has its key can join the cluster.
@@ -52,12 +66,20 @@ def certs_command(directory: str, nodes: tuple[str, ...], clients: tuple[str, ..
         check_name(name)
     if len(set(clients)) < len(clients):
         raise click.UsageError("a client is named twice")
-    if not members and not clients:
-        raise click.UsageError("name the nodes, such as node-1=10.0.0.1, or a --client")
+    if not (members or clients or revoke):
+        raise click.UsageError("name the nodes, such as node-1=10.0.0.1, a --client, or whom to --revoke")
     # Names alone renew certificates. In the wrong directory, they would come from a new authority that nobody trusts.
     begins = members and all(hosts or os.path.exists(os.path.join(directory, name)) for name, hosts in members.items())
-    for folder in Authority(directory, create=bool(begins)).issue(members, clients, timedelta(days=days)):
+    authority, lifetime = Authority(directory, create=bool(begins) and not revoke), timedelta(days=days)
+    replaced = authority.revoke(revoke, lifetime) if revoke else []
+    for folder in dict.fromkeys([*replaced, *authority.issue(members, clients, lifetime)]):
         click.echo(folder)
+    if revoke:
+        click.echo(
+            f"note: the revocation takes effect when every node has crl.pem from its folder in {directory}. Whoever "
+            "is to go on working needs its new key.pem and certificate.pem first",
+            err=True,
+        )
 
 
 def check_name(name: str) -> None:

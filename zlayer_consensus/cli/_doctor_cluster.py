@@ -340,6 +340,23 @@ def _rights(cluster: _Cluster) -> Iterator[Finding]:
             )
 
 
+def _revocations(cluster: _Cluster) -> Iterator[Finding]:
+    """Members that accept certificates which others have revoked."""
+    for kind in ("peer", "client"):
+        listeners = {each.name: each.status["certificates"].get(kind) for each in cluster.heard}
+        counts = {name: tls["revoked"] or 0 for name, tls in listeners.items() if tls is not None}
+        most = max(counts.values(), default=0)
+        for name, count in counts.items():
+            if count < most:
+                yield Finding(
+                    ExitCode.CONFIGURATION,
+                    name,
+                    f"knows {count} revoked certificates in [tls.{kind}], and another member knows {most}",
+                    "Whoever has a revoked certificate may still get in there.",
+                    f"copy the newest revocation list to the node, and name it as crl in [tls.{kind}]",
+                )
+
+
 def _as_text(rights: Mapping[str, Any] | None) -> str:
     """Return a client's rights as ``zconsensus init --token`` takes them."""
     if rights is None:
@@ -573,6 +590,7 @@ _OF_CLUSTER: Final[Sequence[Callable[[_Cluster], Iterator[Finding]]]] = (
     _unready,
     _open_members,
     _rights,
+    _revocations,
     _versions,
     _few_voters,
     _followers,

@@ -377,6 +377,7 @@ def _configuration(node: _Node, nodes: Sequence[_Node], tables: str, join: Seque
         "[tls.peer]",
         *files,
         'authority = "authority.pem"',
+        'crl = "crl.pem"',
         "",
         "[tls.client]",
         *files,

@@ -266,13 +266,20 @@ def remove_command(
 ) -> None:
     """Remove a member for ever. MEMBER is an id or a name.
 
-    Its id can never be used again, and its node stops.
+    Its id can never be used again, and its node stops. Then revoke its certificate: zconsensus certs --revoke.
     """
     found = _change(remote, lambda client: _find(client, member))
     question = f"Remove node {found.id} ({printable(found.name)}, {found.peer_address}) for ever?"
     if not retain and not confirmed(question, yes):
         ctx.exit(ExitCode.CANCELLED)
     _show(remote.ask(lambda client: client.remove_member(found.id, retain=retain, force=force)), out)
+    if not retain:
+        name = found.name.partition("~")[0]  # its name may have passed to a successor
+        successor = f"; the present {name} then needs the new key" if name != found.name else ""
+        out.note(
+            "if the members use TLS, its certificate can still control the cluster. Next, run zconsensus certs "
+            f"DIRECTORY --revoke {name}, and copy crl.pem to every node{successor}"
+        )
 
 
 @click.command("transfer")

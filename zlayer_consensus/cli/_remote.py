@@ -292,6 +292,7 @@ _OPTIONS = (
         envvar="ZCONSENSUS_AUTHORITY",
         help="Certificate of the authority that issued the nodes' certificates.",
     ),
+    click.option("--crl", type=FILE, envvar="ZCONSENSUS_CRL", help="The revocation list of this authority."),
     click.option(
         "--certificate",
         type=FILE,
@@ -321,6 +322,7 @@ _NAMES = (
     "cluster_id",
     "config",
     "authority",
+    "crl",
     "certificate",
     "key_file",
     "token_file",
@@ -348,6 +350,7 @@ def remote_from(
     cluster_id: str | None,
     config: str | None,
     authority: str | None,
+    crl: str | None,
     certificate: str | None,
     key_file: str | None,
     token_file: str | None,
@@ -367,17 +370,19 @@ def remote_from(
             addresses = [each for each in dict.fromkeys(known) if each]
             doubt = f"Their addresses come from {config}, and may be old: name a present one with --endpoints HOST:PORT"
         if node.client_tls is not None:
-            tls = node.client_tls.for_callers(node.peer_tls.authority if node.peer_tls else node.client_tls.authority)
+            trusted = node.peer_tls or node.client_tls
+            tls = node.client_tls.for_callers(trusted.authority, trusted.crl)
         # A token counts for more than a certificate, so the operator's would override any identity of the user's own.
         if not has_identity and node.clients is not None:
             token_file = node.clients.operators_token() or None
     if not addresses:
         addresses = [_DEFAULT]
         doubt = "Name their addresses for clients with --endpoints, or a node's configuration file with --config"
-    if authority or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
-        configured = tls.files if tls else ("", "", "")
-        own = (certificate or "", key_file or "") if certificate or key_file else configured[1:]
-        tls = ClientTls(authority or configured[0], *own)
+    if authority or crl or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
+        configured = tls.files if tls else ("", "", "", "")
+        own = (certificate or "", key_file or "") if certificate or key_file else configured[1:3]
+        # The configured list need not be that of another authority.
+        tls = ClientTls(authority or configured[0], *own, crl=crl or ("" if authority else configured[3]))
     return Remote(tuple(addresses), tls, _token(token_file), timeout, doubt, not only_endpoints, cluster_id or "")
 
 

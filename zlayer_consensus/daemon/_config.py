@@ -629,16 +629,16 @@ def _client_tls(table: _Table, with_key: bool) -> ListenerTls | None:
     return _tls(table, partial(ListenerTls, with_key=with_key), ("certificate", "key"))
 
 
-def _tls(table: _Table, kind: Callable[[str, str, str], _Tls], required: tuple[str, ...]) -> _Tls:
-    """Read certificate, key and authority."""
+def _tls(table: _Table, kind: Callable[[str, str, str, str], _Tls], required: tuple[str, ...]) -> _Tls:
+    """Read certificate, key, authority and revocation list."""
     named = {
         key: table.text(key, None if key in required else "", missing="a file in PEM format, relative to this file")
-        for key in ("certificate", "key", "authority")
+        for key in ("certificate", "key", "authority", "crl")
     }
     table.finish()
     paths = {key: table.path(value) if value else "" for key, value in named.items()}
     try:
-        return kind(paths["certificate"], paths["key"], paths["authority"])
+        return kind(paths["certificate"], paths["key"], paths["authority"], paths["crl"])
     except ConfigError as error:
         table.refuse(error.field, named[error.field], error.rule)
 
@@ -891,6 +891,8 @@ client = "tcp:8001:interface=127.0.0.1"
 # certificate = "certificate.pem"
 # key = "key.pem"
 # authority = "authority.pem"
+# The certificates that the authority has revoked, such as those of removed members.
+# crl = "crl.pem"
 # Instead: members neither encrypt nor identify themselves, and everybody who reaches listen.peer controls the cluster.
 # insecure = false
 
@@ -899,6 +901,7 @@ client = "tcp:8001:interface=127.0.0.1"
 # certificate = "certificate.pem"
 # key = "key.pem"
 # authority = "clients.pem"
+# crl = "clients-crl.pem"
 
 # [advertise]
 # The "host:port" at which others reach this node. Required with join; otherwise this node's entry in members has it.

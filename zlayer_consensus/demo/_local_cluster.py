@@ -336,7 +336,7 @@ class LocalCluster:
 
     def _certificate_files(self, node_id: int) -> dict[str, str]:
         folder = os.path.join(os.path.abspath(self.certificates), f"node-{node_id}")
-        return {kind: os.path.join(folder, f"{kind}.pem") for kind in ("certificate", "key", "authority")}
+        return {kind: os.path.join(folder, f"{kind}.pem") for kind in ("certificate", "key", "authority", "crl")}
 
     def _write_config(self, node: LocalNode, cluster: str) -> None:
         ports = [address.rpartition(":")[2] for address in (node.peer_address, node.client_address)]

@@ -4,6 +4,10 @@
     whom a certificate belongs to, and whether its holder may speak for a member: one check for every transport.
 ``_credentials``
     certificate, key and authority, read from files that may be replaced while the node runs.
+``_chains``
+    which chain of certificates OpenSSL builds, how long it is valid, and whether a handshake with it succeeds.
+``_revocation``
+    revocation lists, and the connections that they end: one check for every transport.
 ``_connection``
     one connection, on either side: its handshake, and why it has failed.
 ``_listener``

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import stat
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
@@ -21,14 +23,19 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from ..errors import ConfigError
+from ._chains import read_certificates
 from ._files import read_file
 from ._identity import MEMBER_URI, member_of
+from ._revocation import read_lists
 
 __all__ = ["Authority"]
 
 CERTIFICATE: Final = "certificate.pem"
 KEY: Final = "key.pem"
 AUTHORITY: Final = "authority.pem"
+CRL: Final = "crl.pem"
+_ISSUED: Final = "issued"
+"""The folder in which an authority keeps a copy of each certificate, to be able to revoke it."""
 YEAR: Final = timedelta(days=365)
 _SLOW_CLOCKS: Final = timedelta(hours=1)
 """Certificates are valid from a little earlier on, for machines whose clocks are behind."""
@@ -40,7 +47,9 @@ _MAX_COMMON_NAME = 64
 
 
 class Authority:
-    """An authority for certificates. It keeps its own certificate and key in ``authority``, a folder of its directory.
+    """An authority for certificates. It keeps its own files in ``authority``, a folder of its directory.
+
+    These are its certificate and key, its revocation list, and a copy of each certificate that it has issued.
 
     :param directory: is created if it does not exist.
     :param create: whether to make a new authority if there is no such folder.
@@ -49,7 +58,7 @@ class Authority:
 
     def __init__(self, directory: str, *, create: bool = True) -> None:
         self._directory = directory
-        folder = os.path.join(directory, "authority")
+        folder = self._folder = os.path.join(directory, "authority")
         if not os.path.exists(folder):
             if not create:
                 rule = "does not exist; name the directory that has the authority of the cluster's certificates"
@@ -59,6 +68,8 @@ class Authority:
             mark = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()
             subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"zconsensus authority {mark}")])
             certificate = _sign(subject, key, subject, key, 10 * YEAR, _of_authority(key))
+            os.makedirs(os.path.join(folder, _ISSUED))
+            _replace(os.path.join(folder, CRL), _sign_list(certificate, key, []).public_bytes(Encoding.PEM))
             _write(folder, certificate, key)
         try:
             with open(os.path.join(folder, CERTIFICATE), "rb") as file:
@@ -69,6 +80,7 @@ class Authority:
             raise ConfigError("authority", folder, f"cannot be used: {error.filename}: {error.strerror}") from None
         except (ValueError, TypeError):
             raise ConfigError("authority", folder, "cannot be used: a file in it is damaged") from None
+        self._revoked = read_lists(os.path.join(folder, CRL))[0]
 
     def issue(
         self, members: Mapping[str, Sequence[str]], clients: Iterable[str] = (), lifetime: timedelta = YEAR
@@ -76,8 +88,9 @@ class Authority:
         """Make or renew certificates for members and clients; return a folder for each of them, which has its name.
 
         The folder has everything that the member or client needs: ``certificate.pem``, ``key.pem``, which only its
-        owner can read, and the authority's certificate, ``authority.pem``. A new certificate for the key that is there
-        replaces the one before in one step, so a node may use the folder meanwhile. Other files stay as they are.
+        owner can read, the authority's certificate, ``authority.pem``, and its revocation list, ``crl.pem``. A new
+        certificate for the key that is there replaces the one before in one step, so a node may use the folder
+        meanwhile. A key that was revoked is replaced. Other files stay as they are.
 
         :param members: for each member's name the host names and IP addresses at which clients reach it. If there are
             none, a renewed certificate keeps those that it has.
@@ -99,12 +112,64 @@ class Authority:
             made.append((name, [(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), False)], self._key_of(name)))
         return [self._issue(name, lifetime, extensions, key) for name, extensions, key in made]
 
+    def revoke(self, names: Iterable[str], lifetime: timedelta = YEAR) -> list[str]:
+        """Revoke all certificates that were issued for these members or clients, and all others with the same keys.
+
+        ``crl.pem`` is updated in all folders. Each name that has lost its certificate gets a new key and certificate,
+        if its folder still exists.
+
+        :param lifetime: of the new certificates.
+        :return: the folders with a new key.
+        :raises ConfigError: if this authority has issued no certificate for a name. Nothing was changed then.
+        """
+        issued, names = self._issued(), set(names)
+        for name in names - set(map(_name_in, issued)):
+            raise ConfigError("name", name, f"has never had a certificate from the authority in {self._folder}")
+        keys = [each.public_key() for each in issued if _name_in(each) in names]
+        revoked = [each for each in issued if each.public_key() in keys]
+        now = datetime.now(UTC)
+        entries = list(self._revoked) + [
+            x509.RevokedCertificateBuilder().serial_number(each.serial_number).revocation_date(now).build()
+            for each in revoked
+            if not self._is_revoked(each)
+        ]
+        self._revoked = _sign_list(self._certificate, self._key, entries)
+        _replace(os.path.join(self._folder, CRL), self._revoked.public_bytes(Encoding.PEM))
+        in_use = {name for name in map(_name_in, issued) if os.path.exists(self._path(name, CERTIFICATE))}
+        for name in in_use:
+            self._copy_list(name)
+        is_member = {_name_in(each): bool(member_of(each)) for each in revoked if _name_in(each) in in_use}
+        members: dict[str, list[str]] = {name: [] for name in sorted(is_member) if is_member[name]}
+        return self.issue(members, sorted(is_member.keys() - members), lifetime)
+
+    def _path(self, name: str, file: str) -> str:
+        return os.path.join(self._directory, name, file)
+
+    def _issued(self) -> list[x509.Certificate]:
+        """Return all certificates that this authority has issued, oldest first."""
+        folder = os.path.join(self._folder, _ISSUED)
+        paths = [os.path.join(folder, file) for file in os.listdir(folder) if file.endswith(".pem")]
+        return sorted(
+            (read_certificates("authority", path)[0] for path in paths), key=lambda each: each.not_valid_before_utc
+        )
+
+    def _is_revoked(self, certificate: x509.Certificate) -> bool:
+        return self._revoked.get_revoked_certificate_by_serial_number(certificate.serial_number) is not None
+
+    def _copy_list(self, name: str) -> None:
+        """Put the revocation list into a folder, beside those of other authorities that are there."""
+        path = self._path(name, CRL)
+        present = read_lists(path) if os.path.exists(path) else []
+        if self._revoked not in present:
+            lists = [*(each for each in present if each.issuer != self._revoked.issuer), self._revoked]
+            _replace(path, b"".join(each.public_bytes(Encoding.PEM) for each in lists))
+
     def _present(self, name: str, member: str) -> x509.Certificate | None:
         """Return the certificate that is to be renewed, if there is one.
 
         :param member: the member that it has to belong to; empty for a client's.
         """
-        path = os.path.join(self._directory, name, CERTIFICATE)
+        path = self._path(name, CERTIFICATE)
         if not os.path.exists(path):
             return None
         try:
@@ -116,14 +181,17 @@ class Authority:
         return present
 
     def _key_of(self, name: str) -> Any:
-        """Return the key that is there, or a new one."""
-        path = os.path.join(self._directory, name, KEY)
-        if not os.path.exists(path):
-            return ec.generate_private_key(ec.SECP256R1())
-        try:
-            return load_pem_private_key(read_file("key", path), None)
-        except (ValueError, TypeError):
-            raise ConfigError("key", path, "is damaged; delete it to get a new one") from None
+        """Return the key that is there, unless it was revoked; or else a new one."""
+        path = self._path(name, KEY)
+        if os.path.exists(path):
+            try:
+                key = load_pem_private_key(read_file("key", path), None)
+            except (ValueError, TypeError):
+                raise ConfigError("key", path, "is damaged; delete it to get a new one") from None
+            revoked = filter(self._is_revoked, self._issued()) if len(self._revoked) else ()
+            if all(each.public_key() != key.public_key() for each in revoked):
+                return key
+        return ec.generate_private_key(ec.SECP256R1())
 
     def _issue(self, name: str, lifetime: timedelta, extensions: _Extensions, key: Any) -> str:
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -135,7 +203,12 @@ class Authority:
         ]
         issuer = self._certificate.subject
         certificate = _sign(subject, key, issuer, self._key, min(lifetime, left), [*general, *extensions])
+        # First the copy: a certificate without one could not be revoked.
+        copy = os.path.join(self._folder, _ISSUED, f"{certificate.serial_number:x}.pem")
+        _replace(copy, certificate.public_bytes(Encoding.PEM))
         folder = os.path.join(self._directory, name)
+        os.makedirs(folder, exist_ok=True)
+        self._copy_list(name)
         _write(folder, certificate, key, self._certificate)
         return folder
 
@@ -146,6 +219,11 @@ def _of_authority(key: ec.EllipticCurvePrivateKey) -> _Extensions:
         (_usage(key_cert_sign=True, crl_sign=True), True),
         (x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False),
     ]
+
+
+def _name_in(certificate: x509.Certificate) -> str:
+    """Return the name of the member or client for which :class:`Authority` has issued a certificate."""
+    return member_of(certificate) or str(certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
 
 
 def _hosts(certificate: x509.Certificate | None) -> list[str]:
@@ -205,6 +283,22 @@ def _sign(
     return builder.sign(issuer_key, hashes.SHA256())
 
 
+def _sign_list(
+    authority: x509.Certificate, key: Any, entries: list[x509.RevokedCertificate]
+) -> x509.CertificateRevocationList:
+    """Return a revocation list that is up to date for as long as its authority is valid."""
+    now = datetime.now(UTC)
+    builder = (
+        x509.CertificateRevocationListBuilder(revoked_certificates=entries)
+        .issuer_name(authority.subject)
+        .last_update(now - _SLOW_CLOCKS)
+        .next_update(max(now, authority.not_valid_after_utc))
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), False)
+        .add_extension(x509.CRLNumber(len(entries)), False)  # it only has to grow
+    )
+    return builder.sign(key, hashes.SHA256())
+
+
 def _write(
     folder: str,
     certificate: x509.Certificate,
@@ -213,12 +307,18 @@ def _write(
 ) -> None:
     """Write the files of a folder, the certificate last: a node that uses the folder takes it up.
 
-    The key stays as it is if there is one. An authority is added to those that are there, which others may still need.
+    The file of the key stays as it is if it has this key. An authority is added to those that are there, which others
+    may still need.
     """
-    os.makedirs(folder, exist_ok=True)
     place = os.path.join(folder, KEY)
+    pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     if not os.path.exists(place):
-        _replace(place, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), 0o600)
+        _replace(place, pem, 0o600)
+    elif load_pem_private_key(read_file("key", place), None).public_key() != key.public_key():
+        before = os.stat(place)  # a node that uses the folder must be able to read the new key, too
+        _replace(place, pem, stat.S_IMODE(before.st_mode))
+        with suppress(PermissionError):
+            os.chown(place, before.st_uid, before.st_gid)
     if authority is not None:
         place, added = os.path.join(folder, AUTHORITY), authority.public_bytes(Encoding.PEM)
         known = read_file("authority", place) if os.path.exists(place) else b""

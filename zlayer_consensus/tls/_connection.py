@@ -35,8 +35,8 @@ _ALERTS: Final = {
     "unknown ca": "it does not trust the authority of the certificate that it got",
     "certificate expired": "it says that the certificate that it got has expired",
     "certificate required": "it requires a certificate, and has got none",
-    # OpenSSL has no alert for it: see _check.
-    "internal error": "it expected another name in the certificate that it got",
+    # pyOpenSSL cannot choose the alert when our own check refuses a certificate.
+    "internal error": "the certificate that it got is revoked there, or it expected another name in it",
 }
 """The same for the other side's reasons."""
 
@@ -90,6 +90,7 @@ class TlsConnection(SSL.Connection):
         """The member at the other end, once its certificate is checked."""
         self.on_data: Callable[[int], object] | None = None
         """Called with the number of decrypted bytes, before the protocol gets them."""
+        self._protocol: TLSMemoryBIOProtocol | None = None
         self._deadline: IDelayedCall | None = None
         self._waiting: list[Deferred[None]] = []
         self._problem: Exception | None = None
@@ -99,7 +100,13 @@ class TlsConnection(SSL.Connection):
 
     def attach(self, protocol: TLSMemoryBIOProtocol, reactor: IReactorTime) -> None:
         """Name the protocol that uses this connection. It is aborted unless the handshake ends in time."""
-        self._deadline = reactor.callLater(_HANDSHAKE_SECONDS, protocol.abortConnection)
+        self._protocol = protocol
+        self._deadline = reactor.callLater(_HANDSHAKE_SECONDS, self.abort)
+
+    def abort(self) -> None:
+        """End the connection at once, if it is still open. The protocol gets no more data."""
+        if self._protocol is not None and self._protocol.connected:
+            self._protocol.abortConnection()
 
     def secured(self) -> Deferred[None]:
         """Wait until the handshake is complete; see the function of this name."""

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import attrs
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from OpenSSL import SSL, crypto
 from service_identity import CertificateError, VerificationError
@@ -19,46 +20,50 @@ from twisted.logger import Logger, LogLevel
 
 from ..admission import RefusalLog
 from ..errors import ConfigError
-from ._connection import HandshakeFailed, TlsConnection, wrap_endpoint
-from ._files import read_file, read_secret, stamp_of
+from ._chains import (
+    first_to_expire,
+    handshake_problem,
+    is_issued_by,
+    read_certificates,
+    refusal,
+    relevant_authorities,
+    trust,
+    verified_path,
+)
+from ._connection import HandshakeFailed, TlsConnection, tls_reason, wrap_endpoint
+from ._files import WatchedFiles, read_secret
 from ._identity import MEMBER_URI, describe, member_of, speaks_for
 from ._listener import TlsListener
+from ._revocation import Revocations
 
 __all__ = ["ClientTls", "ListenerTls", "PeerTls"]
 
 _log = Logger("zlayer_consensus.tls")
+
+_Certificates = Sequence[x509.Certificate]
 
 _SOON: Final = timedelta(days=30)
 _DAY: Final = timedelta(days=1)
 _TLS_1_2_CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20"
 """TLS 1.3 has its own list, all of which are good."""
 
-_CODES = SSL.X509VerificationCodes
-_DISTRUST: Final = {
-    _CODES.ERR_CERT_HAS_EXPIRED: "has expired",
-    _CODES.ERR_CERT_NOT_YET_VALID: "is not valid yet; compare the clocks of both machines",
-    _CODES.ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY: "comes from an authority that is not trusted here",
-    _CODES.ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE: "comes from an authority that is not trusted here",
-    _CODES.ERR_DEPTH_ZERO_SELF_SIGNED_CERT: "is signed by itself, not by an authority that is trusted here",
-    _CODES.ERR_SELF_SIGNED_CERT_IN_CHAIN: "is none of those that are trusted here",
-    _CODES.ERR_INVALID_PURPOSE: "is not meant for this side of a connection",
-}
-
 
 class ListenerTls:
     """TLS for a listener, with files that may be replaced while it is in use.
 
-    All files are in PEM format. Connections use at least TLS 1.2. Their certificates are checked once, when they are
-    established.
+    All files are in PEM format. Connections use at least TLS 1.2. Their certificates are checked when they are
+    established, and again whenever the revocation list changes. Files are used only if a handshake with them succeeds
+    in memory; a certificate that has expired is accepted at first, with a :attr:`warning`.
 
     :param certificate: path of the certificate, which may be followed by intermediate ones.
     :param key: path of its private key, without a passphrase, and not accessible to all users of the machine.
     :param authority: path of the certificates of one or more authorities. Callers then need a certificate from one of
         them. If it is empty, callers need none.
+    :param crl: path of the certificate revocation lists of these authorities; empty if there are none.
     :param with_key: False to read the certificates only, for :meth:`for_callers`. Connections then fail.
     :param now: returns seconds since 1970, to find out what ends soon.
     :param seconds: returns monotonic seconds, to limit the rate of log lines.
-    :raises ConfigError: if a file cannot be used. Its field is ``certificate``, ``key`` or ``authority``.
+    :raises ConfigError: if a file cannot be used. Its field is ``certificate``, ``key``, ``authority`` or ``crl``.
     """
 
     callers = "clients"
@@ -69,31 +74,53 @@ class ListenerTls:
         certificate: str,
         key: str,
         authority: str = "",
+        crl: str = "",
         *,
         with_key: bool = True,
         now: Callable[[], float] = time.time,
         seconds: Callable[[], float] = time.monotonic,
     ) -> None:
+        if crl and not authority:
+            raise ConfigError("crl", crl, "needs an authority; without one, nobody is asked for a certificate")
         self.certificate = certificate
         self.key = key
         self.authority = authority
+        self.crl = crl
         self._with_key = with_key
-        self.problem = ""
-        """Why the present files are not in use but the ones before; empty if they are."""
         self._now = now
         self._refusals = RefusalLog(_log, seconds)
-        self._stamps = self._stamps_now()
-        self._doubted: object = None
-        """The stamps of files that could not be used when they were last looked at."""
         self._warned: datetime | None = None
-        self._loaded = self._load()
+        self._files = WatchedFiles((certificate, key, authority), self._load)
+        # Each is reloaded by itself: a bad certificate must not delay a revocation, nor a bad list a renewal.
+        self._revocations = Revocations(
+            crl, lambda: [*self._loaded.authorities, *self._loaded.chain[1:]], (certificate, authority)
+        )
+        if with_key:
+            self._refuse_revoked(self._loaded)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.certificate!r})"
 
     @property
+    def _loaded(self) -> _Loaded:
+        return self._files.content
+
+    @property
+    def problem(self) -> str:
+        """What is wrong with the files: new ones cannot be used, or the certificate in use is revoked; or empty."""
+        problems = [f"the certificate in use is revoked by {self.crl}"] if self._is_revoked(self._loaded) else []
+        if unusable := "; ".join(filter(None, (self._files.problem, self._revocations.problem))):
+            problems.append(f"{unusable}. Such files are not used; those before stay in use until a restart")
+        return "; ".join(problems)
+
+    @property
+    def revoked(self) -> int | None:
+        """How many certificates the revocation list in use has; None without a list."""
+        return self._revocations.count if self.crl else None
+
+    @property
     def ends(self) -> datetime:
-        """When the certificate ends, or the authority if that is sooner."""
+        """When the certificate expires, or one that it or the callers' certificates depend on, if that is sooner."""
         return self._loaded.ends
 
     @property
@@ -111,31 +138,43 @@ class ListenerTls:
             doubt = f"ends in {(ends - now).days} days, on {ends:%Y-%m-%d}"
         else:
             return ""
-        return (
-            f"The certificate for {self.callers} in {self.certificate}, or its authority, {doubt}. Replace the file; "
-            "a restart is not necessary"
-        )
+        whose = f"{self.certificate}, or its authority,"
+        if (first := self._loaded.first_to_expire) != self._loaded.chain[0] and ends - now < _SOON:
+            whose = f"{self.certificate} depends on the authority {describe(first)}, which"
+        return f"The certificate for {self.callers} in {whose} {doubt}. Replace the file; a restart is not necessary"
 
     def names(self, host: str) -> bool:
         """Return whether the certificate is valid for a server with this host name or IP address."""
         return _names(self._loaded.chain[0], host)
 
-    def for_callers(self, authority: str) -> ClientTls:
+    def for_callers(self, authority: str, crl: str = "") -> ClientTls:
         """Return the TLS with which programs on this machine call the listener.
 
         :param authority: path of the authorities to trust if the listener's certificate comes from one of them.
+        :param crl: path of their revocation lists.
         """
-        trusted = authority if _is_issued_by(self._loaded.chain, _certificates("authority", authority)) else ""
-        return ClientTls(trusted, self.certificate, self.key) if self.authority else ClientTls(trusted)
+        if not (authority and is_issued_by(self._loaded.chain, read_certificates("authority", authority))):
+            authority = crl = ""
+        return (
+            ClientTls(authority, self.certificate, self.key, crl) if self.authority else ClientTls(authority, crl=crl)
+        )
 
     def refresh(self) -> str:
-        """Use changed files for new connections, and warn if the certificate ends soon. Call this every few seconds.
+        """Take up changed files, and warn if the certificate expires soon. Call this every few seconds.
 
-        If the files are incomplete, do not fit together or are not valid now, the ones before stay in use.
+        New connections use a new certificate. Open connections end if the other side's certificate is now revoked. If
+        files cannot be used, or are not valid now, the ones before stay in use.
+
+        :return: :attr:`problem`, which is logged when it changes.
         """
-        stamps = self._stamps_now()
-        if stamps != self._stamps or self.problem:
-            self._replace(stamps)
+        problem, before = self.problem, self._loaded
+        if self._files.refresh(self._check_replacement):
+            self._replaced(before)
+        if self._revocations.refresh():
+            text = "{path} is in force for {callers} from now on; it revokes {count} certificates"
+            _log.info(text, path=self.crl, callers=self.callers, count=self.revoked)
+        if self.problem not in ("", problem):
+            _log.warn("Correct the TLS files for {callers}: {problem}", callers=self.callers, problem=self.problem)
         now = self._time()
         if (self._warned is None or now - self._warned >= _DAY) and (warning := self.warning):
             self._warned = now
@@ -157,50 +196,55 @@ class ListenerTls:
 
     def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
         """Refuse the other side's certificate with a readable reason. OpenSSL calls this for each one in the chain."""
-        return _trusted(certificate, error, depth, ok)
+        _verify(self._revocations, connection, certificate, error, depth, ok)
+        return True
 
     def _load(self) -> _Loaded:
-        """Read all files.
+        """Read all files, and try them.
 
         :raises ConfigError: if a file cannot be used.
         """
-        chain = _certificates("certificate", self.certificate)
-        authorities = _certificates("authority", self.authority) if self.authority else []
-        ends = min(each.not_valid_after_utc for each in chain)
+        chain = read_certificates("certificate", self.certificate)
+        authorities = read_certificates("authority", self.authority) if self.authority else []
+        context = _context(chain, self.certificate, self.key) if self._with_key else _context()
         if authorities:
-            ends = min(ends, max(each.not_valid_after_utc for each in authorities))
-        begins = max(each.not_valid_before_utc for each in chain)
-        if self._with_key:
-            context = _context(chain, _private_key(self.key, chain[0], self.certificate))
-        else:
-            context = _context([], None)
-        if authorities:
-            store = context.get_cert_store()
-            assert store is not None
-            _trust(store, authorities)
+            trust(context.get_cert_store(), authorities)
             context.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, self._check)
-        return _Loaded(chain, authorities, begins, ends, context)
+        path, others = self._dependencies(chain, authorities)
+        if self._with_key and (problem := self._handshake_problem(context, path)):
+            raise ConfigError("certificate", self.certificate, f"fails in a handshake: {problem}")
+        begins = max(each.not_valid_before_utc for each in path)
+        return _Loaded(chain, authorities, path, begins, first_to_expire([*path, *others]), context)
 
-    def _replace(self, stamps: object) -> None:
-        now, before = self._time(), self._loaded
-        try:
-            loaded = self._load()
-            invalid = loaded.invalid(now)
-            if invalid and not before.invalid(now):
-                raise ConfigError("certificate", self.certificate, invalid)
-        except ConfigError as error:
-            # Files are replaced one after the other, so they get a second look before anybody is told.
-            if stamps == self._doubted and self.problem != str(error):
-                self.problem = str(error)
-                _log.warn(
-                    "The new TLS files for {callers} are not used, those before stay in use until a restart: {error}",
-                    callers=self.callers,
-                    error=error,
-                )
-            self._doubted = stamps
-            return
-        self._loaded, self._stamps, self._doubted, self._warned = loaded, stamps, None, None
-        self.problem = ""
+    def _dependencies(self, chain: _Certificates, authorities: _Certificates) -> tuple[_Certificates, _Certificates]:
+        """Return the path by which callers verify the certificate, and the other certificates that they depend on."""
+        # Whom clients trust is not known here, nor which of the authorities has issued their certificates.
+        now = self._time()
+        path = verified_path(chain, authorities, now) if is_issued_by(chain, authorities) else chain
+        return path, relevant_authorities(authorities, now)
+
+    def _handshake_problem(self, context: SSL.Context, path: _Certificates) -> str:
+        client = _context()
+        trust(client.get_cert_store(), path)
+        return handshake_problem(context, client, mutual=False)
+
+    def _check_replacement(self, loaded: _Loaded) -> None:
+        now = self._time()
+        if (invalid := loaded.invalid(now)) and not self._loaded.invalid(now):
+            raise ConfigError("certificate", self.certificate, f"it, or an authority that it depends on, {invalid}")
+        self._refuse_revoked(loaded)
+
+    def _refuse_revoked(self, loaded: _Loaded) -> None:
+        if self._is_revoked(loaded):
+            raise ConfigError(
+                "certificate", self.certificate, f"is revoked by {self.crl}; get a new one, with a new key"
+            )
+
+    def _is_revoked(self, loaded: _Loaded) -> bool:
+        return any(map(self._revocations.revokes, loaded.path))
+
+    def _replaced(self, before: _Loaded) -> None:
+        self._warned = None
         _log.info(
             "New connections of {callers} use the certificate in {path} from now on; it ends on {ends:%Y-%m-%d}",
             callers=self.callers,
@@ -211,24 +255,20 @@ class ListenerTls:
     def _time(self) -> datetime:
         return datetime.fromtimestamp(self._now(), UTC)
 
-    def _stamps_now(self) -> object:
-        """Return what changes whenever one of the files does."""
-        return [stamp_of(path) for path in (self.certificate, self.key, self.authority) if path]
-
 
 class PeerTls(ListenerTls):
     """TLS between members, for both sides. Each of them shows a member's certificate; see :func:`speaks_for`.
 
-    :param certificate, key, authority: as for :class:`ListenerTls`. The certificate is that of this node itself, and
-        the authority is required.
+    :param certificate, key, authority, crl: as for :class:`ListenerTls`. The certificate is that of this node itself,
+        and has to work for both sides. The authority is required.
     """
 
     callers = "members"
 
-    def __init__(self, certificate: str, key: str, authority: str, **options: Any) -> None:
+    def __init__(self, certificate: str, key: str, authority: str, crl: str = "", **options: Any) -> None:
         self.name = ""
         """The name of this node in its certificate."""
-        super().__init__(certificate, key, authority, **options)
+        super().__init__(certificate, key, authority, crl, **options)
         self.name = member_of(self._loaded.chain[0])
 
     def connect(self, endpoint: IStreamClientEndpoint, name: str, reactor: IReactorTime) -> IStreamClientEndpoint:
@@ -240,10 +280,9 @@ class PeerTls(ListenerTls):
         return wrap_endpoint(lambda: TlsConnection(self._loaded.context, name), endpoint, reactor)
 
     def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
-        super()._check(connection, certificate, error, depth, ok)
+        found = _verify(self._revocations, connection, certificate, error, depth, ok)
         if depth == 0:
             assert isinstance(connection, TlsConnection)
-            found = certificate.to_cryptography()
             connection.certified = member_of(found)
             if not connection.certified:
                 raise HandshakeFailed(f"the certificate of {describe(found)} is not a member's")
@@ -251,24 +290,27 @@ class PeerTls(ListenerTls):
                 raise HandshakeFailed(f"{describe(found)} answers there, not {connection.wanted}")
         return True
 
-    def _load(self) -> _Loaded:
-        loaded = super()._load()
-        name = member_of(loaded.chain[0])
+    def _dependencies(self, chain: _Certificates, authorities: _Certificates) -> tuple[_Certificates, _Certificates]:
+        """Verify the certificate as the other members will. Each of them watches the expiry of its own path."""
+        name = member_of(chain[0])
         if not name:
             rule = f"is not a member's: it needs the URI {MEMBER_URI}NAME as a subject alternative name"
             raise ConfigError("certificate", self.certificate, rule)
         if self.name not in ("", name):
             raise ConfigError("certificate", self.certificate, f"belongs to {name}, and this node is {self.name}")
-        if not _is_issued_by(loaded.chain, loaded.authorities):
-            rule = f"comes from none of the authorities in {self.authority}, so that other members would refuse it"
-            raise ConfigError("certificate", self.certificate, rule)
-        return loaded
+        try:
+            return verified_path(chain, authorities, self._time()), []
+        except crypto.X509StoreContextError as error:
+            rule = f"is not valid for the authorities in {self.authority}, so other members would refuse it: {error}"
+            raise ConfigError("certificate", self.certificate, rule) from None
 
-    def _replace(self, stamps: object) -> None:
-        before = self._loaded
-        super()._replace(stamps)
+    def _handshake_problem(self, context: SSL.Context, path: _Certificates) -> str:
+        return handshake_problem(context, context, mutual=True)
+
+    def _replaced(self, before: _Loaded) -> None:
+        super()._replaced(before)
         loaded = self._loaded
-        if _is_issued_by(loaded.chain, before.authorities) and _is_issued_by(before.chain, loaded.authorities):
+        if is_issued_by(loaded.chain, before.authorities) and is_issued_by(before.chain, loaded.authorities):
             return
         # Connections that are open go on, so that a mistake would show only at the next restart of a member.
         _log.warn(
@@ -285,16 +327,19 @@ class ClientTls:
     :param authority: path of the certificates of one or more authorities, from which the nodes' certificates have to
         come; empty for the authorities that the system trusts.
     :param certificate, key: paths of the client's own certificate and of its private key, if the nodes ask for one.
-    :raises ConfigError: if a file cannot be used. Its field is ``authority``, ``certificate`` or ``key``.
+    :param crl: path of the certificate revocation lists of the authorities; empty if there are none.
+    :raises ConfigError: if a file cannot be used. Its field is ``authority``, ``certificate``, ``key`` or ``crl``.
     """
 
-    def __init__(self, authority: str = "", certificate: str = "", key: str = "") -> None:
+    def __init__(self, authority: str = "", certificate: str = "", key: str = "", crl: str = "") -> None:
         if bool(certificate) != bool(key):
             raise ConfigError("certificate", certificate, "needs a key, and a key needs a certificate")
-        self.files = authority, certificate, key
-        """The paths of authority, certificate and key."""
-        self._stamps = self._stamps_now()
-        self._context = self._load()
+        if crl and not authority:
+            raise ConfigError("crl", crl, "needs the authority that has signed it")
+        self.files = authority, certificate, key, crl
+        """The paths of authority, certificate, key and revocation list."""
+        self._context = WatchedFiles((authority, certificate, key), self._load)
+        self._revocations = Revocations(crl, lambda: read_certificates("authority", authority), [authority])
 
     def connect(self, endpoint: IStreamClientEndpoint, host: str, reactor: IReactorTime) -> IStreamClientEndpoint:
         """Return an endpoint for TLS connections through ``endpoint`` to a host.
@@ -304,67 +349,66 @@ class ClientTls:
         """
 
         def begin() -> TlsConnection:
-            self._refresh()
-            connection = TlsConnection(self._context, host)
+            self._context.refresh()
+            self._revocations.refresh()
+            connection = TlsConnection(self._context.content, host)
             if not _is_numeric(host):
                 connection.set_tlsext_host_name(host.encode("idna"))
             return connection
 
         return wrap_endpoint(begin, endpoint, reactor)
 
-    def _refresh(self) -> None:
-        """Read files that have changed. If they cannot be used, those before stay in use."""
-        stamps = self._stamps_now()
-        if stamps != self._stamps:
-            try:
-                self._context = self._load()
-            except ConfigError:
-                return  # files are replaced one after the other; the next connection looks again
-            self._stamps = stamps
-
-    def _stamps_now(self) -> object:
-        return [stamp_of(path) for path in self.files if path]
-
     def _load(self) -> SSL.Context:
-        authority, certificate, key = self.files
-        chain = _certificates("certificate", certificate) if certificate else []
-        context = _context(chain, _private_key(key, chain[0], certificate) if chain else None)
+        authority, certificate, key, _ = self.files
+        context = _context(read_certificates("certificate", certificate), certificate, key) if key else _context()
         if authority:
-            store = context.get_cert_store()
-            assert store is not None
-            _trust(store, _certificates("authority", authority))
+            trust(context.get_cert_store(), read_certificates("authority", authority))
         else:
             context.set_default_verify_paths()
         context.set_verify(SSL.VERIFY_PEER, self._check)
         return context
 
-    @staticmethod
-    def _check(connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
-        _trusted(certificate, error, depth, ok)
+    def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
+        found = _verify(self._revocations, connection, certificate, error, depth, ok)
         assert isinstance(connection, TlsConnection)
-        if depth == 0 and not _names(found := certificate.to_cryptography(), connection.wanted):
+        if depth == 0 and not _names(found, connection.wanted):
             raise HandshakeFailed(f"the certificate of {describe(found)} is not for {connection.wanted}")
         return True
 
 
 @attrs.frozen
 class _Loaded:
-    """The content of the files."""
+    """The content of a listener's files.
 
-    chain: list[x509.Certificate]
-    authorities: list[x509.Certificate]
+    :param path: the certificates by which callers verify the listener's, beginning with that one.
+    :param begins: from when on connections succeed.
+    :param first_to_expire: of the path, and of the authorities that callers may depend on.
+    """
+
+    chain: _Certificates
+    authorities: _Certificates
+    path: _Certificates
     begins: datetime
-    ends: datetime
+    first_to_expire: x509.Certificate
     context: SSL.Context
 
+    @property
+    def ends(self) -> datetime:
+        """When connections begin to fail."""
+        return self.first_to_expire.not_valid_after_utc
+
     def invalid(self, now: datetime) -> str:
-        """Return why nobody accepts the certificate at this time, as a clause; empty if it is valid."""
+        """Return why connections fail at this time, as a clause; empty if they do not."""
         if now < self.begins:
             return f"is not valid before {self.begins:%Y-%m-%d %H:%M} UTC, if the clock of this machine is right"
         return f"ended on {self.ends:%Y-%m-%d}" if now >= self.ends else ""
 
 
-def _context(chain: Sequence[x509.Certificate], key: Any) -> SSL.Context:
+def _context(chain: _Certificates = (), certificate_path: str = "", key_path: str = "") -> SSL.Context:
+    """Return a context, which shows this chain to the other side if there is one.
+
+    :raises ConfigError: if the key cannot be used, or OpenSSL refuses the chain.
+    """
     context = SSL.Context(SSL.TLS_METHOD)
     context.set_min_proto_version(SSL.TLS1_2_VERSION)
     context.set_cipher_list(_TLS_1_2_CIPHERS)
@@ -375,22 +419,32 @@ def _context(chain: Sequence[x509.Certificate], key: Any) -> SSL.Context:
     context.set_session_cache_mode(SSL.SESS_CACHE_OFF)
     context.set_mode(SSL.MODE_RELEASE_BUFFERS)
     if chain:
-        context.use_certificate(chain[0])
-        for each in chain[1:]:
-            context.add_extra_chain_cert(each)
-        context.use_privatekey(key)
+        key = _private_key(key_path, chain[0], certificate_path)
+        try:
+            context.use_certificate(chain[0])
+            for each in chain[1:]:
+                context.add_extra_chain_cert(each)
+            context.use_privatekey(key)
+        except (SSL.Error, TypeError) as error:  # the second for a type of key that cannot sign
+            reason = tls_reason(error) if isinstance(error, SSL.Error) else str(error)
+            raise ConfigError("certificate", certificate_path, f"is refused by OpenSSL: {reason}") from None
     return context
 
 
 def _private_key(path: str, certificate: x509.Certificate, certificate_path: str) -> Any:
     data = read_secret("key", path)
     try:
-        key = load_pem_private_key(data, None)
+        # Checking an RSA key would hold the event loop for up to half a second. A handshake shows whether it works.
+        key = load_pem_private_key(data, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise ConfigError("key", path, "has a passphrase, for which nobody can be asked") from None
     except Exception:  # cryptography has several errors for it, and their texts may quote the file
         raise ConfigError("key", path, "is not a private key in PEM format") from None
-    if key.public_key() != certificate.public_key():
+    try:
+        fits = key.public_key() == certificate.public_key()
+    except (ValueError, UnsupportedAlgorithm):
+        fits = False
+    if not fits:
         name = member_of(certificate)
         rule = (
             f"does not belong to the certificate in {certificate_path}; make a pair with zconsensus certs DIRECTORY "
@@ -400,13 +454,22 @@ def _private_key(path: str, certificate: x509.Certificate, certificate_path: str
     return key
 
 
-def _trusted(certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
-    """Refuse a certificate that OpenSSL finds invalid, with a readable reason."""
-    if not ok:
-        reason = _DISTRUST.get(error, f"is not valid (OpenSSL's error {error})")
-        whose = f"{'its authority ' if depth else ''}{describe(certificate.to_cryptography())}"
-        raise HandshakeFailed(f"the certificate of {whose} {reason}")
-    return True
+def _verify(
+    revocations: Revocations, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int
+) -> x509.Certificate:
+    """Return a certificate of the other side, unless OpenSSL finds it invalid, or it is revoked.
+
+    :raises HandshakeFailed: then, with a readable reason.
+    """
+    assert isinstance(connection, TlsConnection)
+    try:
+        found = certificate.to_cryptography()
+        admitted = ok and revocations.admit(connection, found)
+    except (ValueError, x509.InvalidVersion):  # OpenSSL is more tolerant, and anybody can send one
+        raise HandshakeFailed("it has sent a malformed certificate") from None
+    if not admitted:
+        raise refusal(found, depth, "is revoked" if ok else error)
+    return found
 
 
 def _names(certificate: x509.Certificate, host: str) -> bool:
@@ -420,35 +483,3 @@ def _names(certificate: x509.Certificate, host: str) -> bool:
 
 def _is_numeric(host: str) -> bool:
     return isIPAddress(host) or isIPv6Address(host)
-
-
-def _trust(store: crypto.X509Store, authorities: Sequence[x509.Certificate]) -> None:
-    for each in authorities:
-        store.add_cert(crypto.X509.from_cryptography(each))
-    # An authority may itself have been certified by another one, which need not be trusted.
-    store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)
-
-
-def _is_issued_by(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> bool:
-    """Return whether a certificate comes from one of the authorities. It may have ended: that is said elsewhere."""
-    for at, certificate in enumerate(chain):
-        if any(_signed(certificate, each) for each in authorities):
-            return True
-        if at + 1 == len(chain) or not _signed(certificate, chain[at + 1]):
-            return False
-    return False
-
-
-def _signed(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
-    try:
-        certificate.verify_directly_issued_by(issuer)
-    except Exception:  # another name, key or signature; each has its own type
-        return False
-    return True
-
-
-def _certificates(field: str, path: str) -> list[x509.Certificate]:
-    try:
-        return x509.load_pem_x509_certificates(read_file(field, path))
-    except ValueError:
-        raise ConfigError(field, path, "has no certificate in PEM format") from None

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Final, Generic, TypeVar
 
 from ..errors import ConfigError
 
-__all__ = ["read_file", "read_secret", "stamp_of"]
+__all__ = ["WatchedFiles", "read_file", "read_secret", "stamp_of"]
+
+_T = TypeVar("_T")
 
 _LARGEST_FILE: Final = 1 << 20
 _OTHERS_MAY_ACCESS: Final = 0o006
@@ -36,9 +39,12 @@ def read_secret(field: str, path: str) -> bytes:
 def _read(field: str, path: str) -> tuple[bytes, int]:
     try:
         with open(path, "rb") as file:
-            return file.read(_LARGEST_FILE), os.fstat(file.fileno()).st_mode
+            data, mode = file.read(_LARGEST_FILE + 1), os.fstat(file.fileno()).st_mode
     except OSError as error:
         raise ConfigError(field, path, f"cannot be read: {error.strerror or error}") from None
+    if len(data) > _LARGEST_FILE:
+        raise ConfigError(field, path, "is larger than 1 MiB")
+    return data, mode
 
 
 def stamp_of(path: str) -> object:
@@ -48,3 +54,44 @@ def stamp_of(path: str) -> object:
     except OSError:
         return None
     return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+
+
+class WatchedFiles(Generic[_T]):
+    """The content of some files, as it was when it could last be used.
+
+    :param paths: the files; empty ones are ignored.
+    :param load: reads them, and raises ``ConfigError`` if they cannot be used. The constructor passes that on.
+    """
+
+    def __init__(self, paths: Iterable[str], load: Callable[[], _T]) -> None:
+        self._paths = [path for path in paths if path]
+        self._load = load
+        self._stamps = self._stamps_now()  # before the files are read, so that no change is missed
+        self._failed = False
+        self.problem = ""
+        """Why the present files are not in use; empty if they are."""
+        self.content = load()
+
+    def refresh(self, check: Callable[[_T], object] = lambda _content: None) -> bool:
+        """Read the files if they have changed, or could not be used the last time; return whether that succeeded.
+
+        :param check: raises ``ConfigError`` if new content must not replace the present one.
+        """
+        stamps = self._stamps_now()
+        if stamps == self._stamps and not self._failed:
+            return False
+        try:
+            content = self._load()
+            check(content)
+        except Exception as error:  # the libraries have many errors for bad content, and none must end the reloading
+            # Files are replaced one after the other, so only the second failure in a row is a problem.
+            if self._failed:
+                unforeseen = f"{', '.join(self._paths)} cannot be used: {type(error).__name__}: {error}"
+                self.problem = str(error) if isinstance(error, ConfigError) else unforeseen
+            self._failed = True
+            return False
+        self.content, self._stamps, self._failed, self.problem = content, stamps, False, ""
+        return True
+
+    def _stamps_now(self) -> object:
+        return [stamp_of(path) for path in self._paths]

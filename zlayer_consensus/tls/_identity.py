@@ -25,7 +25,7 @@ def member_of(certificate: x509.Certificate) -> str:
 
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, ValueError):
+    except (x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, ValueError, TypeError):
         return ""
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     members = [uri.removeprefix(MEMBER_URI) for uri in uris if uri.startswith(MEMBER_URI)]
@@ -49,6 +49,6 @@ def describe(certificate: x509.Certificate) -> str:
     """Return whom a certificate names, for log lines. The other side has chosen the text, so it is quoted and short."""
     try:
         name = member_of(certificate) or certificate.subject.rfc4514_string()
-    except ValueError:
+    except (ValueError, TypeError):
         name = "?"
     return json.dumps(name[:100])

@@ -377,7 +377,7 @@ def _backup(backups: ScheduledBackups | None) -> dict[str, Any] | None:
 
 
 def _certificate(tls: ListenerTls) -> dict[str, Any]:
-    return {"ends_ms": int(tls.ends.timestamp() * 1000), "problem": tls.problem or None}
+    return {"ends_ms": int(tls.ends.timestamp() * 1000), "revoked": tls.revoked, "problem": tls.problem or None}
 
 
 def _ms(seconds: float) -> float:

@@ -1,0 +1,321 @@
+"""Revocation lists: whom they keep out, which connections they end, and how ``Authority`` makes them."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+from OpenSSL import SSL, crypto
+from twisted.internet.defer import succeed
+from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.task import Clock
+from twisted.internet.testing import StringTransport
+from twisted.logger import capturedLogs, formatEvent
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.pki import Holder, issue, revocation_list, write
+from tests.kits.turns import turn
+from zlayer_consensus.errors import ConfigError
+from zlayer_consensus.tls import Authority, ClientTls, ListenerTls, PeerTls, secured
+
+
+class Link:
+    """A connection in memory, after its handshake."""
+
+    def __init__(self, caller: PeerTls | ClientTls, listener: ListenerTls) -> None:
+        clock: Any = Clock()
+        self.wires = StringTransport(), StringTransport()
+        self.ends: list[Any] = []
+        endpoint: Any = self
+        _ = caller.connect(endpoint, "localhost" if isinstance(caller, ClientTls) else "", clock).connect(
+            Factory.forProtocol(Protocol)
+        )
+        self.ends.append(listener.listen(Factory.forProtocol(Protocol), clock).buildProtocol(self.wires[1].getPeer()))
+        self.problems: list[str] = []
+        for end, wire in zip(self.ends, self.wires, strict=True):
+            end.makeConnection(wire)
+            _ = secured(end).addErrback(lambda failure: self.problems.append(failure.getErrorMessage()))
+        for side in (0, 1) * 3:
+            data = self.wires[side].value()
+            self.wires[side].clear()
+            if data:
+                self.ends[1 - side].dataReceived(data)
+            turn(clock)
+
+    def connect(self, factory: Any) -> Any:
+        self.ends.append(factory.buildProtocol(None))
+        return succeed(self.ends[0])
+
+    @property
+    def open(self) -> bool:
+        return not any(wire.disconnecting for wire in self.wires)
+
+
+class RevocationTests(SynchronousTestCase):
+    """Node 1 has a list, which is out of date. The others have none."""
+
+    def setUp(self) -> None:
+        self.directory = Path(self.mktemp())
+        self.root = issue("root", None)
+        self.one, self.two, self.three = (issue(f"node-{n}", self.root) for n in (1, 2, 3))
+        self.authorities = [self.root]
+        self.files = self.write(self.one)
+        self.crl = self.directory / "crl.pem"
+        self.revoke()
+        self.tls = PeerTls(*self.files, str(self.crl))
+
+    def write(self, *chain: Holder) -> tuple[str, str, str]:
+        return write(self.directory / chain[0].certificate.subject.rfc4514_string(), chain, self.authorities)
+
+    def peer(self, *chain: Holder) -> PeerTls:
+        return PeerTls(*self.write(*chain))
+
+    def revoke(self, *holders: Holder) -> None:
+        self.crl.write_bytes(revocation_list(self.root, holders))
+
+    def links(self, *chain: Holder) -> list[Link]:
+        """Connect in both directions."""
+        other = self.peer(*chain)
+        return [Link(other, self.tls), Link(self.tls, other)]
+
+    def test_members_in_both_directions(self) -> None:
+        before, others = self.links(self.two), self.links(self.three)
+        self.assertEqual([link.open for link in before], [True, True])
+        self.revoke(self.two)
+        with capturedLogs() as logged:
+            self.assertEqual((self.tls.refresh(), self.tls.revoked), ("", 1))
+            after = self.links(self.two)
+        self.assertEqual([link.open for link in (*before, *after)], [False] * 4)
+        self.assertEqual([link.open for link in (*others, *self.links(self.three))], [True] * 4)
+        for link in after:
+            self.assertIn('the certificate of "node-2" is revoked', link.problems)
+        lines = "\n".join(map(formatEvent, logged))
+        self.assertIn("from now on; it revokes 1 certificates", lines)
+        self.assertIn('for members failed: the certificate of "node-2" is revoked', lines)
+
+    def test_no_data_arrives_afterwards(self) -> None:
+        """The transport reports the end of the connection only in a later turn."""
+        link = self.links(self.two)[0]
+        received: list[bytes] = []
+        self.patch(link.ends[1].wrappedProtocol, "dataReceived", received.append)
+        link.ends[0].write(bytes(70_000))
+        self.revoke(self.two)
+        self.tls.refresh()
+        link.ends[1].dataReceived(link.wires[0].value())
+        self.assertEqual(received, [])
+
+    def test_clients_in_both_directions(self) -> None:
+        """A client's certificate at a node, and a node's at a client, which reads the list for each new connection."""
+        certificate, key, authority = self.write(self.two)
+        listener, removed = ListenerTls(*self.files, str(self.crl)), ListenerTls(certificate, key)
+        revoked, careful = ClientTls(authority, certificate, key), ClientTls(authority, crl=str(self.crl))
+        links = [Link(revoked, listener), Link(careful, removed)]
+        self.assertEqual([link.open for link in links], [True, True])
+        self.revoke(self.two)
+        listener.refresh()
+        links += [Link(revoked, listener), Link(careful, removed)]
+        self.assertEqual([link.open for link in links], [False] * 4)
+
+    def test_revoked_intermediate(self) -> None:
+        """Whether the other side sends it, or it is among the authorities."""
+        signer = issue("signer", self.root)
+        self.revoke(signer)
+        for authorities in ([self.root], [self.root, signer]):
+            self.authorities = authorities
+            self.write(self.one)
+            self.tls.refresh()
+            for link in self.links(issue("node-2", signer), signer):
+                self.assertIn('the certificate of its authority "CN=signer" is revoked', link.problems)
+
+    def test_several_authorities(self) -> None:
+        """A serial number counts only for its issuer, and an authority needs no list."""
+        second, third = issue("second", None), issue("third", None)
+        self.authorities += [second, third]
+        self.write(self.one)
+        twins = [issue("node-2", each, serial=7) for each in self.authorities]
+        self.crl.write_bytes(revocation_list(self.root) + revocation_list(second, [twins[1]]))
+        self.tls.refresh()
+        self.assertEqual([self.links(twin)[0].open for twin in twins], [True, False, True])
+
+    def test_der(self) -> None:
+        self.crl.write_bytes(revocation_list(self.root, [self.two], encoding=Encoding.DER))
+        self.assertEqual((self.tls.refresh(), self.tls.revoked), ("", 1))
+
+    def test_lists_that_cannot_be_used(self) -> None:
+        """They are refused at the start. At a reload, they neither lift a revocation nor delay a renewal."""
+        self.revoke(self.two)
+        self.tls.refresh()
+        empty = revocation_list(self.root)
+        indirect = x509.IssuingDistributionPoint(None, None, False, False, None, True, False)
+        for days, (reason, content) in enumerate(
+            (
+                ("not a complete", b""),
+                ("not a complete", empty + empty[:-30]),
+                ("not a complete", Path(self.files[2]).read_bytes()),
+                ("trusted authorities", revocation_list(issue("other", None))),
+                ("trusted authorities", revocation_list(issue("root", None))),
+                ("indirect", revocation_list(self.root, extensions=[indirect])),
+                ("larger than 1 MiB", empty + b"\n" * (1 << 20)),
+                ("No such file", None),
+            ),
+            100,
+        ):
+            self.crl.unlink() if content is None else self.crl.write_bytes(content)
+            self.write(renewed := issue("node-1", self.root, days=days))
+            error = self.assertRaises(ConfigError, PeerTls, *self.files, str(self.crl))
+            self.assertEqual(error.field, "crl")
+            self.tls.refresh()
+            self.assertIn(reason, self.tls.refresh())
+            self.assertEqual(self.tls.ends, renewed.certificate.not_valid_after_utc)
+            self.assertFalse(self.links(self.two)[0].open)
+
+    def test_bad_certificate_does_not_delay_a_revocation(self) -> None:
+        Path(self.files[0]).write_text("")
+        self.revoke(self.two)
+        self.tls.refresh()
+        self.assertFalse(self.links(self.two)[0].open)
+
+    def test_own_certificate(self) -> None:
+        """The list is used all the same: whoever has stolen the key must not get in here either."""
+        thief = PeerTls(*self.files)
+        self.revoke(self.one)
+        self.assertIn("the certificate in use is revoked", self.tls.refresh())
+        self.assertFalse(Link(thief, self.tls).open)
+        self.assertIn("is revoked by", self.assertRaises(ConfigError, PeerTls, *self.files, str(self.crl)).rule)
+        self.write(issue("node-1", self.root))
+        self.assertEqual(self.tls.refresh(), "")
+        self.write(self.one)
+        self.tls.refresh()
+        self.assertIn("is revoked by", self.tls.refresh())
+        self.assertTrue(Link(self.tls, PeerTls(*self.write(self.two), str(self.crl))).open)
+
+    def test_list_without_an_authority(self) -> None:
+        self.assertRaises(ConfigError, ListenerTls, *self.files[:2], crl=str(self.crl))
+        self.assertRaises(ConfigError, ClientTls, crl=str(self.crl))
+
+    def test_session_cannot_be_resumed(self) -> None:
+        """That would skip the check of the certificate."""
+        for version in (SSL.TLS1_2_VERSION, SSL.TLS1_3_VERSION):
+            self.revoke()
+            self.tls.refresh()
+            context = SSL.Context(SSL.TLS_METHOD)
+            context.set_max_proto_version(version)
+            context.use_certificate(self.two.certificate)
+            context.use_privatekey(self.two.key)
+            first, second = SSL.Connection(context), SSL.Connection(context)
+            self.assertTrue(self.gets_in(first))
+            self.revoke(self.two)
+            self.tls.refresh()
+            session = first.get_session()
+            assert session is not None
+            second.set_session(session)
+            with capturedLogs() as logged:
+                self.assertFalse(self.gets_in(second))
+            self.assertIn("is revoked", formatEvent(logged[0]))
+            self.tls = PeerTls(*self.files, str(self.crl))  # which may log again
+
+    def test_certificate_that_only_openssl_can_read(self) -> None:
+        """Anybody can send one, and must not fill the log with tracebacks."""
+        party = x509.UnrecognizedExtension(x509.OID_SUBJECT_ALTERNATIVE_NAME, bytes.fromhex("3007a505a1030c0178"))
+        odd = issue("odd", None, [party])
+        context = SSL.Context(SSL.TLS_METHOD)
+        context.use_certificate(odd.certificate)
+        context.use_privatekey(odd.key)
+        self.assertFalse(self.gets_in(SSL.Connection(context)))
+
+    def gets_in(self, client: SSL.Connection) -> bool:
+        wire, clock = StringTransport(), Clock()
+        server: Any = self.tls.listen(Factory.forProtocol(Protocol), clock).buildProtocol(wire.getPeer())
+        server.makeConnection(wire)
+        client.set_connect_state()
+        for _ in range(4):
+            try:
+                client.recv(1)
+            except SSL.WantReadError:
+                pass
+            except SSL.Error:
+                return False
+            try:
+                server.dataReceived(client.bio_read(1 << 16))
+            except SSL.WantReadError:
+                break
+            if wire.value():
+                client.bio_write(wire.value())
+            wire.clear()
+        return not wire.disconnecting
+
+
+class AuthorityTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.directory = Path(self.mktemp())
+        self.authority.issue({"node-1": [], "node-2": ["db2.example"]}, ["alice"])
+
+    @property
+    def authority(self) -> Authority:
+        return Authority(str(self.directory))
+
+    def tls(self, name: str, with_list: bool = False) -> PeerTls:
+        kinds = ["certificate", "key", "authority", *(["crl"] if with_list else [])]
+        return PeerTls(*(str(self.directory / name / f"{kind}.pem") for kind in kinds))
+
+    def read(self, name: str, kind: str) -> bytes:
+        return (self.directory / name / f"{kind}.pem").read_bytes()
+
+    def test_all_certificates_of_a_name(self) -> None:
+        """Those before a renewal, too, and those of an earlier key. The name goes on with a new key."""
+        key, old = self.directory / "node-2" / "key.pem", [self.tls("node-2")]
+        self.authority.issue({"node-2": []})
+        old.append(self.tls("node-2"))
+        key.unlink()
+        self.authority.issue({"node-2": []})
+        old.append(self.tls("node-2"))
+        key.chmod(0o640)
+        stolen = key.read_bytes()
+        self.assertEqual(self.authority.revoke(["node-2"]), [str(key.parent)])
+        one, new = self.tls("node-1", True), self.tls("node-2", True)
+        self.assertEqual([Link(each, one).open for each in (*old, new)], [False, False, False, True])
+        self.assertEqual((key.stat().st_mode & 0o777, new.names("db2.example")), (0o640, True))
+        self.assertNotEqual(key.read_bytes(), stolen)
+        key.write_bytes(stolen)  # as from a backup
+        self.authority.issue({"node-2": []})
+        self.assertNotEqual(key.read_bytes(), stolen)
+
+    def test_key_that_was_copied_to_another_name(self) -> None:
+        shutil.copy(self.directory / "node-2" / "key.pem", self.directory / "alice")
+        self.authority.issue({}, ["alice"])
+        self.assertEqual([Path(each).name for each in self.authority.revoke(["node-2"])], ["node-2", "alice"])
+        self.assertEqual(self.tls("node-1", True).revoked, 2)
+
+    def test_list_grows(self) -> None:
+        """Also if the name's folder is gone. Later folders get it, and OpenSSL can use it."""
+        certificate = crypto.load_certificate(crypto.FILETYPE_PEM, self.read("alice", "certificate"))
+        shutil.rmtree(self.directory / "alice")
+        self.assertEqual(self.authority.revoke(["alice"]), [])
+        self.authority.revoke(["alice", "node-2"])
+        self.authority.issue({"node-3": []})
+        self.assertEqual(self.tls("node-3", True).revoked, 2)
+        store = crypto.X509Store()
+        store.load_locations(str(self.directory / "node-3" / "authority.pem"))
+        store.add_crl(x509.load_pem_x509_crl(self.read("node-3", "crl")))
+        store.set_flags(crypto.X509StoreFlags.CRL_CHECK)
+        check = crypto.X509StoreContext(store, certificate).verify_certificate
+        self.assertIn("revoked", str(self.assertRaises(crypto.X509StoreContextError, check)))
+
+    def test_unknown_name(self) -> None:
+        before = self.read("node-1", "crl")
+        self.assertIn("node-9", str(self.assertRaises(ConfigError, self.authority.revoke, ["node-2", "node-9"])))
+        self.assertEqual(self.read("node-1", "crl"), before)
+
+    def test_new_authority_keeps_the_list_of_the_old_one(self) -> None:
+        self.authority.revoke(["node-2"])
+        shutil.rmtree(self.directory / "authority")
+        self.authority.issue({"node-1": []})
+        self.assertEqual(self.read("node-1", "crl").count(b"BEGIN"), 2)
+        self.assertEqual(self.tls("node-1", True).revoked, 1)
+
+    def test_lost_list_is_not_begun_again(self) -> None:
+        (self.directory / "authority" / "crl.pem").unlink()
+        self.assertRaises(ConfigError, Authority, str(self.directory))

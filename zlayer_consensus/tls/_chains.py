@@ -1,0 +1,163 @@
+"""Chains of certificates: which one OpenSSL builds, how long it is valid, and whether a handshake with it succeeds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Final
+
+from cryptography import x509
+from OpenSSL import SSL, crypto
+
+from ..errors import ConfigError
+from ._connection import HandshakeFailed, tls_reason
+from ._files import read_file
+from ._identity import describe
+
+__all__ = [
+    "first_to_expire",
+    "handshake_problem",
+    "is_issued_by",
+    "read_certificates",
+    "refusal",
+    "relevant_authorities",
+    "trust",
+    "verified_path",
+]
+
+_NO_CHECK_TIME: Final = 0x200000
+"""OpenSSL's ``X509_V_FLAG_NO_CHECK_TIME``, for which pyOpenSSL has no name."""
+_CODES = SSL.X509VerificationCodes
+_ERRORS: Final = {value: name for name, value in vars(_CODES).items() if name.startswith("ERR_")}
+_DISTRUST: Final = {
+    _CODES.ERR_CERT_HAS_EXPIRED: "has expired",
+    _CODES.ERR_CERT_NOT_YET_VALID: "is not valid yet; compare the clocks of both machines",
+    _CODES.ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY: "comes from an authority that is not trusted here",
+    _CODES.ERR_UNABLE_TO_VERIFY_LEAF_SIGNATURE: "comes from an authority that is not trusted here",
+    _CODES.ERR_DEPTH_ZERO_SELF_SIGNED_CERT: "is signed by itself, not by an authority that is trusted here",
+    _CODES.ERR_SELF_SIGNED_CERT_IN_CHAIN: "is none of those that are trusted here",
+    _CODES.ERR_INVALID_PURPOSE: "is not meant for this side of a connection, by its key usage or extended key usage",
+}
+_FLIGHTS: Final = 3
+"""How often each side has to speak until both have finished a handshake, at most."""
+
+
+def read_certificates(field: str, path: str) -> list[x509.Certificate]:
+    """Return the certificates in a PEM file.
+
+    :param field: the setting that names the file, for errors.
+    :raises ConfigError: if there is none.
+    """
+    try:
+        return x509.load_pem_x509_certificates(read_file(field, path))
+    except (ValueError, x509.InvalidVersion):
+        raise ConfigError(field, path, "has no certificate in PEM format") from None
+
+
+def trust(store: crypto.X509Store | None, authorities: Iterable[x509.Certificate]) -> None:
+    """Add authorities to a store."""
+    assert store is not None
+    for each in authorities:
+        store.add_cert(crypto.X509.from_cryptography(each))
+    # An authority may itself have been certified by another one, which need not be trusted.
+    store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)
+
+
+def refusal(certificate: x509.Certificate, depth: int, error: int | str) -> HandshakeFailed:
+    """Return the error with which a handshake refuses a certificate.
+
+    :param depth: its position in the chain, from 0.
+    :param error: OpenSSL's number for the reason, or a clause.
+    """
+    if isinstance(error, int):
+        error = _DISTRUST.get(error, f"is not valid (OpenSSL's error {_ERRORS.get(error, error)})")
+    return HandshakeFailed(f"the certificate of {'its authority ' if depth else ''}{describe(certificate)} {error}")
+
+
+def verified_path(
+    chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate], now: datetime
+) -> list[x509.Certificate]:
+    """Return the certificates from the first one of ``chain`` to an authority, as OpenSSL chooses them.
+
+    If one of them expires and OpenSSL then takes another path that is valid already, such as through a renewed
+    intermediate certificate, this is the last such path. If none is valid now, it is one that is at another time.
+
+    :raises OpenSSL.crypto.X509StoreContextError: if there is no path at all.
+    """
+    path, moment = None, now
+    with suppress(crypto.X509StoreContextError, OverflowError):  # a certificate may be valid until the year 9999
+        while True:  # each path expires later than the one before
+            later = _path(chain, authorities, moment)
+            if any(each.not_valid_before_utc > now for each in later):
+                break
+            path, moment = later, first_to_expire(later).not_valid_after_utc + timedelta(seconds=1)
+    return path or _path(chain, authorities, None)
+
+
+def is_issued_by(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> bool:
+    """Return whether a certificate comes from one of the authorities. It may have expired."""
+    try:
+        _path(chain, authorities, None)
+    except crypto.X509StoreContextError:
+        return False
+    return True
+
+
+def _path(
+    chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate], moment: datetime | None
+) -> list[x509.Certificate]:
+    store = crypto.X509Store()
+    trust(store, authorities)
+    if moment is None:
+        store.set_flags(_NO_CHECK_TIME)
+    else:
+        store.set_time(moment)
+    own, *intermediates = map(crypto.X509.from_cryptography, chain)
+    return [each.to_cryptography() for each in crypto.X509StoreContext(store, own, intermediates).get_verified_chain()]
+
+
+def first_to_expire(certificates: Iterable[x509.Certificate]) -> x509.Certificate:
+    """Return the certificate that expires first."""
+    return min(certificates, key=lambda each: each.not_valid_after_utc)
+
+
+def relevant_authorities(authorities: Iterable[x509.Certificate], now: datetime) -> list[x509.Certificate]:
+    """Return the authorities on whose expiry somebody may depend: not those that were renewed, or have expired.
+
+    If all have expired, the result has the last of them.
+    """
+    by_expiry = sorted(authorities, key=lambda each: each.not_valid_after_utc)
+    renewed = {each.subject: each for each in by_expiry}
+    return [each for each in renewed.values() if each.not_valid_after_utc > now] or by_expiry[-1:]
+
+
+def handshake_problem(server: SSL.Context, client: SSL.Context, *, mutual: bool) -> str:
+    """Try a handshake in memory; return why it fails, or an empty string. The dates of certificates do not count.
+
+    :param mutual: whether the server asks for the client's certificate.
+    """
+    refusals: list[str] = []
+
+    def check(side: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
+        if ok or error in (_CODES.ERR_CERT_HAS_EXPIRED, _CODES.ERR_CERT_NOT_YET_VALID):
+            return True
+        role = "a server (serverAuth)" if side is calling else "a client (clientAuth)"
+        refusals.append(f"as {role}, {refusal(certificate.to_cryptography(), depth, error)}")
+        return False
+
+    calling, serving = SSL.Connection(client), SSL.Connection(server)
+    calling.set_connect_state()
+    calling.set_verify(SSL.VERIFY_PEER, check)
+    serving.set_accept_state()
+    serving.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT if mutual else SSL.VERIFY_NONE, check)
+    try:
+        for sender, receiver in [(calling, serving), (serving, calling)] * _FLIGHTS:
+            with suppress(SSL.WantReadError):
+                sender.do_handshake()
+            with suppress(SSL.WantReadError):
+                receiver.bio_write(sender.bio_read(1 << 20))
+        serving.do_handshake()
+    except SSL.Error as error:
+        return refusals[0] if refusals else tls_reason(error)
+    return ""

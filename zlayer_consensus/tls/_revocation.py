@@ -1,0 +1,126 @@
+"""Certificate revocation lists (CRLs), and the connections that they end. Nothing here knows a transport.
+
+OpenSSL's own check is not used: it refuses everybody as soon as a list is out of date, or an authority has none.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, Protocol, TypeAlias
+from weakref import WeakKeyDictionary
+
+from cryptography import x509
+
+from ..errors import ConfigError
+from ._files import WatchedFiles, read_file
+
+__all__ = ["Revocations", "read_lists"]
+
+_BEGIN: Final = b"-----BEGIN X509 CRL-----"
+_PEM: Final = re.compile(_BEGIN + rb"[^-]*-----END X509 CRL-----")
+
+_Serial: TypeAlias = tuple[x509.Name, int]
+"""Identifies a certificate: its issuer, and its serial number, which is unique only for that issuer."""
+
+
+class Connection(Protocol):
+    """A connection that has to end when a certificate of the other side is revoked."""
+
+    def abort(self) -> None:
+        """End the connection at once, if it is still open."""
+
+
+class Revocations:
+    """The revoked certificates, from a file that may be replaced while it is in use.
+
+    :param path: of the file with the lists; empty if there is none, and nothing is revoked.
+    :param issuers: returns the known authorities. One of them must have signed one of the lists, or else this is the
+        wrong file. Beyond that, the file is trusted like that of the authorities.
+    :param issuer_paths: the files that these come from.
+    :raises ConfigError: if the file cannot be used. Its field is ``crl``.
+    """
+
+    def __init__(
+        self, path: str, issuers: Callable[[], Sequence[x509.Certificate]], issuer_paths: Iterable[str]
+    ) -> None:
+        self._path = path
+        self._issuers = issuers
+        self._connections: WeakKeyDictionary[Connection, list[_Serial]] = WeakKeyDictionary()
+        self._file = WatchedFiles([path, *issuer_paths] if path else [], self._load)
+
+    @property
+    def count(self) -> int:
+        """The number of revoked certificates."""
+        return sum(map(len, self._file.content.values()))
+
+    @property
+    def problem(self) -> str:
+        """Why the present file is not in use but the one before; empty if it is."""
+        return self._file.problem
+
+    def revokes(self, certificate: x509.Certificate) -> bool:
+        """Return whether a certificate is revoked."""
+        return bool(self._path) and self._has((certificate.issuer, certificate.serial_number))
+
+    def admit(self, connection: Connection, certificate: x509.Certificate) -> bool:
+        """Return whether a connection may go on. Call this for each certificate in the other side's verified chain.
+
+        The connection is aborted if the certificate is revoked later. Only a weak reference to it is kept.
+        """
+        if not self._path:
+            return True
+        serial = certificate.issuer, certificate.serial_number
+        self._connections.setdefault(connection, []).append(serial)
+        return not self._has(serial)
+
+    def refresh(self) -> bool:
+        """Read the file if it has changed, and abort the connections that it revokes; return whether it is different.
+
+        If it is missing, empty or damaged, the lists before stay in force.
+        """
+        before = self._file.content
+        if not self._file.refresh() or self._file.content == before:
+            return False
+        for connection, serials in list(self._connections.items()):
+            if any(map(self._has, serials)):
+                connection.abort()
+        return True
+
+    def _has(self, serial: _Serial) -> bool:
+        return serial[1] in self._file.content.get(serial[0], ())
+
+    def _load(self) -> dict[x509.Name, set[int]]:
+        if not self._path:
+            return {}
+        lists = read_lists(self._path)
+        if not any(_signed(each, issuer) for each in lists for issuer in self._issuers()):
+            raise ConfigError("crl", self._path, "has no list that one of the trusted authorities has signed")
+        revoked: dict[x509.Name, set[int]] = {}
+        for each in lists:
+            if any(getattr(extension.value, "indirect_crl", False) for extension in each.extensions):
+                raise ConfigError("crl", self._path, "has an indirect list; each authority has to sign its own")
+            revoked.setdefault(each.issuer, set()).update(entry.serial_number for entry in each)
+        return revoked
+
+
+def read_lists(path: str) -> list[x509.CertificateRevocationList]:
+    """Return the lists in a file: one or more in PEM format, or one in DER.
+
+    :raises ConfigError: if there is none, or one is damaged or incomplete.
+    """
+    data = read_file("crl", path)
+    blocks = _PEM.findall(data)
+    try:
+        if len(blocks) == data.count(b"-----BEGIN"):
+            return [x509.load_pem_x509_crl(each) for each in blocks] or [x509.load_der_x509_crl(data)]
+    except (ValueError, x509.InvalidVersion):
+        pass
+    raise ConfigError("crl", path, "is not a complete certificate revocation list in PEM or DER format")
+
+
+def _signed(revoked: x509.CertificateRevocationList, issuer: x509.Certificate) -> bool:
+    if revoked.issuer != issuer.subject:
+        return False
+    key: Any = issuer.public_key()
+    return revoked.is_signature_valid(key)
