@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 from cryptography import x509
 from twisted.logger import LogLevel, capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.pki import issue, write
 from zlayer_consensus.errors import ConfigError
 from zlayer_consensus.tls import Authority, ListenerTls, PeerTls, member_of, speaks_for
 
@@ -100,6 +102,13 @@ class AuthorityTests(SynchronousTestCase):
             self.assertIn("already", str(self.assertRaises(ConfigError, authority.issue, members, clients)))
             self.assertFalse(os.path.exists(os.path.join(self.directory, "new")), "all or nothing")
 
+    def test_expired_authority(self) -> None:
+        """Nobody would accept what it issues."""
+        Authority(self.directory)
+        expired = issue("expired", None, days=-1)
+        write(Path(self.directory, "authority"), [expired], [expired])
+        self.assertIn("move this folder away", str(self.assertRaises(ConfigError, Authority, self.directory)))
+
     def test_authority_without_its_key(self) -> None:
         Authority(self.directory)
         os.unlink(os.path.join(self.directory, "authority", "key.pem"))
@@ -186,6 +195,18 @@ class FilesTests(SynchronousTestCase):
         self.assertEqual(level, LogLevel.info)
         self.assertIn("from now on", line)
         self.assertLess(tls.ends.timestamp(), self.time + 201 * DAY)
+
+    def test_directory_behind_links_is_exchanged(self) -> None:
+        """As Kubernetes does it with a secret: the links themselves never change."""
+        data = Path(self.place, "..data")
+        data.symlink_to(Path(self.issued, "node-1").absolute())
+        for name in ("certificate.pem", "key.pem"):
+            os.unlink(self.path(name))
+            os.symlink(f"..data/{name}", self.path(name))
+        tls = self.load()
+        Path(self.issued, "node-1").rename(Path(self.issued, "before"))
+        self.authority.issue({"node-1": []}, lifetime=timedelta(days=200))
+        self.assertIn("from now on", self.lines(tls)[0][1])
 
     def test_pair_that_does_not_match_is_not_taken_up(self) -> None:
         """Files are replaced one after the other, so the first look does not complain."""

@@ -53,7 +53,7 @@ class Authority:
 
     :param directory: is created if it does not exist.
     :param create: whether to make a new authority if there is no such folder.
-    :raises ConfigError: if the authority's files cannot be used, or there are none.
+    :raises ConfigError: if the authority's files cannot be used, there are none, or it has expired.
     """
 
     def __init__(self, directory: str, *, create: bool = True) -> None:
@@ -80,6 +80,9 @@ class Authority:
             raise ConfigError("authority", folder, f"cannot be used: {error.filename}: {error.strerror}") from None
         except (ValueError, TypeError):
             raise ConfigError("authority", folder, "cannot be used: a file in it is damaged") from None
+        if (expiry := self._certificate.not_valid_after_utc) <= datetime.now(UTC):
+            rule = f"expired on {expiry:%Y-%m-%d}; move this folder away, and name all nodes again to get a new one"
+            raise ConfigError("authority", folder, rule)
         self._revoked = read_lists(os.path.join(folder, CRL))[0]
 
     def issue(
