@@ -91,6 +91,18 @@ class LostDataTests(LostData):
         self.assertIn("has its data, and runs at", error.detail)
         self.assertEqual(self.lead.voter_ids, set(self.ids))
 
+    def test_one_that_has_moved_with_its_data_is_not_replaced_at_its_old_address(self) -> None:
+        """The leader has its new address from the configuration, but has not looked there yet."""
+        victim = self.follower.node_id
+        log = self.cluster.logs[victim]
+        blank = self.lose(victim)
+        self.addCleanup(lambda: self.cluster.result(blank.shutdown()))
+        self.cluster.run(5.0)
+        self.cluster.addresses[victim] = "new:7000"
+        self.cluster.make(victim, log=log.reopened())
+        self.bootstrap(self.lead)
+        self.assertIn("has its data", self.cluster.error(self.lead.replace_member(victim), MembershipRefused).detail)
+
     def test_refused_replacements(self) -> None:
         """A member with its data, a silent one, and one that the others cannot do without."""
         victim = self.follower.node_id

@@ -22,7 +22,7 @@ from ._backup import verified, warn_of_one
 from ._exit import CommandFailed
 from ._files import open_regular, sync_directory_of
 from ._options import DIRECTORY, FILE, common_options, output
-from ._output import Output, amount
+from ._output import Output, amount, printable
 
 __all__ = ["restore_command"]
 
@@ -68,6 +68,10 @@ def restore(
         }
         out.put("restored", fields, f"{place.directory} {out.good('is node')} {place.node_id}")
     _explain(members, name, cluster_id, out)
+    if backup.header.application != "kv":
+        out.note(f"each node has to run the application of the backup, {printable(backup.header.application)}")
+    elif backup.header.manifest.files:
+        out.note('the backup has its values on disk: set values = "disk" in [storage] on each node before it starts')
     if backup.header.stale_of is not None:
         out.note(warn_of_one(backup.header.stale_of))
     return ExitCode.OK
