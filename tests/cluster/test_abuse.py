@@ -630,7 +630,7 @@ class AbuseTests(SynchronousTestCase):
         session = json.loads(self.post("/v1/sessions", {}).body)["session"]
         self.assertEqual([write(session, b"value").status for _ in range(2)], [200, 200])
         self.assertEqual(write(session, b"another").code, "session_sequence_reused")
-        self.writes = 5
+        self.writes = 4  # the unknown session is refused before the log
 
     def test_a32_members(self) -> None:
         """A-32."""
