@@ -167,6 +167,16 @@ class TidyTests(SynchronousTestCase):
 class RoomTests(SynchronousTestCase):
     """What one room may know of others, where the import contract in ``pyproject.toml`` does not reach."""
 
+    def test_periodic_tasks_survive_exceptions(self) -> None:
+        """An exception ends a ``LoopingCall`` in silence: use ``ConsensusNode.repeat``. These handle theirs."""
+        found = {
+            path.removeprefix(f"{PACKAGE.name}/")
+            for path, tree in modules(PACKAGE).items()
+            for node in ast.walk(tree)
+            if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("LoopingCall")
+        }
+        self.assertEqual(found - {"node/_background.py", "daemon/_backups.py", "cli/_member.py"}, set())
+
     def test_key_value_application_uses_public_names_alone(self) -> None:
         hidden = [f"{PACKAGE.name}.{room}" for room in ("raft", "network")]
         found = [

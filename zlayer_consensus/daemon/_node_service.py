@@ -18,7 +18,7 @@ from twisted.application.service import Service
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IListeningPort
-from twisted.internet.task import LoopingCall, deferLater
+from twisted.internet.task import deferLater
 from twisted.logger import ILogObserver, Logger
 from twisted.python.components import Componentized
 from twisted.python.failure import Failure
@@ -91,7 +91,6 @@ class NodeService(Service):
         self._node: Any = None
         self._backups: ScheduledBackups | None = None
         self._starting: Deferred[None] | None = None
-        self._regular: list[LoopingCall] = []
         self._looking: Deferred[None] | None = None
         self._stopping = False
 
@@ -206,9 +205,8 @@ class NodeService(Service):
         await node.start()
         gc.freeze()  # the recovered state lives as long as the node: full collections need not look at it
         if clients:
-            self._regular.append(reloading := LoopingCall(clients.refresh))
-            reloading.clock = self._reactor
-            _ = reloading.start(_TOKEN_SECONDS)
+            clients.refresh()
+            node.repeat("reloading tokens", clients.refresh, _TOKEN_SECONDS)
         client.serve_at(self._sites["client"])
         if self._backups is not None:
             self._backups.start()
@@ -307,8 +305,6 @@ class NodeService(Service):
             except Exception:
                 self._fail_while_stopping(Failure())
         await self._see_clients_off()
-        for each in self._regular:
-            each.stop()
         await self._close("peer")
 
     async def _see_clients_off(self) -> None:
