@@ -18,6 +18,7 @@ from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.machines import MISSING, Machines
+from zlayer_consensus._version import VERSION
 from zlayer_consensus.cli import program
 
 from . import DOCS, ROOT
@@ -159,7 +160,11 @@ class PagesTests(SynchronousTestCase):
             "configuration",
             "command-line",
             "running",
-            before=f"{CLUSTER}zconsensus put greeting hello --config cluster/node-1/node.toml; echo logo >logo.png",
+            before=f"""{CLUSTER}
+                zconsensus put greeting hello --config cluster/node-1/node.toml
+                echo logo >logo.png
+                touch constraints.txt zlayer_consensus-{VERSION}-py3-none-any.whl
+            """,
             meanwhile={
                 "twistd zconsensus --check": "for n in 1 2 3; do ssh root@10.0.0.1$n systemctl stop zconsensus; done",
                 "zconsensus status\n": status,

@@ -413,7 +413,8 @@ def _next_steps(
         lines += [f"  twistd -n --pidfile= zconsensus --config {folder}/node.toml" for folder in folders.values()]
     else:
         lines = [
-            "Install zlayer-consensus in /srv/zconsensus on each machine. Then copy the files, and start the nodes:",
+            "On each machine, install zlayer-consensus in /srv/zconsensus, from its checkout or a wheel built from it.",
+            "Then copy the files, and start the nodes:",
             f"  start='{_START}'",
         ]
         lines += [f'  tar -C {folders[node.name]} -c . | ssh root@{node.host} "$start"' for node in nodes]
