@@ -22,6 +22,7 @@ from .errors import (
     InvariantBroken as InvariantBroken,
     LogCompacted as LogCompacted,
     MembershipRefused as MembershipRefused,
+    NodeNotStarted as NodeNotStarted,
     NodeRemoved as NodeRemoved,
     NodeStopped as NodeStopped,
     NotLeader as NotLeader,

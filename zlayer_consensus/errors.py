@@ -446,6 +446,20 @@ class NodeStopped(ConsensusError):
         return {"cause": str(self.cause) if self.cause else None}
 
 
+class NodeNotStarted(NodeStopped):
+    """The node is not running yet: ``start()`` was not called, or has not finished."""
+
+    code = "node_not_started"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.args = ("the node has not started yet: start() was not called, or has not finished",)
+
+    def attributes(self) -> dict[str, Any]:
+        """Return nothing, because there is no cause."""
+        return {}
+
+
 class NodeRemoved(ConsensusError):
     """The node was removed from the cluster, and can never come back under this id."""
 

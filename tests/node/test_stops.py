@@ -344,11 +344,12 @@ class StopTests(SynchronousTestCase):
             network=self.cluster.network.endpoint("x"),
             clock=self.cluster.clock,
         )
-        self.failureResultOf(other.propose(["time"]), NodeStopped)
-        self.failureResultOf(other.bootstrap(), NodeStopped)
+        for refused in (other.propose(["time"]), other.bootstrap(), other.read_state(str), other.add_voter(3, "y")):
+            self.assertIn("has not started yet: start()", str(self.failureResultOf(refused, NodeStopped).value))
         self.assertFalse(other.is_leader)
         self.assertEqual(other.metrics().applied, 0)
         self.cluster.result(other.shutdown())
+        self.assertEqual(str(self.failureResultOf(other.bootstrap(), NodeStopped).value), "the node has stopped")
         self.assertTrue(node.is_leader)
 
     def test_storage_failure_stops_the_node(self) -> None:

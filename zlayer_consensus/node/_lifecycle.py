@@ -11,7 +11,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ..errors import ConsensusError, InvariantBroken, NodeStopped, StorageFailed
+from ..errors import ConsensusError, InvariantBroken, NodeNotStarted, NodeStopped, StorageFailed
 from ._background import BackgroundTasks
 from ._local_member import LocalMember
 
@@ -100,7 +100,7 @@ class Lifecycle:
         :raises NodeStopped: if it does not.
         """
         if self.state != "running":
-            raise NodeStopped(self.cause)
+            raise NodeStopped(self.cause) if self.over else NodeNotStarted()
 
     # Work that ends with the node.
 
