@@ -417,6 +417,9 @@ class RecoveringTests(SynchronousTestCase):
         request.method = b"GET"
         request.setETag = lambda _: None
         self.assertIn(b"The page: shows", Recovering(PageResource()).render(request))
+        root: Any = DummyRequest([b""])
+        Recovering(PageResource()).render(root)
+        self.assertEqual(root.responseHeaders.getRawHeaders(b"location"), [b"ui/"])
 
     def test_it_lives(self) -> None:
         """A supervisor that asks for life would else kill a node whose recovery takes long, again and again."""

@@ -192,7 +192,7 @@ class Recovering(Resource):
 
     def render(self, request: Any) -> bytes:
         """Answer 200 to a liveness probe, so that a long recovery is not killed, and 503 to all other requests."""
-        if self._page is not None and request.postpath[:1] == [b"ui"]:
+        if self._page is not None and (request.postpath[:1] == [b"ui"] or request.postpath == [b""]):
             request.prepath.append(request.postpath.pop(0))
             return self._page.render(request)
         return (self._LIVE if request.postpath == [b"health"] else self._WAIT).set_up(request)

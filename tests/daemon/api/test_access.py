@@ -136,6 +136,11 @@ class EveryRouteTests(AccessCase):
         status = json.loads(self.ask("GET", "/v1/status", "monitor").body)
         self.assertEqual((status["digest"], status["open"], status["rights"]), (None, False, None))
 
+    def test_the_root_leads_to_the_page_without_a_token(self) -> None:
+        self.add("monitor")
+        self.assertIn(b"<title>", self.ask("GET", "/").body)
+        self.assertEqual(self.code("GET", "//v1/status"), 401)
+
     def test_administrators_see_what_others_may_do(self) -> None:
         self.add("operator", administer=ALL)
         self.add("shop", read=(b"shop/", b"\xff"))

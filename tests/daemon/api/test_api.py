@@ -796,7 +796,6 @@ class ErrorTests(ApiTestCase):
     def test_unknown_paths(self) -> None:
         """A-05: JSON also where Klein would answer in HTML or not at all."""
         for path in (
-            "/",
             "/x",
             "/v1",
             "/v1/",

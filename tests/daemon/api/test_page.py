@@ -35,6 +35,11 @@ class PageTests(ApiTestCase):
         for path in ("/ui/nothing.js", "/ui/../setup.cfg", "/ui/%2e%2e/_page.py", "/ui/page.js/x"):
             self.expect_error(self.ask("GET", path, headers={}), 404, "not_found")
         self.expect_error(self.ask("DELETE", "/ui/page.js"), 405, "method_not_allowed")
-        asked: Any = self.http.get("http://127.0.0.1/ui", headers={}, allow_redirects=False)
-        self.http.flush()
-        self.assertEqual(self.successResultOf(asked).headers.getRawHeaders("location"), ["ui/"])
+
+    def test_the_root_leads_to_the_page(self) -> None:
+        """By a relative address, which is also right behind a proxy that adds a prefix."""
+        for path in ("/", "/?a=b", "/ui"):
+            asked: Any = self.http.get(f"http://127.0.0.1{path}", headers={}, allow_redirects=False)
+            self.http.flush()
+            response = self.successResultOf(asked)
+            self.assertEqual((response.code, response.headers.getRawHeaders("location")), (307, ["ui/"]), path)

@@ -111,7 +111,7 @@ class Gate:
         except ApiError as error:
             raise refused(error) from None
         # A browser asks without a token whether it may send one.
-        if first in _FOR_EVERYBODY or (head.method, head.path) == (b"OPTIONS", EVENTS):
+        if first in _FOR_EVERYBODY or head.path == b"/" or (head.method, head.path) == (b"OPTIONS", EVENTS):
             return Visitor(NOBODY, refused)
         client = self._identify(head)
         if client is None:

@@ -36,7 +36,7 @@ _HEADERS: Final = {
 
 
 class PageResource(Resource):
-    """Serves ``/ui/``."""
+    """Serves ``/ui/``, and redirects ``/`` and ``/ui`` to it."""
 
     isLeaf = True
 
@@ -50,7 +50,8 @@ class PageResource(Resource):
         if request.method not in (b"GET", b"HEAD"):
             return _refuse(request, ApiError(405, "method_not_allowed", "this is a page", {b"allow": b"GET, HEAD"}))
         if not request.postpath:
-            return reply(request, 308, b"", _TYPES["txt"], {b"location": b"ui/"})
+            # Relative, for proxies with a prefix. Temporary, because another program may use this port later.
+            return reply(request, 307, b"", _TYPES["txt"], {b"location": b"ui/"})
         if not self._files:
             self._files = {
                 each.name: each.read_bytes() for each in files(f"{__package__}.page").iterdir() if each.is_file()

@@ -94,7 +94,7 @@ class ClientResource(Resource):
         self._gate.follow(request, visitor)
         if path == b"app" and self._pages is not None:
             return self._pages
-        if path == b"ui":
+        if path == b"ui" or request.path == b"/":
             return self._ui
         request.postpath.insert(0, request.prepath.pop())
         return self._interface
