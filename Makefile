@@ -60,8 +60,8 @@ pythons: ## Run the tests with each other Python that setup.cfg names
 	done
 
 # CI makes Hypothesis take the profile that pyproject.toml names.
-trial: venv ## Run the tests with Twisted's own runner
-	@CI=1 $(BIN)/trial --reporter=text --temp-directory=_trial_temp tests
+trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.cli
+	@CI=1 $(BIN)/trial --reporter=text --temp-directory=_trial_temp $(or $(TESTS),tests)
 
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
 VALUES_ON_DISK := --application zlayer_consensus.testing.simulation:values_on_disk
