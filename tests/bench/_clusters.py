@@ -74,6 +74,7 @@ class ZLayer(HttpCluster):
     :param directory: where they keep their data.
     :param source: the checkout whose code they run; by default this one.
     :param encrypted: whether they use TLS between them.
+    :param transport: how they call each other; by default as a node does whose configuration does not say.
     """
 
     def __init__(
@@ -86,10 +87,11 @@ class ZLayer(HttpCluster):
         storage: Mapping[str, Any] | None = None,
         application: str = "kv",
         encrypted: bool = False,
+        transport: str = "",
     ) -> None:
         os.makedirs(directory)
         self.nodes = nodes
-        environment = child_environment()
+        environment = child_environment() | {"ZCONSENSUS_NODE__TRANSPORT": transport}
         if source is not None:
             environment["PYTHONPATH"] = os.path.abspath(source)
         # Without a reactor: nothing here sends requests through it.

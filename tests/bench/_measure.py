@@ -10,12 +10,14 @@ from typing import Any, Final, TypeVar
 from ._clusters import Cluster
 from ._machine import Steal
 
-__all__ = ["ENCRYPTED", "OURS", "Meter", "Row", "by_turns", "memory", "summary"]
+__all__ = ["ENCRYPTED", "OURS", "OVER_HTTP", "Meter", "Row", "by_turns", "memory", "summary"]
 
 OURS: Final = "zlayer-consensus"
 """The name of this checkout's cluster in the results."""
 ENCRYPTED: Final = f"{OURS}, TLS"
 """The same, with TLS between the nodes."""
+OVER_HTTP: Final = f"{OURS}, HTTP"
+"""The same without TLS, and with one HTTP request for each call between the nodes."""
 C = TypeVar("C", bound=Cluster)
 Row = dict[str, Any]
 """One result: what was measured, and the figures, with their units in their names."""

@@ -47,7 +47,7 @@ _LATENCIES: Final = (
     Column("follower CPU (µs)", "follower_us"),
     Column("steal (%)", "steal_percent"),
 )
-_CLUSTER: Final = Column("cluster", "cluster", 21)
+_CLUSTER: Final = Column("cluster", "cluster", 22)
 _MEMORY: Final = Column("memory (MB)", "memory_mb")
 _COSTS: Final = (
     Column("start (s)", "start_s"),

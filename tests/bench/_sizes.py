@@ -13,7 +13,7 @@ from tests.acceptance.large_log import APPLICATION, RAFT, STORAGE, fill_stopped
 
 from ._clusters import Etcd, HttpCluster, ZLayer, ask, post
 from ._load import send
-from ._measure import ENCRYPTED, OURS, Row, by_turns, memory
+from ._measure import ENCRYPTED, OURS, OVER_HTTP, Row, by_turns, memory
 from ._requests import Case, measure_case
 
 __all__ = ["measure_entries", "measure_keys", "measure_nodes"]
@@ -24,7 +24,11 @@ _BATCH = 100
 
 def measure_nodes(directory: str, counts: Sequence[int], rounds: int, seconds: float) -> Iterator[Row]:
     """Yield the time to start clusters of these sizes, and what they do with puts on 64 connections at the leader."""
-    kinds: dict[str, Callable[[str, int], HttpCluster]] = {OURS: ZLayer, ENCRYPTED: partial(ZLayer, encrypted=True)}
+    kinds: dict[str, Callable[[str, int], HttpCluster]] = {
+        OURS: ZLayer,
+        ENCRYPTED: partial(ZLayer, encrypted=True),
+        OVER_HTTP: partial(ZLayer, transport="http"),
+    }
     if not Etcd.missing():
         kinds["etcd"] = Etcd
     for count in counts:

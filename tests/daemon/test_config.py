@@ -256,6 +256,7 @@ class RefusedTests(SynchronousTestCase):
         self.refused("node.data_dir", '""', "not be empty", node__data_dir="")
         self.refused("log.level", '"loud"', "must be one of debug, info", log__level="loud")
         self.refused("log.format", '"xml"', "must be one of text, json", log__format="xml")
+        self.refused("node.transport", '"udp"', 'must be "stream" or "http"', node__transport="udp")
         self.refused("storage.segment_bytes", "1", "must be between", storage__segment_bytes=1)
         self.refused("storage.values", '"tape"', 'must be "memory" or "disk"', storage__values="tape")
         self.refused("raft.barrier_interval_ms", "0", "never be ready", raft__barrier_interval_ms=0)

@@ -15,6 +15,7 @@ from ..kv import KeyValueMachineBase
 from ..network import (
     Head,
     HttpAnswer,
+    HttpNetwork,
     LimitedSite,
     SiteLimits,
     StreamNetwork,
@@ -37,7 +38,7 @@ from .api._surroundings import Surroundings
 if TYPE_CHECKING:
     from .api._resource import ClientResource
 
-__all__ = ["Recovering", "build_node", "client_root", "initial_members", "make_sites", "make_stores"]
+__all__ = ["Recovering", "build_node", "client_root", "initial_members", "make_network", "make_sites", "make_stores"]
 
 _REFUSALS = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
 """Error codes for requests that the clients' site refuses by itself. The code of other statuses is ``invalid_http``."""
@@ -59,11 +60,17 @@ def make_stores(config: NodeConfig, application: Application, reactor: Any) -> t
     return log_store, FileStateMachine(config.data_dir, application.machine, reactor=reactor)
 
 
+def make_network(config: NodeConfig, reactor: Any) -> HttpNetwork:
+    """Return the network with which the node calls its peers. Its listener serves both transports in any case."""
+    kind = {"stream": StreamNetwork, "http": HttpNetwork}[config.transport]
+    return kind(reactor, tls=config.peer_tls)
+
+
 def build_node(
     config: NodeConfig,
     application: Application,
     stores: tuple[FileLogStore, FileStateMachine],
-    network: StreamNetwork,
+    network: HttpNetwork,
     reactor: Any,
     turns: Turns,
     loop_work: Callable[[], float],

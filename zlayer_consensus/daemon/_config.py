@@ -46,6 +46,7 @@ __all__ = [
 ]
 
 SECTOR = 512
+TRANSPORTS = ("stream", "http")
 VALUES = ("memory", "disk")
 LOG_LEVELS = ("debug", "info", "warn", "error", "critical")
 LOG_FORMATS = ("text", "json")
@@ -160,6 +161,7 @@ class NodeConfig:
     :param data_dir: absolute path of the data directory.
     :param application: ``kv`` or ``package.module:attribute``.
     :param busy_poll: whether a busy event loop polls for a moment before it sleeps, and pins the log's thread.
+    :param transport: how this node calls its peers; one of ``TRANSPORTS``.
     :param peer_endpoint, client_endpoint: Twisted endpoint descriptions to listen on.
     :param peer_address, client_address: ``host:port`` at which others reach this node.
     :param allowed_hosts: other DNS names at which clients reach this node.
@@ -183,6 +185,7 @@ class NodeConfig:
     data_dir: str
     application: str
     busy_poll: bool
+    transport: str
     peer_endpoint: str
     client_endpoint: str
     peer_address: str
@@ -341,6 +344,9 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
         node.refuse("application", application, 'must be "kv" or "package.module:attribute"')
     cluster_name = node.text("cluster_name", ConsensusConfig().cluster_name)
     busy_poll = node.flag("busy_poll", default=True)
+    transport = node.text("transport", "stream")
+    if transport not in TRANSPORTS:
+        node.refuse("transport", transport, "must be " + " or ".join(f'"{each}"' for each in TRANSPORTS))
     node.finish()
 
     endpoints = {name: _endpoint(listen, name) for name in ("peer", "client")}
@@ -380,6 +386,7 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
         data_dir=data_dir,
         application=application,
         busy_poll=busy_poll,
+        transport=transport,
         peer_endpoint=endpoints["peer"],
         client_endpoint=endpoints["client"],
         peer_address=peer,
@@ -875,6 +882,8 @@ data_dir = "data"
 # application = "kv"
 # A busy node polls for up to 1 ms before it sleeps. Set to false if its CPU quota is one core or less.
 # busy_poll = true
+# How this node calls the others: "stream", or "http" for one HTTP request per call, which takes more processor time.
+# transport = "stream"
 
 [listen]
 # Twisted endpoints at which this node listens.

@@ -25,12 +25,12 @@ from twisted.python.failure import Failure
 
 from ..admission import Turns
 from ..errors import AddressInUse, ConsensusError, MainFailed, StorageError, StorageFailed
-from ..network import StreamNetwork, serve_raft
+from ..network import serve_raft
 from ..storage import RealFileSystem, ThreadExecutor
 from ..storage.log.identity import read_identity
 from ._advertised import loopback_warning
 from ._application import Application
-from ._assembly import build_node, client_root, initial_members, make_sites, make_stores
+from ._assembly import build_node, client_root, initial_members, make_network, make_sites, make_stores
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
 from ._clients import Clients
@@ -171,7 +171,7 @@ class NodeService(Service):
         except OSError as error:
             raise StorageFailed("making", config.data_dir, error.strerror or str(error)) from None
         stores = make_stores(config, self._application, self._reactor)
-        network = StreamNetwork(self._reactor, tls=config.peer_tls)
+        network = make_network(config, self._reactor)
         work = install_busy_polling(self._reactor) if config.busy_poll else time.thread_time
         node = self._node = build_node(config, self._application, stores, network, self._reactor, self._turns, work)
         _ = node.when_stopped().addBoth(self._node_stopped)

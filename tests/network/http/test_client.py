@@ -35,6 +35,7 @@ from zlayer_consensus.network import (
     RpcRequest,
     SiteLimits,
     SnapshotChunk,
+    Traffic,
     limited_site,
     raft_body_limit,
     raft_service_resource,
@@ -79,7 +80,8 @@ class LoopbackCase(TestCase):
         self.clock = Clock()
         self.node = RecordingService()
         root = Resource()
-        root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock))
+        self.served = Traffic()
+        root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock, traffic=self.served))
         limits = SiteLimits(body=raft_body_limit(request_limits()))
         self.site = limited_site(root, limits=limits, reactor=self.reactor)
         self.made = 0
@@ -129,6 +131,16 @@ class LoopbackCase(TestCase):
 
 
 class CallTests(LoopbackCase):
+    async def test_bytes_are_counted_for_each_peer(self) -> None:
+        """Both ends count the same, and a request that was not sent does not count."""
+        for name in ("vote", "append"):
+            await self.call(REQUESTS[name])
+        await self.unreachable(self.call(VOTE, "127.0.0.1:1"), sent=False)
+        here, caller, called = self.network.traffic, ENVELOPE.sender_id, ENVELOPE.target_id
+        self.assertGreater(min(here.sent[called], here.received[called]), 50)
+        self.assertEqual(here.sent, {called: self.served.received[caller]})
+        self.assertEqual(here.received, {called: self.served.sent[caller]})
+
     async def test_connections_are_kept(self) -> None:
         """One for each kind of traffic, however many calls follow each other."""
         for _ in range(5):

@@ -318,13 +318,13 @@ def _peers(m: Metrics) -> Iterator[Metric]:
 def _traffic(traffic: Traffic, peers: Collection[int]) -> Iterator[Metric]:
     yield _counters(
         "etcd_network_peer_sent_bytes_total",
-        "Bytes that were sent to a peer over streams.",
+        "Bytes of the messages sent to a peer, without HTTP headers and TLS.",
         ("To",),
         {(str(peer),): traffic.sent[peer] for peer in peers},
     )
     yield _counters(
         "etcd_network_peer_received_bytes_total",
-        "Bytes that came from a peer over streams.",
+        "Bytes of the messages received from a peer, without HTTP headers and TLS.",
         ("From",),
         {(str(peer),): traffic.received[peer] for peer in peers},
     )

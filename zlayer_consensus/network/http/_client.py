@@ -31,6 +31,7 @@ from .._codec import PROTOCOL_VERSION, UNDERSTOOD, decode_answer, encode_request
 from .._errors import MAX_ERROR_BYTES
 from .._schema import ENDPOINTS, Endpoint
 from ..interfaces import Envelope, INetwork, RpcReply, RpcRequest
+from ..stream._frames import Traffic
 from ._headers import CBOR, PROTOCOL_HEADER, STREAM, identity_headers, parse_versions
 
 if TYPE_CHECKING:
@@ -117,6 +118,7 @@ class HttpNetwork:
         self._idle_timeout = idle_timeout
         self._agent_factory = agent_factory
         self._endpoints = Endpoints(reactor, connect_timeout, tls)
+        self.traffic = Traffic()
 
     def call(self, address: str, envelope: Envelope, request: RpcRequest, timeout: float) -> Deferred[RpcReply]:
         """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
@@ -128,7 +130,7 @@ class HttpNetwork:
             return fail(PeerUnreachable(address, f"invalid address: {error}", sent=False))
         self._last_rpc += 1
         name, body = encode_request(envelope, request, self._last_rpc, peer.version)
-        call = _Call(self._calls, peer, address, ENDPOINTS[name], envelope, self._last_rpc, body)
+        call = _Call(self._calls, peer, address, ENDPOINTS[name], envelope, self._last_rpc, body, self.traffic)
         # The time-out starts first, because sending may fail at once.
         call.start(self._clock, timeout)
         call.send(self._client(call.endpoint.lane, envelope.target_name if self._tls else ""), self._reactor)
@@ -196,6 +198,7 @@ class _Call:
         envelope: Envelope,
         rpc: int,
         body: bytes,
+        traffic: Traffic,
     ) -> None:
         self.endpoint = endpoint
         self.result: Deferred[RpcReply] = Deferred(self._cancelled)
@@ -206,6 +209,7 @@ class _Call:
         self._rpc = rpc
         self._version = peer.version
         self._body = BytesProducer(body)
+        self._traffic = traffic
         self._deadline: IDelayedCall | None = None
         self._exchange: Deferred[Any] | None = None
         self._reader: _Reader | None = None
@@ -237,6 +241,7 @@ class _Call:
 
     def complete(self, status: int, headers: Headers, body: bytes) -> None:
         """Take a complete reply."""
+        self._traffic.received[self._envelope.target_id] += len(body)
         if status == 426:
             self._peer.refused_version(headers.getRawHeaders(PROTOCOL_HEADER, [None])[0])
         try:
@@ -267,18 +272,20 @@ class _Call:
         self.abandon(reason_of(failure))
 
     def _finish(self, result: RpcReply | Failure) -> None:
-        if self not in self._calls:
-            return
-        self._calls.remove(self)
-        if self._deadline is not None and self._deadline.active():
-            self._deadline.cancel()
-        self.result.callback(result)
+        if self in self._calls:
+            self._end()
+            self.result.callback(result)
 
     def _cancelled(self, _result: Deferred[RpcReply]) -> None:
+        self._end()
+        self._cut()
+
+    def _end(self) -> None:
         self._calls.discard(self)
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()
-        self._cut()
+        if self._body.started:
+            self._traffic.sent[self._envelope.target_id] += self._body.length
 
     def _cut(self) -> None:
         """Close the connection if the call still uses it."""

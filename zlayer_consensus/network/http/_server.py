@@ -74,7 +74,7 @@ class RpcServer:
     :param limits: maximum size of each request in bytes, by the name of the RPC.
     :param clock: limits the rate of log lines.
     :param turns: divides the time of the event loop among all streams.
-    :param traffic: counts the bytes of the streams.
+    :param traffic: counts the bytes of requests and replies.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class RpcServer:
         turns: Turns,
         traffic: Traffic | None = None,
     ) -> None:
-        self._traffic = traffic
+        self._traffic = traffic or Traffic()
         self._service = service
         self._clock = clock
         self._turns = turns
@@ -175,11 +175,17 @@ class RpcServer:
             _check_identities(head, frame)
         except (Refused, ConsensusError) as error:
             return succeed(self.refuse(head, error, body).set_up(request))
+        self._traffic.received[caller.sender_id] += len(body)
+
+        def send(answer: HttpAnswer) -> bytes:
+            self._traffic.sent[caller.sender_id] += len(answer.body)
+            return answer.set_up(request)
+
         envelope = replace(frame.envelope, sender_name=caller.sender_name)
         replied: Deferred[Any] = maybeDeferred(self._service.handle, envelope, frame.message)
         replied = replied.addCallback(_encode, name, frame).addErrback(self._failed, head, name, body)
         _ = replied.addCallback(waiter.callback)
-        return waiter.addCallback(lambda answer: answer.set_up(request))
+        return waiter.addCallback(send)
 
     def refuse(self, head: Head, error: Refused | ConsensusError, body: bytes | None = None) -> HttpAnswer:
         """Return the answer to a request that is refused, and log it.

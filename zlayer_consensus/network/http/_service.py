@@ -44,7 +44,7 @@ def raft_service_resource(
     :param limits: maximum size of each request in bytes, by the name of the RPC; the default is ``request_limits()``.
     :param clock: limits the rate of log lines; the default is the reactor.
     :param turns: divides the time of the event loop among all streams; by default they have their own share.
-    :param traffic: counts the bytes of the streams.
+    :param traffic: counts the bytes of requests and replies.
     """
     # Not imported above: Klein installs the default reactor, and the application may want to choose another one.
     from ._resource import RpcResource
@@ -70,7 +70,7 @@ def raft_site(service: IRaftService, reactor: Any) -> LimitedSite:
 def serve_raft(site: LimitedSite, service: IRaftService, reactor: Any, traffic: Traffic | None = None) -> None:
     """Have a site serve the peers' requests to a node, and nothing else.
 
-    :param traffic: counts the bytes of the streams.
+    :param traffic: counts the bytes of requests and replies.
     """
     root = Resource()
     raft = raft_service_resource(service, clock=reactor, turns=site.admission.turns, traffic=traffic)

@@ -20,7 +20,6 @@ from .._messages import IdentifyRequest
 from .._schema import ENDPOINT_OF
 from ..interfaces import Envelope, INetwork, RpcReply, RpcRequest
 from ..stream._client import ClientStream
-from ..stream._frames import Traffic
 from ._client import HttpNetwork
 from ._headers import STREAM
 from ._upgrade import ClientUpgrade
@@ -70,7 +69,6 @@ class StreamNetwork(HttpNetwork):
         self._next_look = math.inf
         self._timer: IDelayedCall | None = None
         """The only timer of all calls over streams."""
-        self.traffic = Traffic()
 
     def call(self, address: str, envelope: Envelope, request: RpcRequest, timeout: float) -> Deferred[RpcReply]:
         """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""

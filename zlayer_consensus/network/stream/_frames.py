@@ -87,7 +87,7 @@ class BadFrame(Exception):
 
 
 class Traffic:
-    """Counts the bytes that streams carry to and from each peer, by its node id."""
+    """Counts the bytes of the messages to and from each peer, by its node id, without HTTP headers and TLS."""
 
     def __init__(self) -> None:
         self.sent: Counter[int] = Counter()
