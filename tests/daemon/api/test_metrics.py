@@ -131,6 +131,15 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(after.value(count, operation="range", outcome="ok"), 1)
         self.assertGreater(after.value("etcd_network_client_grpc_received_bytes_total"), 300)
 
+    def test_a_removed_member_has_no_series(self) -> None:
+        """Also if it is dead, so that the leader keeps trying to tell it."""
+        removed = self.others[0]
+        self.cluster.crash(removed)
+        self.cluster.result(self.lead.remove_voter(removed))
+        self.cluster.run(1.0)
+        peers = {value for _, labels in self.scrape().samples for name, value in labels if name in ("To", "From")}
+        self.assertEqual(peers, {str(self.others[1])})
+
     def test_a_cluster_without_quorum(self) -> None:
         before = self.scrape()
         for node_id in self.others:

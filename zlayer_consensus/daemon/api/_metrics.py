@@ -281,7 +281,9 @@ def _log(m: Metrics) -> Iterator[Metric]:
 def _peers(m: Metrics) -> Iterator[Metric]:
     """Yield what the node knows of the other members. The label has etcd's name, the value is the member's id."""
     to = ("To",)
-    calls = {(str(peer),): calls for peer, calls in list(m.calls.items())}
+    # A leader keeps calling a removed member until that knows of its removal, which a dead one never does.
+    members = m.membership.members
+    calls = {(str(peer),): calls for peer, calls in list(m.calls.items()) if peer in members}
     yield _histogram(
         "etcd_network_peer_round_trip_time_seconds",
         "The time from a heartbeat to its answer. Only a leader sends heartbeats.",
@@ -294,7 +296,7 @@ def _peers(m: Metrics) -> Iterator[Metric]:
         to,
         {peer: each.unanswered for peer, each in calls.items()},
     )
-    peers = {(str(peer),): each for peer, each in sorted(m.replication.items())}
+    peers = {(str(peer),): each for peer, each in sorted(m.replication.items()) if peer in members}
     yield _gauges(
         "zconsensus_peer_lag_entries",
         "At the leader: how many entries of its log a peer does not have on its disk yet.",
