@@ -235,6 +235,17 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual((process.wait(PATIENCE), node.errors.read_text()), (-signal.SIGHUP, ""))
         self.assertIn("node 1 has stopped", node.output.read_text())
 
+    def test_signals_while_it_stops(self) -> None:
+        """They change nothing. An idle client's connection makes the stop last for a second."""
+        node = self.node()
+        with node.running() as process, socket.create_connection(("127.0.0.1", node.client)):
+            self.assertEqual(node.get("/health")[0], 200)
+            for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGTERM):
+                process.send_signal(number)
+            process.wait(PATIENCE)
+        self.assertIn("node 1 has stopped", node.output.read_text())
+        self.assertNotIn("Traceback", node.output.read_text() + node.errors.read_text())
+
     def test_log_that_nobody_reads(self) -> None:
         """Standard output is a full pipe. The node starts, serves, and stops on SIGTERM all the same."""
         node = self.node()

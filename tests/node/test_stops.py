@@ -424,6 +424,20 @@ class StopTests(SynchronousTestCase):
         self.assertLess(cluster.clock.seconds() - began, 1.5)
         self.assertEqual(new.machine.state, {"a": 1})
 
+    def test_shutdown_does_not_wait_for_members_that_stop_too(self) -> None:
+        """As when all nodes get SIGTERM: the target stops before it hears of the transfer, or at any time after."""
+        for steps in range(12):
+            cluster = NodeCluster(self)
+            lead = cluster.begin(1, 2, 3)
+            followers = cluster.followers()
+            began = cluster.clock.seconds()
+            stopped = lead.shutdown()
+            cluster.run(steps * 0.001)
+            for each in followers:
+                _ = each.shutdown()
+            cluster.result(stopped, seconds=7.0)
+            self.assertLess(cluster.clock.seconds() - began, lead._node.config.election_timeout_max / 2, steps)
+
     def test_shutdown_ends_although_nobody_takes_over(self) -> None:
         cluster = NodeCluster(self)
         lead = cluster.begin(1, 2, 3)

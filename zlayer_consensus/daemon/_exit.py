@@ -14,12 +14,12 @@ import sys
 from contextlib import suppress
 from typing import Any
 
-from twisted.internet.error import CannotListenError
+from twisted.internet.error import CannotListenError, ReactorNotRunning
 
 from ..errors import ConsensusError, ExitCode, NodeStopped, exit_code_for
 from ._writer import BackgroundWriter
 
-__all__ = ["ProcessExit", "explain", "say", "stop_on_hangup"]
+__all__ = ["ProcessExit", "explain", "say", "stop_on_signals"]
 
 
 def explain(error: BaseException) -> tuple[ExitCode, str]:
@@ -46,12 +46,20 @@ def say(line: str) -> None:
         writer.drain()
 
 
-def stop_on_hangup(reactor: Any, daemonised: bool = False) -> None:
-    """Stop in order on SIGHUP, which says that the terminal was closed; Twisted leaves it to end the process at once.
+def stop_on_signals(reactor: Any, daemonised: bool = False) -> None:
+    """Stop in order on SIGHUP too, and ignore further signals during the stop.
 
+    SIGHUP says that the terminal was closed; Twisted leaves it to end the process at once.
     A daemonised process has no terminal. There the signal comes from what rotates logs, or wants settings to be read
     again, and must not cost a node: it is ignored. ``nohup`` stays in force, too.
     """
+    stop = reactor.stop
+
+    def stop_once() -> None:
+        with suppress(ReactorNotRunning):
+            stop()
+
+    reactor.stop = stop_once  # which Twisted's signal handlers call
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         return
     # What Twisted does on SIGTERM: at the end the signal that came ends the process.

@@ -75,7 +75,7 @@ def run(
 
     from ..errors import ConfigError, ExitCode
     from ._clock import install_monotonic_clock
-    from ._exit import ProcessExit, say, stop_on_hangup
+    from ._exit import ProcessExit, say, stop_on_signals
     from ._log import observer_for
     from ._node_service import NodeService
 
@@ -97,7 +97,7 @@ def run(
     service.startService()
     stopping: Any = reactor  # which reactor it is depends on the platform
     stopping.addSystemEventTrigger("before", "shutdown", service.stopService)
-    stop_on_hangup(reactor)
+    stop_on_signals(reactor)
     stopping.run()
     if process.code is not None:
         raise SystemExit(int(process.code))

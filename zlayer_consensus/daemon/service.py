@@ -161,13 +161,13 @@ def makeService(options: Options) -> IService:
 
     from ._application import load_application
     from ._clock import install_monotonic_clock
-    from ._exit import ProcessExit, stop_on_hangup
+    from ._exit import ProcessExit, stop_on_signals
     from ._node_service import NodeService
 
     process = ProcessExit()
     process.install()
     install_monotonic_clock(reactor)
-    stop_on_hangup(reactor, daemonised=options.parent is not None and not options.parent["nodaemon"])
+    stop_on_signals(reactor, daemonised=options.parent is not None and not options.parent["nodaemon"])
     try:
         application = load_application(options.settings, reactor)
     except ConfigError as error:

@@ -6,11 +6,14 @@ made further down, it is given a function that calls it.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
 
-from ..network import INetwork
+from ..errors import ConsensusError, NodeStopped, PeerUnreachable, TransferFailed
+from ..network import IdentifyRequest, INetwork
 from ..raft import RaftCore, RecoveredState, Role, StateChange
 from ..storage.interfaces import ILogStore, IStateMachineStore
 from ..types import RaftTypes
@@ -26,6 +29,7 @@ from ._digests import Digests
 from ._driver import Driver, Outlets
 from ._forward_client import ForwardClient
 from ._headlines import Headlines
+from ._lifecycle import end_all
 from ._lives import Lives
 from ._metrics import Metrics, PeerMetrics
 from ._observers import Observers
@@ -231,6 +235,9 @@ class Parts:
             token: Deferred[int] = Deferred()
             _ = token.addTimeout(limit, node.clock)
             self.driver.transfer(token, None)
+            if core.transferring is not None:
+                watch = partial(self._watch_target, core.transferring, token)
+                _ = node.life.background(watch, "watching the transfer target")
             try:
                 await token
             except Exception as error:
@@ -240,6 +247,20 @@ class Parts:
             await node.life.sleep(node.config.heartbeat_interval)
         while self.proposals.count and node.clock.seconds() < end and node.life.running:
             await node.life.sleep(node.config.heartbeat_interval / 4)
+
+    async def _watch_target(self, target: int, transfer: Deferred[int]) -> None:
+        """Fail a transfer as soon as its target has stopped, as it does when all members are stopped together."""
+        config = self._node.config
+        while True:
+            await self._node.life.sleep(config.heartbeat_interval)
+            if transfer.called:
+                return
+            try:
+                await self.peers.call(target, IdentifyRequest(b""), config.control_timeout)
+            except ConsensusError as error:
+                is_gone = isinstance(error, NodeStopped) or (isinstance(error, PeerUnreachable) and not error.sent)
+                if is_gone:
+                    end_all([transfer], Failure(TransferFailed(target, "it has stopped")))
 
     def stop(self) -> None:
         """Stop all parts, and fail all waiting calls."""
