@@ -30,6 +30,7 @@ from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon._config import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
 from zlayer_consensus.network import StatusReply
+from zlayer_consensus.node import Metrics
 from zlayer_consensus.raft import LogId, Membership
 from zlayer_consensus.tls import Authority
 
@@ -157,6 +158,13 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertRegex(shown, rf"(?m)^warning  node-2 \({TWO}\) cannot be reached from here: .*[Rr]efused")
         for wrong in ("error", "majority", "recover"):
             self.assertNotIn(wrong, shown)
+
+    def test_status_of_a_voter_that_has_lost_its_data(self) -> None:
+        self.cluster.foreign = {TWO}
+        blank = Metrics(node_id=2, incarnation=b"w" * 16, role="learner", not_ready="it waits", remedy="replace it")
+        self.cluster.other.cluster_id = b""
+        with patch.object(self.cluster.other, "metrics", lambda: blank):
+            self.assertRegex(self.run_program("status").stdout, r"(?m)^2 +node-2 +no data ")
 
     def test_status_without_a_leader(self) -> None:
         self.node.leader_id = None

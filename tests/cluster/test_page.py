@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import tempfile
@@ -49,7 +50,7 @@ class PageTests(ProcessesTestCase):
             options.add_argument(f"--{argument}")
         if os.geteuid() == 0:
             options.add_argument("--no-sandbox")  # Chromium does not start as root otherwise
-        options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+        options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
         browser = webdriver.Chrome(options=options, service=Service(str(driver)))
         self.addCleanup(browser.quit)
         return browser
@@ -62,14 +63,14 @@ class PageTests(ProcessesTestCase):
             lambda _: condition(), f"{self.text('health')!r}, {self.text('source')!r}, {self.text('members')!r}"
         )
 
-    def open(self, node_id: int) -> None:
+    def open(self, node_id: int, verdict: str = "Healthy") -> None:
         """Opens the page of a node. The browser keeps the token for pages of the same node."""
         self.browser.get(f"{self.cluster.nodes[node_id].url}/ui/")
         token = self.browser.find_element("id", "token")
-        self.until(lambda: token.is_displayed() or self.text("verdict") == "Healthy")
+        self.until(lambda: token.is_displayed() or self.text("verdict") == verdict)
         if token.is_displayed():
             token.send_keys(TOKEN + "\n")
-            self.until(lambda: self.text("verdict") == "Healthy")
+            self.until(lambda: self.text("verdict") == verdict)
 
     def leader(self) -> int:
         """Returns the leader's id, as the page says."""
@@ -124,6 +125,52 @@ class PageTests(ProcessesTestCase):
         self.assertEqual(self.judge([lead, two, silent(3), silent(4)], *replacement)[1], "Degraded")
         self.assertEqual(self.judge([lead, silent(2), three, silent(4)], *replacement)[1], "No quorum")
 
+    def call(self, script: str, *arguments: Any) -> Any:
+        """Returns the value of an expression, in which ``cluster`` and ``plots`` are these modules of the page."""
+        return self.browser.execute_async_script(
+            "const given = [...arguments], done = given.pop();"
+            "Promise.all([import('/ui/cluster.js'), import('/ui/plots.js')])"
+            f".then(async ([cluster, plots]) => done(await ({script})), (error) => done(`${{error}}`))",
+            *arguments,
+        )
+
+    def counts_lag(self) -> None:
+        """A new leader knows nothing of a dead member's log."""
+        followers = [{"node_id": each, "match": 650 if each in (2, 5) else 0, "state": "probe"} for each in range(2, 7)]
+        members = [
+            {"id": 1, "status": {"role": "leader", "last": 700, "followers": followers}},
+            {"id": 2, "status": {"last": 600}},
+            {"id": 3, "status": {"last": 10}, "silence": "refused"},
+            {"id": 4, "status": None, "silence": "refused"},
+            {"id": 5, "status": {"last": 650}, "silence": "another incarnation", "data_lost": True},
+        ]
+        self.assertEqual(self.call("[...cluster.lags(given[0])]", members), [[2, 50], [3, 690], [4, None], [5, 700]])
+
+    def names_members(self) -> None:
+        for line, shown in (
+            ("node 1 follows node 12 in term 1", "a follows b in term 1"),
+            ("Node 1 (a) at h:1 is a voter now. Voters: 1, 7, 12", "a at h:1 is a voter now. Voters: a, 7, b"),
+            ("node 7 (gone) was removed; node 1 (of 3) stays", "node 7 (gone) was removed; a (of 3) stays"),
+        ):
+            self.assertEqual(self.call("cluster.withNames(given[0], new Map([[1, 'a'], [12, 'b']]))", line), shown)
+
+    def fits_labels(self) -> None:
+        """Labels end at the axis, so they are clipped if they are wider than the space before it."""
+        room = self.call("""(async () => {
+            const figure = document.getElementById('latency').cloneNode(true);
+            figure.querySelector('.plot').replaceChildren();
+            document.getElementById('plots').append(figure);
+            const context = figure.ownerDocument.createElement('canvas').getContext('2d');
+            context.font = '11px system-ui, sans-serif';
+            new plots.Plot(figure, {least: 10, show: () => '', scale: () => '8888 ms'})
+                .add(1, new Map([['accent', 5]]));
+            await new Promise(requestAnimationFrame);
+            const left = figure.querySelector('.u-over').offsetLeft;
+            figure.remove();
+            return left - context.measureText('8888 ms').width;
+        })()""")
+        self.assertGreaterEqual(room, 5)
+
     def test_page(self) -> None:
         """It asks for the token, shows all members, goes on at another one when its own dies, and fits a telephone."""
         self.open(1)
@@ -131,17 +178,25 @@ class PageTests(ProcessesTestCase):
         self.assertEqual(self.text("members").count("follower"), 2)
         # A slow start has more events than the page shows at first.
         self.browser.execute_script("document.getElementById('more-events').click()")
-        self.until(lambda: f"node {leader} is leader in term" in self.text("events"))
+        self.until(lambda: f"node-{leader} is leader in term" in self.text("events"))
         said = [line["message"] for line in self.browser.get_log("browser")]
         self.assertEqual([each for each in said if " 401 " not in each], [])
 
         self.judges()
+        self.counts_lag()
+        self.names_members()
+        self.fits_labels()
         self.open(leader)
         self.cluster.kill(leader)
         self.until(lambda: self.text("verdict") == "Degraded" and "leads" in self.text("summary"))
         self.assertNotEqual(self.leader(), leader)
         self.assertNotIn(self.cluster.nodes[leader].client_address, self.text("source"))
+        sent = [json.loads(line["message"])["message"]["params"] for line in self.browser.get_log("performance")]
+        self.assertTrue(any("X-ZLayer-Cluster" in each.get("request", {}).get("headers", ()) for each in sent))
         self.assertIn(f"node-{leader} does not answer", self.text("remarks"))
+        # The dead member lacks the new leader's first entry. The node may have forgotten its last status by now.
+        self.open(self.leader(), "Degraded")
+        self.until(lambda: self.text("lag").split()[-1] not in ("0", "–", "leader"))
 
         screen = {"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": True}
         self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)

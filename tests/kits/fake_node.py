@@ -116,7 +116,7 @@ class FakeNode:
         return Metrics(
             node_id=self.node_id,
             cluster_id=self.cluster_id,
-            incarnation=b"\1" * 16,
+            incarnation=bytes([self.node_id]) * 16,
             role="leader" if self.is_leader else "follower",
             term=3,
             leader_id=self.leader_id,

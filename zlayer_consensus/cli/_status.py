@@ -129,6 +129,8 @@ def _show(answers: Sequence[Answer], best: Mapping[str, Any], out: Output) -> No
     rows = []
     for member in best["members"]:
         status = statuses.get(member["id"])
+        if status is not None and status.get("incarnation", member["incarnation"]) != member["incarnation"]:
+            status = {**status, "role": "no data"}  # it calls itself a learner, as any node outside a cluster does
         out.put("member", {"id": member["id"], "name": member["name"], **(status or {})})
         rows.append([str(member["id"]), printable(member["name"]), *_cells(status, best["commit"], out)])
     widths = [max(len(click.unstyle(row[at])) for row in [_HEAD, *rows]) for at in range(len(_HEAD))]

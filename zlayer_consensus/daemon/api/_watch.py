@@ -64,7 +64,7 @@ class WatchApi:
         """Serve ``OPTIONS /v1/events``: another member's page may send the token here."""
         request.setResponseCode(204)
         self._share(request)
-        request.setHeader(b"access-control-allow-headers", b"authorization")
+        request.setHeader(b"access-control-allow-headers", b"authorization, x-zlayer-cluster")
         request.setHeader(b"access-control-max-age", b"600")
         return b""
 
@@ -162,6 +162,7 @@ class WatchApi:
         now, membership = self._clock.seconds(), self._node.metrics().membership
         return {
             "cluster": self._node.cluster_name,
+            "cluster_id": self._node.cluster_id.hex(),
             "node": self._node.node_id,
             "seconds": round(now, 3),
             "quorums": [sorted(voters) for voters in (membership.outgoing, membership.voters) if voters],

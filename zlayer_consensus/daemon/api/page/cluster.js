@@ -10,15 +10,27 @@ export function leaderOf(members) {
 }
 
 /**
- * By member id: how many entries it lacks, as its leader sees it. A new leader does not know that of silent members.
- * Removed members are left out: the leader still sends them the entry that says so.
+ * By the id of each follower: how many entries it lacks, or null if nobody knows. A new leader does not know that of
+ * silent members, so their last status counts.
  */
 export function lags(members) {
   const leader = leaderOf(members);
   if (!leader) return new Map();
-  const ids = new Set(members.map((each) => each.id));
-  const known = leader.status.followers.filter((each) => ids.has(each.node_id) && (each.match || each.state === "snapshot"));
-  return new Map([[leader.id, 0], ...known.map((each) => [each.node_id, leader.status.last - each.match])]);
+  const lag = (member) => {
+    const { match, state } = leader.status.followers.find((each) => each.node_id === member.id) ?? {};
+    const has = member.data_lost ? 0 : match || state === "snapshot" ? match : member.status?.last;
+    return has == null ? null : Math.max(0, leader.status.last - has);
+  };
+  return new Map(members.filter((each) => each !== leader).map((each) => [each.id, lag(each)]));
+}
+
+/** Replace the ids in a line of a node's log with the members' names. names: a Map by id. */
+export function withNames(text, names) {
+  const name = (id) => names.get(Number(id));
+  const one = (all, id, remark = "") => (name(id) ? name(id) + remark.replace(` (${name(id)})`, "") : all);
+  return text
+    .replace(/\b[Nn]ode (\d+)\b( \([^)]*\))?/g, one)
+    .replace(/(?<=\b(?:Voters:|nodes) )\d+(?:, \d+)*\b/g, (ids) => ids.replace(/\d+/g, (id) => name(id) ?? id));
 }
 
 const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;

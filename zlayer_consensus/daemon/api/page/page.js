@@ -1,6 +1,6 @@
 // The page: shows what the stream tells.
 
-import { answers, judge, lags, leaderOf } from "./cluster.js";
+import { answers, judge, lags, leaderOf, withNames } from "./cluster.js";
 import { Plot, colourOf } from "./plots.js";
 import { follow } from "./stream.js";
 
@@ -9,6 +9,7 @@ const FIRST_EVENTS = 12; // that are shown without a click
 const LEAST_SECONDS = 0.5; // a rate over less says little
 const SAME_EVENT_MS = 10_000; // members log the same thing within moments
 
+const names = new Map(); // by member id
 const find = (id) => document.getElementById(id);
 const number = new Intl.NumberFormat("en");
 const clock = new Intl.DateTimeFormat([], { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
@@ -45,6 +46,7 @@ function showHealth({ health, verdict, summary, remarks }, cluster) {
   write(find("verdict"), verdict);
   write(find("summary"), summary);
   const list = find("remarks");
+  remarks = remarks.map((each) => withNames(each, names));
   if ([...list.children].map((each) => each.textContent).join("\n") !== remarks.join("\n")) {
     list.replaceChildren(...remarks.map((each) => make("li", "", each)));
   }
@@ -64,9 +66,9 @@ const plots = {
   }),
   lag: new Plot(find("lag"), {
     least: 100,
-    show: (values) => {
+    show: (values, incomplete) => {
       const known = [...values.values()].filter((each) => each != null);
-      return known.length ? number.format(Math.max(...known)) : "–";
+      return incomplete ? "unknown" : known.length ? number.format(Math.max(...known)) : "–";
     },
   }),
 };
@@ -87,8 +89,8 @@ function plot(state) {
     const writes = leader && before.leader === leader.id ? now.writes - before.writes : 0;
     plots.latency.add(time, new Map([["accent", writes > 0 ? (now.us - before.us) / writes / 1000 : null]]));
   }
-  const followers = [...lags(members)].filter(([id]) => id !== leader.id);
-  plots.lag.add(time, new Map(followers.map(([id, lag]) => [colourOf(id), lag])));
+  const lag = lags(members);
+  plots.lag.add(time, new Map([...lag].map(([id, entries]) => [colourOf(id), entries])), [...lag.values()].includes(null));
   before = now;
 }
 
@@ -155,7 +157,7 @@ function showMembers(state) {
   for (const member of members) {
     const row = rows.get(member.id) ?? makeRow(member.id);
     rows.set(member.id, row);
-    const { status } = member;
+    const status = member.data_lost ? null : member.status;
     const present = answers(member);
     row.element.dataset.state = present ? status.role : "silent";
     write(row.name, member.name);
@@ -166,7 +168,8 @@ function showMembers(state) {
     write(row.note, present || member.data_lost ? "" : since(member));
     row.note.title = member.silence ?? "";
     write(row.term, status ? number.format(status.term) : "–");
-    write(row.lag, lag.has(member.id) && role !== "leader" ? number.format(lag.get(member.id)) : "–");
+    const lacks = lag.get(member.id);
+    write(row.lag, lacks === undefined ? "–" : lacks === null ? "?" : number.format(lacks));
     write(row.disk, status?.needed_bytes ? bytes(status.free_bytes) : "–");
     row.disk.classList.toggle("full", Boolean(status?.full));
     row.kept.hidden = !logs.includes(status);
@@ -178,7 +181,7 @@ function showMembers(state) {
       const snapshot = status.snapshot ? `snapshot ${number.format(status.snapshot)}` : "no snapshot";
       write(row.positions, status.last ? `entry ${number.format(status.last)} · ${snapshot}` : "empty");
     } else {
-      write(row.positions, "unknown");
+      write(row.positions, member.data_lost ? "empty" : "unknown");
     }
   }
   for (const id of rows.keys()) if (!members.some((each) => each.id === id)) rows.delete(id);
@@ -196,7 +199,6 @@ function since({ age, silence }) {
 
 // The events.
 
-const names = new Map();
 let events = [];
 
 function addEvents(news) {
@@ -227,7 +229,7 @@ function showEvents() {
     const by = who.length > 2 && who.length >= names.size ? "all members" : who.join(", ");
     const author = make("span", "by", by);
     author.title = by;
-    return make("li", level, time, author, make("span", "text", text));
+    return make("li", level, time, author, make("span", "text", withNames(text, names)));
   });
   find("events").replaceChildren(...items);
   find("no-events").hidden = items.length > 0;

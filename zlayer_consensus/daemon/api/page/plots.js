@@ -3,6 +3,7 @@
 // Seconds that a plot shows: the first while there is little to show, the second at most.
 const FIRST_WINDOW = 60;
 const WINDOW = 300;
+const FONT = "11px system-ui, sans-serif";
 
 const style = getComputedStyle(document.documentElement);
 const colour = (name) => () => style.getPropertyValue(`--${name}`).trim();
@@ -18,12 +19,13 @@ export function colourOf(id) {
  * One plot.
  *
  * figure: its element, with a place for the plot and one for the latest value, or the one under the pointer.
- * show(values): the text of that value. scale(number): that of a number on the axis. least: the upper end of the scale
+ * show(values, incomplete): the text of that value. scale(number): that of a number on the axis. least: the upper end of the scale
  * for small values, so that noise looks like noise. fill: whether the area below the line is tinted.
  */
 export class Plot {
   #times = [];
   #values = new Map(); // by series: one value for each time
+  #incomplete = []; // for each time
   #plot;
   #place;
   #output;
@@ -43,16 +45,21 @@ export class Plot {
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.#plot?.redraw(false));
   }
 
-  /** Add a value for each series. time: in seconds since 1970; values: a Map from the name of a colour to a number. */
-  add(time, values) {
+  /**
+   * Add a value for each series. time: in seconds since 1970; values: a Map from the name of a colour to a number;
+   * incomplete: whether a value that matters is missing.
+   */
+  add(time, values, incomplete = false) {
     const changed = [...values.keys()].some((name) => !this.#values.has(name));
     this.#times.push(time);
+    this.#incomplete.push(incomplete);
     for (const name of values.keys()) {
       if (!this.#values.has(name)) this.#values.set(name, Array(this.#times.length - 1).fill(null));
     }
     for (const [name, column] of this.#values) column.push(values.get(name) ?? null);
     while (this.#times[0] < time - WINDOW) {
       this.#times.shift();
+      this.#incomplete.shift();
       this.#values.forEach((column) => column.shift());
     }
     if (!this.#plot || changed) this.#draw();
@@ -70,14 +77,15 @@ export class Plot {
 
   #tell(index) {
     const at = index ?? this.#times.length - 1;
-    this.#output.textContent = this.#show(new Map([...this.#values].map(([name, column]) => [name, column[at]])));
+    const values = new Map([...this.#values].map(([name, column]) => [name, column[at]]));
+    this.#output.textContent = this.#show(values, this.#incomplete[at]);
   }
 
   #draw() {
     this.#plot?.destroy();
     const axis = {
       stroke: colour("faint"),
-      font: "11px system-ui, sans-serif",
+      font: FONT,
       grid: { stroke: colour("grid"), width: 1 },
       ticks: { show: false },
     };
@@ -92,7 +100,7 @@ export class Plot {
       },
       axes: [
         { ...axis, grid: { show: false }, size: 22, splits: (_, __, from, to) => ticks(from, to), values: (plot, times) => times.map(ago(plot.scales.x.max)) },
-        { ...axis, size: 44, space: 32, values: (_, numbers) => numbers.map((number) => this.#scale(number)) },
+        { ...axis, size: (_, labels) => axisWidth(labels ?? []), space: 32, values: (_, numbers) => numbers.map((number) => this.#scale(number)) },
       ],
       series: [
         {},
@@ -108,6 +116,11 @@ export class Plot {
     this.#plot = new uPlot(options, this.#data(), this.#place);
   }
 }
+
+const ruler = Object.assign(document.createElement("canvas").getContext("2d"), { font: FONT });
+
+/** The pixels that a vertical axis needs for its labels and the gap beside them. Short labels do not move the plot. */
+const axisWidth = (labels) => Math.max(44, ...labels.map((each) => Math.ceil(ruler.measureText(each).width) + 8));
 
 function ticks(from, to) {
   const step = to - from > 150 ? 60 : to - from > 75 ? 30 : 15;

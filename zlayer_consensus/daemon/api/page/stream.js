@@ -13,6 +13,7 @@ const TOKEN = "token";
 export function follow(on) {
   const home = new URL("../v1/events", location.href);
   let members = [];
+  let cluster = ""; // from here, the address of a member may lead to another cluster
   let wake = () => {};
   let reason = "";
 
@@ -26,7 +27,7 @@ export function follow(on) {
     const token = sessionStorage.getItem(TOKEN);
     try {
       const response = await fetch(url, {
-        headers: token ? { Authorization: `Bearer ${token}` } : {},
+        headers: { ...(token && { Authorization: `Bearer ${token}` }), ...(url !== home && { "X-ZLayer-Cluster": cluster }) },
         credentials: "include", // the certificate of a client
         cache: "no-store",
         signal: giveUp.signal,
@@ -61,7 +62,10 @@ export function follow(on) {
     const fields = Object.fromEntries(message.split("\n").map((line) => line.split(/: (.*)/s, 2)));
     if (!fields.event) return;
     const data = JSON.parse(fields.data);
-    if (fields.event === "state") members = data.members.map((each) => each.client_address).filter(Boolean);
+    if (fields.event === "state") {
+      members = data.members.map((each) => each.client_address).filter(Boolean);
+      cluster = data.cluster_id;
+    }
     on.message(fields.event, data);
   }
 
