@@ -263,6 +263,16 @@ class FailOverTests(ClientTestCase):
         self.result(self.client.put(b"a", b"2"))
         self.assertEqual(self.addresses(), [ONE, ONE, TWO, TWO, TWO])
 
+    def test_member_that_is_cut_off_from_the_others(self) -> None:
+        """It still responds to clients, and calls itself the leader, but commits nothing."""
+        self.result(self.client.put(b"a", b""))
+        self.cluster.foreign = {ONE}
+        self.cluster.other.cluster_id, self.cluster.other.failure = self.node.cluster_id, OutcomeUnknown("no quorum")
+        self.node.leader_id = 2
+        for version in (2, 3):
+            self.assertEqual(self.result(self.client.put(b"a", b"")).version, version)
+        self.assertEqual(self.addresses()[2:], [ONE, TWO, TWO])
+
     def test_election_is_waited_for(self) -> None:
         self.node.leader_id = None
         writing = self.client.put(b"a", b"1")

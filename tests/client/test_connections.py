@@ -84,6 +84,12 @@ class SlowLinkTests(SynchronousTestCase):
             self.protocol.dataReceived(b"v")
         self.assertEqual(self.successResultOf(reading).value, b"v" * 10)
 
+    def test_redirect_of_a_proxy_is_no_result(self) -> None:
+        reading = self.client.get(b"a", timeout=0.05)
+        self.accept()
+        self.protocol.dataReceived(b"HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n")
+        self.assertIn("302, and not from a node", str(self.failureResultOf(reading, ClusterUnreachable).value))
+
     def test_call_that_is_cancelled_while_it_connects(self) -> None:
         writing = self.client.put(b"a", b"")
         writing.cancel()

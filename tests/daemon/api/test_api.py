@@ -628,6 +628,18 @@ class StatusTests(ApiTestCase):
         status = self.ask("GET", "/v1/status").json
         self.assertEqual((status["ready"], status["not_ready"]), (False, "it lacks 7 entries"))
 
+    def test_caches_keep_no_reads(self) -> None:
+        self.ask("PUT", "/v1/kv/a")
+        for path in ("/v1/kv/a", "/v1/kv/missing", "/v1/kv?prefix=a", "/v1/status", "/ready"):
+            self.assertEqual(self.ask("GET", path).header("cache-control"), "no-store", path)
+
+    def test_health_checks_of_load_balancers(self) -> None:
+        """HAProxy's default method is OPTIONS."""
+        for path in ("/ready", "/health"):
+            self.assertEqual(self.ask("OPTIONS", path).status, 200)
+        self.node.not_ready = "it lacks 7 entries"
+        self.expect_error(self.ask("OPTIONS", "/ready"), 503, "not_ready")
+
     def test_another_application(self) -> None:
         """A node with an application of its own has the admin interface, and no keys."""
         self.node = FakeNode(machine=object())

@@ -19,6 +19,7 @@ from ...network import HttpAnswer
 
 __all__ = [
     "MAX_JSON_BYTES",
+    "NO_STORE",
     "ApiError",
     "Headers",
     "Options",
@@ -37,6 +38,8 @@ __all__ = [
 
 Headers = Mapping[bytes, bytes]
 
+NO_STORE: Final = {b"Cache-Control": b"no-store"}
+"""Without this header, a caching proxy may answer a linearizable read with an old value."""
 MAX_JSON_BYTES: Final = 2 << 20
 """Longest JSON body. It has room for 1 MiB of values in base64; parsing much more would block the event loop."""
 _MAX_VALUES: Final = 10_000
@@ -70,9 +73,8 @@ def reply(request: IRequest, status: int, body: bytes, content_type: bytes, head
     request.setResponseCode(status)
     request.setHeader(b"content-type", content_type)
     request.setHeader(b"content-length", b"%d" % len(body))
-    if headers:
-        for name, value in headers.items():
-            request.setHeader(name, value)
+    for name, value in {**NO_STORE, **(headers or {})}.items():
+        request.setHeader(name, value)
     return body
 
 

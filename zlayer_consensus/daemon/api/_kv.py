@@ -30,6 +30,7 @@ from ...node import Applied
 from .._clients import ANYBODY, Client, Right
 from ._access import Visitor, client_of, need
 from ._http import (
+    NO_STORE,
     ApiError,
     Options,
     bad,
@@ -56,15 +57,15 @@ _READ_OPTIONS: Final = ("consistency", "forward", "revision", "timeout")
 _SEQUENCE: Final = re.compile(rb"[0-9]{1,19}", re.ASCII)
 
 
-def _numbered(content_type: bytes, *names: bytes) -> bytes:
+def _numbered(content_type: bytes, *names: bytes, is_read: bool = True) -> bytes:
     """Return the headers of an answer, to be formatted with a number for each name."""
     numbers = {b"X-ZLayer-" + name: b"%d" for name in names}
-    return header_lines({b"Content-Type": content_type, **numbers})
+    return header_lines({b"Content-Type": content_type, **numbers, **(NO_STORE if is_read else {})})
 
 
 _KEY_NUMBERS: Final = (b"Revision", b"Create-Revision", b"Mod-Revision", b"Version", b"Index")
 _KEY_HEADERS: Final = _numbered(_OCTETS, *_KEY_NUMBERS)
-_PUT_HEADERS: Final = _numbered(_JSON, *_KEY_NUMBERS)
+_PUT_HEADERS: Final = _numbered(_JSON, *_KEY_NUMBERS, is_read=False)
 _NO_KEY_HEADERS: Final = _numbered(_JSON, b"Revision", b"Index")
 
 

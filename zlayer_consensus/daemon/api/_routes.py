@@ -83,6 +83,15 @@ class Routes:
     def _ready(self, request: IRequest) -> bytes:
         return self._admin.ready(request)
 
+    # HAProxy checks with OPTIONS, unless it is told otherwise.
+    @_route("OPTIONS", "/health", clients_only)
+    def _check_health(self, request: IRequest) -> bytes:
+        return self._admin.health(request)
+
+    @_route("OPTIONS", "/ready", clients_only)
+    def _check_ready(self, request: IRequest) -> bytes:
+        return self._admin.ready(request)
+
     @_route("GET", "/v1/status", clients_only)
     def _status(self, request: IRequest) -> bytes:
         return self._admin.status(request)
