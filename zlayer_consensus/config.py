@@ -69,8 +69,8 @@ class ConsensusConfig:
     :param max_inflight_appends: most append messages in flight to one peer.
     :param max_inflight_bytes: most bytes of entries in flight to one peer.
     :param replication_lag_threshold: a learner that lacks at most this many entries counts as caught up.
-    :param rpc_timeout: timeout in seconds for appends and forwarded requests. For votes and heartbeats it is half the
-        shortest election timeout.
+    :param rpc_timeout: seconds after which an append or a snapshot chunk fails if none of its bytes have arrived in
+        that time, and the most that connecting may take. Votes and heartbeats get half the shortest election timeout.
     :param snapshot_timeout: seconds without progress after which a snapshot transfer fails.
     :param snapshot_chunk_bytes: bytes of a snapshot in one message.
     :param proposal_timeout: seconds after which a proposal fails with an unknown outcome, unless the caller sets a
@@ -190,5 +190,15 @@ class ConsensusConfig:
 
     @cached_property
     def bulk_timeout(self) -> float:
-        """Seconds after which an append or a forwarded proposal expires, with the profile's factor."""
+        """``rpc_timeout`` with the profile's factor."""
         return self.rpc_timeout * self._factor
+
+    @cached_property
+    def effective_proposal_timeout(self) -> float:
+        """``proposal_timeout`` with the profile's factor."""
+        return self.proposal_timeout * self._factor
+
+    @cached_property
+    def effective_snapshot_timeout(self) -> float:
+        """``snapshot_timeout`` with the profile's factor."""
+        return self.snapshot_timeout * self._factor

@@ -81,7 +81,7 @@ class TcpNetwork:
         self.calls = set()
         self.stopped = False
 
-    def call(self, address, envelope, request, timeout):
+    def call(self, address, envelope, request, timeout, progress=None):
         if self.stopped:
             return fail(PeerUnreachable(address, "this network was stopped", sent=False))
         connection = ClientConnection()

@@ -181,9 +181,11 @@ def _stream(data: bytes) -> None:
     for limits in (stream.request_frame_limits(request_limits()), stream.answer_limits()):
         whole, pieces = stream.FrameReader(limits, lambda *_: True), stream.FrameReader(limits, lambda *_: True)
         assert _frames(whole, [data]) == _frames(pieces, [data[at : at + 7] for at in range(0, len(data), 7)])
-    client = ClientStream("a:1", ENVELOPE, 1, idle_timeout=1.0, due=lambda _: None, ended=lambda _: None)
+    client = ClientStream(
+        "a:1", ENVELOPE, 1, seconds=float, ping_timeout=1.0, idle_timeout=1.0, due=id, ended=id, died=id
+    )
     client.makeConnection(StringTransport())
-    call = client.call(ENVELOPE, REQUESTS["vote"], 1.0, 0.0)
+    call = client.call(ENVELOPE, REQUESTS["vote"], 1.0, id)
     _ = call.addErrback(lambda failure: failure.trap(ConsensusError))
     limits, clock = stream.request_frame_limits(request_limits()), Clock()
     server = ServerStream(_Peer(), ENVELOPE, 1, limits, lambda failure, *_: _encoded(failure), clock, Turns(clock))

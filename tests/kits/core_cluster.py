@@ -285,6 +285,8 @@ class Cluster(Checks):
         self.transfers: list[Transfer] = []
         self.hold_transfers = False
         self.cut_links: set[tuple[int, int]] = set()
+        self.loses: Callable[[Envelope], bool] = lambda _: False
+        """Chooses further messages to lose."""
         self._lost: list[tuple[float, Envelope]] = []
         self._tokens = 0
         ids = range(1, size + 1)
@@ -336,7 +338,7 @@ class Cluster(Checks):
         for envelope in envelopes:
             self.wire.remove(envelope)
             target = self.nodes.get(envelope.target)
-            if (envelope.source, envelope.target) in self.cut_links:
+            if (envelope.source, envelope.target) in self.cut_links or self.loses(envelope):
                 self.lose(envelope)
             elif target is None or not target.up:
                 self.lose(envelope, after=0.0)

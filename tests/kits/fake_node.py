@@ -183,6 +183,9 @@ class FakeNode:
         except DomainError as error:
             return error
 
+    def check_writes(self, *, timeout: float | None = None) -> Deferred[int]:
+        return self._do(lambda: 1, None)
+
     def register_session(
         self, *, owner: str = "", timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[int]:

@@ -1,5 +1,6 @@
 """A TCP relay on the loopback interface, which stands for a tunnel or a NAT."""
 
+from collections.abc import Callable
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -19,6 +20,8 @@ class Relay(Factory):
         self.target = target
         self.ends: set[_End] = set()
         self.accepted = 0
+        self.received: Callable[[], object] = lambda: None
+        """Called for all data that passes."""
         self._port = reactor.listenTCP(0, self, interface="127.0.0.1")
         self.address = f"127.0.0.1:{self._port.getHost().port}"
 
@@ -65,6 +68,7 @@ class _End(Protocol):
 
     def dataReceived(self, data: bytes) -> None:
         if self._other is not None and not self.forgotten:
+            self._relay.received()
             self._other.socket.write(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:

@@ -71,16 +71,18 @@ class FallbackTests(HttpNetworkTests):
 class _OnlyStreams(StreamNetwork):
     """Makes each call wait until there is a stream, or certainly none."""
 
-    def call(self, address: str, envelope: Envelope, request: RpcRequest, timeout: float) -> Deferred[RpcReply]:
+    def call(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Any = None
+    ) -> Deferred[RpcReply]:
         link = self._links.setdefault((address, ENDPOINT_OF[type(request)].lane), _Link())
         call = super().call
         if link.stream or self._stopped or not (envelope.cluster_id and envelope.target_incarnation):
-            return call(address, envelope, request, timeout)
+            return call(address, envelope, request, timeout, progress)
         if link.attempt is None:
             link.attempt = Deferred.fromCoroutine(self._begin(link, address, envelope)).addErrback(lambda _: None)
         turn: Deferred[None] = Deferred()
         _ = link.attempt.addCallback(turn.callback)
-        return turn.addCallback(lambda _: call(address, envelope, request, timeout))
+        return turn.addCallback(lambda _: call(address, envelope, request, timeout, progress))
 
 
 class StreamNetworkTests(HttpNetworkTests):

@@ -386,16 +386,17 @@ class ForwardingTests(NodeTestCase):
 
     def test_follower_stops(self) -> None:
         """J-45: what was sent is unknown, what waited did not happen; all end."""
-        _ = self.hold(self.watch())
         node = self.follower
-        waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(1000)]
+        self.cluster.network.cut(node.address, self.lead.address)
+        waiting = [node.propose(["add", "n", 1], timeout=8.0) for _ in range(2000)]
         self.cluster.clock.advance(0)
         stopping = node.shutdown()
         found = outcomes(self.cluster, waiting, 10.0)
         self.cluster.result(stopping)
         kinds = [type(each) for each in found]
-        self.assertEqual(Counter(kinds[:MAX_FORWARDED]), {OutcomeUnknown: MAX_FORWARDED})
-        self.assertEqual(Counter(kinds[MAX_FORWARDED:]), {NodeStopped: 1000 - MAX_FORWARDED})
+        sent = 4 * MAX_FORWARDED  # a batch in each shortest election timeout
+        self.assertEqual(Counter(kinds[:sent]), {OutcomeUnknown: sent})
+        self.assertEqual(Counter(kinds[sent:]), {NodeStopped: 2000 - sent})
 
     def test_leader_stops(self) -> None:
         """J-44: each ends, and the node that forwarded goes on."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
@@ -183,14 +184,14 @@ class OneMovedTests(MoveTestCase):
         network = self.cluster.network.endpoint(new.address)
         call = network.call
 
-        def note(address: str, envelope: Envelope, request: RpcRequest, timeout: float) -> Deferred[RpcReply]:
+        def note(address: str, envelope: Envelope, request: RpcRequest, *rest: Any) -> Deferred[RpcReply]:
             if address == known.address:
                 sought.add(envelope.target_name)
-            return call(address, envelope, request, timeout)
+            return call(address, envelope, request, *rest)
 
         self.patch(network, "call", note)
         self.stop(leader.node_id)
-        self.cluster.error(new.propose(["time"]), NotLeader)
+        self.cluster.error(new.propose(["time"], timeout=0.1), NotLeader)
         self.cluster.run(10.0)
         self.assertEqual(sought, {f"node-{known.node_id}"})
 

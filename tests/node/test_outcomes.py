@@ -91,8 +91,8 @@ class UnknownOutcomeTests(NodeTestCase):
 
     def test_no_leader_is_a_definite_refusal(self) -> None:
         """J-42: nothing was sent, nothing happened."""
-        self.cluster.crash(self.lead.node_id)
         node = self.follower
+        self.cluster.isolate(node)
         self.cluster.until(lambda: node.leader_id is None)
         error = self.cluster.error(node.propose(["set", "a", 1]), NotLeader)
         self.assertIsNone(error.leader_id)

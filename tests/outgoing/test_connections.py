@@ -13,7 +13,7 @@ from twisted.trial.unittest import TestCase
 
 from tests.kits.relay import Relay
 from zlayer_consensus.errors import PeerUnreachable
-from zlayer_consensus.network import HttpNetwork, RpcReply, raft_site
+from zlayer_consensus.network import HttpNetwork, RpcReply, StreamNetwork, raft_site
 from zlayer_consensus.raft import AppendRequest
 from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS, RecordingService
 from zlayer_consensus.tls import Authority, PeerTls
@@ -21,8 +21,9 @@ from zlayer_consensus.tls import Authority, PeerTls
 reactor: Any = _reactor
 
 
-class ForgottenConnectionTests(TestCase):
+class RelayedTestCase(TestCase):
     timeout = 30
+    kind: type[HttpNetwork] = HttpNetwork
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -32,7 +33,7 @@ class ForgottenConnectionTests(TestCase):
         port = reactor.listenTCP(0, tls.listen(self.site, reactor) if tls else self.site, interface="127.0.0.1")
         self.addCleanup(port.stopListening)
         self.relay = Relay(reactor, f"127.0.0.1:{port.getHost().port}")
-        self.network = HttpNetwork(reactor, clock=self.clock, tls=tls)
+        self.network = self.kind(reactor, clock=self.clock, tls=tls)
         self.addCleanup(lambda: Deferred.fromCoroutine(self.close()))
 
     def tls(self) -> PeerTls | None:
@@ -44,8 +45,19 @@ class ForgottenConnectionTests(TestCase):
         while self.site.connections:
             await deferLater(reactor, 0.001)
 
-    def call(self, name: str) -> Deferred[RpcReply]:
-        return self.network.call(self.relay.address, ENVELOPE, REQUESTS[name], 1.0)
+    def call(self, name: str, timeout: float = 1.0) -> Deferred[RpcReply]:
+        return self.network.call(self.relay.address, ENVELOPE, REQUESTS[name], timeout)
+
+
+class ForgottenConnectionTests(RelayedTestCase):
+    async def test_call_under_way_does_not_take_its_whole_timeout(self) -> None:
+        await gatherResults([self.call("propose"), self.call("heartbeat")])
+        self.clock.advance(1)
+        self.relay.forget()
+        calls = [self.call("propose", 600.0), self.call("heartbeat")]
+        self.clock.pump([1, 1])
+        for call in calls:
+            self.failureResultOf(call, PeerUnreachable)
 
     async def test_one_timeout_closes_those_of_every_kind_of_traffic(self) -> None:
         names = ["append"] * 10 + ["vote"] * 3
@@ -77,3 +89,42 @@ class ForgottenTlsConnectionTests(ForgottenConnectionTests):
         return PeerTls(
             *(os.path.join(directory, "node-1", f"{kind}.pem") for kind in ("certificate", "key", "authority"))
         )
+
+    async def test_timeout_starts_anew_when_the_request_is_sent(self) -> None:
+        """The handshake takes most of the timeout, and so does the reply, as on a long link."""
+        self.service.hold()
+        self.relay.received = lambda: self.clock.advance(0.9 - min(0.9, self.clock.seconds()))
+        call = self.call("heartbeat")
+        await self.service.holds(1)
+        self.clock.advance(0.9)
+        self.service.held[0][1].callback(REPLIES["heartbeat"])
+        self.assertEqual(await call, REPLIES["heartbeat"])
+
+
+class ForgottenStreamTests(RelayedTestCase):
+    kind = StreamNetwork
+
+    async def open_streams(self, *names: str) -> list[Any]:
+        await gatherResults([self.call(name) for name in names])
+        streams: Any = self.network._streams  # type: ignore[attr-defined]
+        while len(streams) < len(names):
+            await deferLater(reactor, 0.001)
+        await gatherResults([self.call(name) for name in names])
+        return list(streams)
+
+    async def test_one_dead_stream_ends_the_others(self) -> None:
+        names = "heartbeat", "append", "propose"
+        await self.open_streams(*names)
+        self.clock.advance(1)
+        self.relay.forget()
+        busy, lost = self.call("propose", 600.0), self.call("heartbeat")
+        self.clock.pump([0.5, 0.5])
+        self.failureResultOf(lost, PeerUnreachable)
+        self.assertEqual(await self.call("append"), REPLIES["append"])
+        self.clock.advance(1)
+        self.failureResultOf(busy, PeerUnreachable)
+
+    async def test_small_frames_are_not_delayed(self) -> None:
+        [stream] = await self.open_streams("append")
+        ends = [stream.transport, *(channel.transport for channel in self.site.used)]
+        self.assertTrue(all(end.getTcpNoDelay() for end in ends))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 from collections import defaultdict
@@ -58,7 +59,7 @@ class _Connections:
 
         def ended(result: Any) -> Any:
             if isinstance(result, Failure):
-                self._close_idle(silent_since=number)
+                self.close_idle(silent_since=number)
             else:
                 self.note_alive(connection)
             return result
@@ -71,7 +72,8 @@ class _Connections:
         for connection in list(self._heard):
             _abort(connection)
 
-    def _close_idle(self, silent_since: int) -> None:
+    def close_idle(self, silent_since: float) -> None:
+        """Close the idle connections that have not worked since the request with this number was sent."""
         for connection, heard in list(self._heard.items()):
             if heard < silent_since and _is_idle(connection):
                 _ = connection.abort()  # takes it out of use at once, but would wait for the peer to close TLS
@@ -136,13 +138,9 @@ class Endpoints:
 
     :param connect_timeout: seconds for making a connection.
     :param tls: for ``https``.
-    :param short_queues: whether sockets pause their producers early, so that these see how an upload progresses.
     """
 
-    def __init__(
-        self, reactor: Any, connect_timeout: float, tls: PeerTls | ClientTls | None = None, short_queues: bool = False
-    ) -> None:
-        self._short_queues = short_queues
+    def __init__(self, reactor: Any, connect_timeout: float, tls: PeerTls | ClientTls | None = None) -> None:
         self._connections: defaultdict[tuple[bytes, bytes, int], _Connections] = defaultdict(_Connections)
         self._reactor = reactor
         self._names = Names(reactor)
@@ -157,6 +155,10 @@ class Endpoints:
         if key not in self._made:
             self._made[key] = _Tracked(self._make(*key), self._connections[key])
         return self._made[key]
+
+    def close_idle(self, uri: URI) -> None:
+        """Close the idle HTTP connections to an address, because another connection to it has died."""
+        self._connections[uri.scheme, uri.host, uri.port].close_idle(silent_since=math.inf)
 
     def towards(self, member: str) -> Endpoints:
         """Return endpoints at which only this member may answer, if they use TLS. :meth:`abort` includes them."""
@@ -178,8 +180,7 @@ class Endpoints:
             endpoint = TCP6ClientEndpoint(self._reactor, name, port, timeout)
         else:
             endpoint = NamedEndpoint(self._reactor, self._names, name, port, timeout)
-        if self._short_queues:
-            endpoint = _ShortQueue(endpoint)
+        endpoint = _ShortQueue(endpoint)
         return endpoint if self._tls is None else self._tls.connect(endpoint, self._member, self._reactor)
 
 

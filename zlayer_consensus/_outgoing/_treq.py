@@ -6,19 +6,22 @@ connection. The overrides here avoid both, and use public names only.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from hyperlink import DecodedURL, EncodedURL
 from treq.client import HTTPClient
 from treq.cookies import IndexableCookieJar
 from twisted.internet.abstract import isIPv6Address
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IConsumer
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IBodyProducer, IResponse
 from zope.interface import implementer
 
 __all__ = ["NO_COOKIES", "BytesProducer", "ReadyUrl", "base_url", "make_client", "ready_url"]
+
+_CHUNK = 64 << 10
 
 
 class ReadyUrl(EncodedURL):
@@ -65,31 +68,52 @@ def base_url(address: str, scheme: str = "http") -> DecodedURL:
 
 @implementer(IBodyProducer)
 class BytesProducer:
-    """The body of a request, written in one piece.
+    """The body of a request, written as fast as the connection takes it.
 
-    ``started`` tells whether the other side can have got the request: it executes none without its body.
+    :param progressed: called with the number of bytes written so far: at the start, and when the connection has room
+        again.
     """
 
-    def __init__(self, body: bytes) -> None:
-        self.body = body
+    def __init__(self, body: bytes, progressed: Callable[[int], object]) -> None:
         self.length = len(body)
-        self.started = False
+        self.is_written = False
+        """Whether the other side can have got all of it. It executes no request before that."""
+        self._rest = memoryview(body)
+        self._progressed = progressed
+        self._consumer: IConsumer | None = None
+        self._paused = False
+        self._done: Deferred[None] = Deferred(lambda _: self.stopProducing())
 
     def startProducing(self, consumer: IConsumer) -> Deferred[None]:
-        """Write the body and drop it: finished requests are in reference cycles until the garbage collector runs."""
-        self.started = True
-        body, self.body = self.body, b""
-        consumer.write(body)
-        return succeed(None)
+        """Start to write; the result fires after the last chunk."""
+        self._consumer = consumer
+        self._write()
+        return self._done
 
     def pauseProducing(self) -> None:
-        """Do nothing: the whole body is written."""
+        """Wait until the connection has room."""
+        self._paused = True
 
     def resumeProducing(self) -> None:
-        """Do nothing: the whole body is written."""
+        """Write more."""
+        self._paused = False
+        self._write()
 
     def stopProducing(self) -> None:
-        """Do nothing: the whole body is written."""
+        """Drop the body: finished requests are in reference cycles until the garbage collector runs."""
+        self._consumer, self._rest = None, memoryview(b"")
+
+    def _write(self) -> None:
+        self._progressed(self.length - len(self._rest))
+        while (consumer := self._consumer) is not None and not self._paused:
+            chunk, self._rest = bytes(self._rest[:_CHUNK]), self._rest[_CHUNK:]
+            if self._rest:
+                consumer.write(chunk)
+            else:
+                self.is_written = True
+                self.stopProducing()
+                consumer.write(chunk)
+                self._done.callback(None)
 
 
 class _NoCookies(IndexableCookieJar):

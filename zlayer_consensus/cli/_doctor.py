@@ -8,14 +8,15 @@ from typing import Any
 import attrs
 import click
 
+from ..client import ConsensusClient
 from ..errors import ExitCode
-from ._doctor_cluster import examine_cluster
+from ._doctor_cluster import examine_cluster, works
 from ._doctor_node import examine_node, load_node
 from ._finding import Finding, show_findings
 from ._options import common_options, output
 from ._output import Output, amount
 from ._remote import cluster_options, remote_from
-from ._survey import Answer, ask_everybody
+from ._survey import Answer, ask_everybody, check_writes
 
 __all__ = ["doctor_command"]
 
@@ -27,8 +28,9 @@ __all__ = ["doctor_command"]
 def doctor_command(ctx: click.Context, /, as_json: bool, color: str, config: str | None, **given: Any) -> None:
     """Say what is wrong with a cluster or a node, and what to do about it.
 
-    This asks all members of the cluster. With --config, it first examines the node of this machine: whether it runs,
-    its settings, files, disk, ports and certificates, and whether it reaches the other members. It changes nothing.
+    This asks all members of the cluster, and has each write an entry that changes nothing. With --config, it first
+    examines the node of this machine: whether it runs, its settings, files, disk, ports and certificates, and whether
+    it reaches the other members.
 
     \b
       zconsensus doctor --config /etc/zconsensus/node.toml
@@ -41,7 +43,12 @@ def doctor_command(ctx: click.Context, /, as_json: bool, color: str, config: str
         remote = remote_from(config=config, **given)
         if remote.discover:
             remote = attrs.evolve(remote, addresses=tuple(dict.fromkeys([*remote.addresses, *more])))
-        return remote.ask(lambda client: ask_everybody(client, remote))
+
+        async def examine(client: ConsensusClient) -> list[Answer]:
+            answers = await ask_everybody(client, remote)
+            return await check_writes(client, remote, answers) if works(answers) else answers
+
+        return remote.ask(examine)
 
     if config is None:
         findings = [*examine_cluster(ask())]

@@ -13,7 +13,7 @@ import attrs
 
 from .._addresses import is_loopback
 from ..config import ConsensusConfig
-from ..errors import ClusterUnreachable, ExitCode, WrongCluster
+from ..errors import ClusterUnreachable, ExitCode, OutOfSpace, RequestRefused, WrongCluster
 from ._finding import NEW_MEMBER, Finding, clocks_differ
 from ._output import amount, at_time, size
 from ._remote import advice_on
@@ -62,9 +62,13 @@ def lost_majority(answers: Sequence[Answer]) -> Finding | None:
 
 
 def works(answers: Sequence[Answer]) -> bool:
-    """Return whether a leader and a majority of the voters have responded just now."""
+    """Return whether a leader and a majority of the voters have responded just now, and the leader is ready."""
     best = best_informed(answers)
-    return best is not None and not _Cluster(answers, best).stands
+    if best is None or (cluster := _Cluster(answers, best)).stands:
+        return False
+    # Followers stay ready while a leader cannot commit, because they have all that is committed.
+    leaders = [each.status for each in cluster.heard if each.status["role"] == "leader"]
+    return not leaders or any(status["ready"] for status in leaders)
 
 
 @attrs.frozen
@@ -300,6 +304,25 @@ def _unready(cluster: _Cluster) -> Iterator[Finding]:
             continue
         if status["remedy"] or not cluster.stands:
             yield _not_ready(each.name, status["not_ready"], status["remedy"])
+
+
+def _writes(cluster: _Cluster) -> Iterator[Finding]:
+    """Members at which an entry has not gone through the log."""
+    for each in cluster.answers:
+        if each.status is None or (error := each.write_error) is None:
+            continue
+        name = cluster.name(each.status["id"])
+        if isinstance(error, RequestRefused) and error.reason == "forbidden":
+            remedy = "use a token with the right to administer, or --config with a node's file"
+            yield Finding(ExitCode.OK, name, "was not asked to write", "This client may not check writes.", remedy)
+        elif not isinstance(error, OutOfSpace):  # full disks have their own finding
+            yield Finding(
+                ExitCode.UNAVAILABLE,
+                name,
+                f"cannot complete a write of 16 KiB: {error}",
+                "",
+                "see its log and the leader's; check their disks, and whether their link drops large packets (MTU)",
+            )
 
 
 def _not_ready(name: str, problem: str, remedy: str = "") -> Finding:
@@ -588,6 +611,7 @@ _OF_CLUSTER: Final[Sequence[Callable[[_Cluster], Iterator[Finding]]]] = (
     _outsiders,
     _strangers,
     _unready,
+    _writes,
     _open_members,
     _rights,
     _revocations,

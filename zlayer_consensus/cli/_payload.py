@@ -96,7 +96,7 @@ class Payloads:
             return _shown(payload, Membership.decode, plain_membership, describe_membership, "config")
         if entry.kind == EntryKind.SESSION and self._reads_own:
             return _shown(payload, _session, dict, _describe_session, "session_settings")
-        if not payload:
+        if not payload or (entry.kind == EntryKind.NOOP and not any(payload)):  # `doctor` writes such entries
             return {}, ""
         if entry.kind == EntryKind.NOOP and self._reads_own:
             return _shown(payload, _recovery, dict, _describe_recovery, "recovery")

@@ -17,7 +17,7 @@ from ..client import ConsensusClient
 from ..errors import ClusterUnreachable, ConsensusError, WrongCluster
 from ._remote import Remote
 
-__all__ = ["Answer", "ask_everybody", "best_informed", "heard_from_others"]
+__all__ = ["Answer", "ask_everybody", "best_informed", "check_writes", "heard_from_others"]
 
 _PATIENCE: Final = 3.0
 """Seconds for a member's status. One that is well answers within a few milliseconds."""
@@ -33,6 +33,7 @@ class Answer:
         was not asked, because only the given endpoints may be used.
     :param now_ms: the time of this machine when the answer came.
     :param others: how this node finds the members, if it was asked; see ``GET /v1/cluster``.
+    :param write_error: why a write at this node has failed, if one was tried.
     """
 
     address: str
@@ -40,6 +41,7 @@ class Answer:
     error: ConsensusError | None = None
     now_ms: int = 0
     others: Sequence[Mapping[str, Any]] = ()
+    write_error: ConsensusError | None = None
 
     @property
     def members(self) -> Sequence[Mapping[str, Any]]:
@@ -89,6 +91,20 @@ async def ask_everybody(client: ConsensusClient, remote: Remote) -> list[Answer]
         else:
             answers[asked_one.address] = attrs.evolve(asked_one, others=state["members"])
     return [answers[address] for address in sorted(answers)]
+
+
+async def check_writes(client: ConsensusClient, remote: Remote, answers: Sequence[Answer]) -> list[Answer]:
+    """Send an entry through the log from each member that is ready. Heartbeats alone prove too little."""
+
+    async def check(answer: Answer) -> Answer:
+        if answer.status is not None and answer.status["ready"] and not answer.status["full"]:
+            try:
+                await client.at(answer.address).check_writes(timeout=remote.timeout)
+            except ConsensusError as error:
+                return attrs.evolve(answer, write_error=error)
+        return answer
+
+    return await gatherResults([Deferred.fromCoroutine(check(each)) for each in answers], consumeErrors=True)
 
 
 def heard_from_others(answers: Iterable[Answer]) -> dict[int, Mapping[str, Any]]:

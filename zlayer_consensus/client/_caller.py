@@ -11,17 +11,17 @@ import attrs
 from treq.client import HTTPClient
 from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.internet.error import ConnectingCancelledError
-from twisted.internet.interfaces import IConsumer, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.web.client import Agent, ResponseDone
 from twisted.web.http_headers import Headers
-from twisted.web.iweb import IAgent, IBodyProducer, IResponse
-from zope.interface import implementer
+from twisted.web.iweb import IAgent, IResponse
 
 from .._outgoing import (
     NO_COOKIES,
+    BytesProducer,
     Endpoints,
     ReadyUrl,
     cause_of,
@@ -40,7 +40,6 @@ _CONNECT_TIMEOUT: Final = 5.0
 _IDLE_CONNECTIONS: Final = 64
 _IDLE_TIMEOUT: Final = 50.0
 """Seconds; nodes close idle connections after 75, and a request that crosses this would have an unknown outcome."""
-_CHUNK: Final = 64 << 10
 _LONGEST_WAIT: Final = 300.0
 """The largest ``timeout`` that nodes accept, in seconds."""
 
@@ -101,7 +100,7 @@ class Caller:
         self._reactor = reactor
         self._clock = clock
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        self._endpoints = Endpoints(reactor, _CONNECT_TIMEOUT, tls, short_queues=True)
+        self._endpoints = Endpoints(reactor, _CONNECT_TIMEOUT, tls)
         self._pool = make_pool(reactor, _IDLE_CONNECTIONS, _IDLE_TIMEOUT)
         self._agent = agent
         self._clients: dict[str, HTTPClient] = {}
@@ -192,7 +191,7 @@ class _Sending:
         self._timeout = timeout
         self._deadline = clock.seconds() + timeout
         self._take = take
-        self._body = None if request.method == "GET" else _Upload(request.body or b"", self._progressed)
+        self._body = None if request.method == "GET" else BytesProducer(request.body or b"", self._uploaded)
         self._timer = clock.callLater(min(silence, timeout), self._late)
         self._asked: Deferred[Any] | None = None
         self._abandoned = ""
@@ -235,6 +234,10 @@ class _Sending:
         response.deliverBody(reader)
         return reader.done.addCallback(lambda _: Answer(response.code, response.headers, b"".join(parts)))
 
+    def _uploaded(self, size: int) -> None:
+        if size:  # a connection alone is no sign that the node works
+            self._progressed()
+
     def _progressed(self) -> None:
         self._has_progressed = True
         if self._timer.active():
@@ -261,55 +264,6 @@ class _Sending:
         if self._timer.active():
             self._timer.cancel()
         return result
-
-
-@implementer(IBodyProducer)
-class _Upload:
-    """The body of a request, written as fast as the connection takes it.
-
-    :param progressed: called when the connection has room again.
-    """
-
-    def __init__(self, body: bytes, progressed: Callable[[], None]) -> None:
-        self.length = len(body)
-        self.is_written = False
-        """Whether the node can have got all of it. It executes no request before that."""
-        self._rest = memoryview(body)
-        self._progressed = progressed
-        self._consumer: IConsumer | None = None
-        self._paused = False
-        self._done: Deferred[None] = Deferred(lambda _: self.stopProducing())
-
-    def startProducing(self, consumer: IConsumer) -> Deferred[None]:
-        """Start to write; the result fires after the last chunk."""
-        self._consumer = consumer
-        self._write()
-        return self._done
-
-    def pauseProducing(self) -> None:
-        """Wait until the connection has room."""
-        self._paused = True
-
-    def resumeProducing(self) -> None:
-        """Write more."""
-        self._paused = False
-        self._progressed()
-        self._write()
-
-    def stopProducing(self) -> None:
-        """Drop the body: finished requests are in reference cycles until the garbage collector runs."""
-        self._consumer, self._rest = None, memoryview(b"")
-
-    def _write(self) -> None:
-        while (consumer := self._consumer) is not None and not self._paused:
-            chunk, self._rest = bytes(self._rest[:_CHUNK]), self._rest[_CHUNK:]
-            if self._rest:
-                consumer.write(chunk)
-            else:
-                self.is_written = True
-                self.stopProducing()
-                consumer.write(chunk)
-                self._done.callback(None)
 
 
 class _TakingFailed(Exception):

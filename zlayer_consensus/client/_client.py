@@ -347,6 +347,19 @@ class ConsensusClient:
 
         return Deferred.fromCoroutine(run())
 
+    def check_writes(self, *, timeout: float | None = None) -> Deferred[int]:
+        """Prove that writes at one member work, and return the index of an entry that changes nothing.
+
+        Use :meth:`at` to choose the member. See :meth:`ConsensusNode.check_writes
+        <zlayer_consensus.node.ConsensusNode.check_writes>`.
+        """
+
+        async def run() -> int:
+            request = Request("POST", "/v1/check", b"{}", _JSON, waits=True)
+            return int((await self._members.ask(request, self._seconds(timeout), Retry.NEVER)).json["index"])
+
+        return Deferred.fromCoroutine(run())
+
     def backup(
         self, take: Callable[[bytes], object], *, stale: bool = False, timeout: float | None = None
     ) -> Deferred[int]:

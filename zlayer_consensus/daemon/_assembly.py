@@ -63,7 +63,7 @@ def make_stores(config: NodeConfig, application: Application, reactor: Any) -> t
 def make_network(config: NodeConfig, reactor: Any) -> HttpNetwork:
     """Return the network with which the node calls its peers. Its listener serves both transports in any case."""
     kind = {"stream": StreamNetwork, "http": HttpNetwork}[config.transport]
-    return kind(reactor, tls=config.peer_tls)
+    return kind(reactor, connect_timeout=config.consensus.bulk_timeout, tls=config.peer_tls)
 
 
 def build_node(
@@ -116,7 +116,9 @@ def make_sites(config: NodeConfig, reactor: Any, shares: ConnectionLimits, turns
     # A large body is buffered in a file, which takes a second descriptor.
     clients = max(1, shares.clients // 2) if largest > LimitedSite.in_memory else shares.clients
     limits = {
-        "peer": SiteLimits(body=raft_body_limit(request_limits()), connections=shares.peers, visitors="peers"),
+        "peer": SiteLimits(
+            body=raft_body_limit(request_limits()), body_rate=0, connections=shares.peers, visitors="peers"
+        ),
         # Many clients send no Content-Length when there is no body.
         "client": SiteLimits(
             body=body_limit(largest),
@@ -161,7 +163,7 @@ def client_root(
         application.machine,
         reactor,
         around,
-        read_timeout=config.consensus.proposal_timeout,
+        read_timeout=config.consensus.effective_proposal_timeout,
         allowed_hosts=[*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses)],
         clients=clients,
         pages=application.pages(node, config.sources.of("node.application")),

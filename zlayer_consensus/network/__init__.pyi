@@ -71,6 +71,7 @@ from .interfaces import (
     Envelope as Envelope,
     INetwork as INetwork,
     IRaftService as IRaftService,
+    Progress as Progress,
     RpcReply as RpcReply,
     RpcRequest as RpcRequest,
 )

@@ -381,6 +381,7 @@ _ENDPOINTS = (
             repair=_REPAIR,
             full=_BOOL,
             levels=_LEVELS,
+            writing=_BOOL,
         ),
         _FRAME,
         _FRAME,

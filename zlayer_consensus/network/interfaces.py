@@ -7,6 +7,7 @@ transports refuse alike. ``docs/transports.rst`` shows how to write one.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from twisted.internet.defer import Deferred
@@ -28,12 +29,14 @@ from ._messages import (
     StatusRequest,
 )
 
-__all__ = ["Envelope", "INetwork", "IRaftService", "RpcReply", "RpcRequest"]
+__all__ = ["Envelope", "INetwork", "IRaftService", "Progress", "RpcReply", "RpcRequest"]
 
 RpcRequest = Request | SnapshotChunk | ProposeRequest | OperateRequest | IdentifyRequest | DigestRequest | StatusRequest
 """Any request between nodes. Requests and replies are immutable."""
 RpcReply = Reply | SnapshotChunkReply | ProposeReply | OperateReply | IdentifyReply | DigestReply | StatusReply
 """The reply to an :data:`RpcRequest`: each type of request has one type of reply."""
+Progress = Callable[[int], object]
+"""Called while a large request is on its way, with the number of its bytes that have arrived so far."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +105,9 @@ class INetwork(Interface):
     :class:`~zlayer_consensus.testing.NetworkContract` tests what is promised here.
     """
 
-    def call(address: str, envelope: Envelope, request: RpcRequest, timeout: float) -> Deferred[RpcReply]:
+    def call(
+        address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
         """Send one request to a peer; the Deferred fires with the reply or an error.
 
         The method never raises, and returns before any service handles the request. Envelope and request arrive
@@ -117,7 +122,11 @@ class INetwork(Interface):
 
         :param address: the peer's address as the configuration has it: at most 255 printable characters. Only the
             transport interprets it.
-        :param timeout: seconds for the whole call, from connecting to the last byte of the reply.
+        :param timeout: seconds without progress after which the call fails. Progress is that the request is sent over a
+            new connection, or that more bytes of the request, of its reply, or of what they wait behind have arrived.
+            A transport that cannot tell applies the timeout to the whole call.
+        :param progress: optional for the transport. Without these calls, a leader may take a slow link for a broken
+            one.
         :raises PeerUnreachable: if no usable reply arrived in time: the address is invalid, nobody listens there, the
             connection broke, the time is over, :meth:`stop` was called, or the service failed with an error that is not
             meant for callers. ``sent`` is False only if the peer certainly never gets the request: the node then tells

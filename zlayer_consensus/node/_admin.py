@@ -105,8 +105,8 @@ class Admin(Part):
     def default_timeout(self, name: str) -> float:
         """Return an operation's default time-out in seconds."""
         config = self._config
-        waits = config.snapshot_timeout if name in _CATCHES_UP else 0.0
-        return config.proposal_timeout + waits
+        waits = config.effective_snapshot_timeout if name in _CATCHES_UP else 0.0
+        return config.effective_proposal_timeout + waits
 
     async def run(self, name: str, arguments: dict[str, Any], timeout: float | None, forward: bool) -> Any:
         """Carry out an operation, here or at the leader; return its result as plain data."""
@@ -260,7 +260,7 @@ class Admin(Part):
     async def _replace_lost(self, node_id: int) -> None:
         try:
             arguments = {"node_id": node_id, "peer_address": ""}
-            await self._local("replace_member", arguments, self._config.proposal_timeout)
+            await self._local("replace_member", arguments, self._config.effective_proposal_timeout)
         except ConsensusError as error:
             # Other reasons pass by themselves: the member was heard of a moment ago, or another change is under way.
             refused = getattr(error, "reason", "") in ("quorum_at_risk", "too_old", "wrong_node")

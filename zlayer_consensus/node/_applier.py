@@ -182,8 +182,7 @@ class Applier(Part):
                 self._state.sessions.register(entry.index, self._state.elapsed_ms, payload)
             except ValueError as error:
                 raise InvariantBroken(f"entry {entry.index} cannot register a session: {error}") from error
-            return entry.index, True
-        return None, False
+        return entry.index, True
 
     def _prepare(self, files: Any, entry: Entry) -> bool:
         """Return whether the machine can apply a command without waiting for its disk; if not, resume when it can."""

@@ -168,6 +168,10 @@ class Driver(Part):
         """A peer has forwarded proposals. This has no effects, so it needs no step."""
         self._core.forwarded(peer, self._clock.seconds())
 
+    def progressed(self, peer: int, arrived: tuple[int, int] | None) -> None:
+        """More of an append or a snapshot has reached a peer; see ``RaftCore.progressed``. This needs no step."""
+        self._core.progressed(peer, arrived, self._clock.seconds())
+
     def read(self, token: Deferred[int], *, patient: bool = False) -> None:
         """Ask for a read index (§6.4).
 

@@ -1,15 +1,16 @@
-"""Forwards requests to the leader: in order, over one hop at most, and never twice (J-42, H-88).
+"""Forwards requests to the leader: in order, over one hop at most, and never executed twice (J-42, H-88).
 
-A request that was certainly not sent fails with :class:`~zlayer_consensus.errors.NotLeader`. A request that was sent
-and got no reply has an unknown outcome.
+A proposal that certainly did nothing waits for a leader until its deadline, unless a later one has been sent. A request
+that was sent and got no reply has an unknown outcome.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
@@ -24,6 +25,7 @@ from ..errors import (
     Overloaded,
     PeerUnreachable,
     ResultUnavailable,
+    TransferInProgress,
 )
 from ..network import (
     MAX_FORWARDED,
@@ -32,6 +34,7 @@ from ..network import (
     ForwardedProposal,
     OperateReply,
     OperateRequest,
+    Progress,
     ProposeReply,
     ProposeRequest,
     RpcReply,
@@ -49,22 +52,27 @@ from ._replies import describe
 __all__ = ["ForwardClient"]
 
 
+@attrs.define(eq=False)
 class _Sent:
-    """A batch of proposals that was sent to a leader."""
+    """A batch of proposals that was sent to a leader.
 
-    __slots__ = ("leader_id", "proposals", "term")
+    :param number: the value of ``Proposals.batches_sent`` that includes this batch.
+    :param moved_at: when it was sent, or when more of its bytes last arrived.
+    """
 
-    def __init__(self, leader_id: int, term: int, proposals: list[Proposal]) -> None:
-        self.leader_id = leader_id
-        self.term = term
-        self.proposals = proposals
+    leader_id: int
+    term: int
+    proposals: list[Proposal]
+    number: int
+    moved_at: float
 
 
 class ForwardClient(Part):
     """Forwards proposals and administrative operations to the leader, where ``ForwardServer`` carries them out.
 
     Proposals are sent in batches, one batch at a time for each leader and term. New proposals gather for the next
-    batch. So they stay in order, and the leader handles one request of this node at a time, whatever the load.
+    batch. So they stay in order, and the leader handles one request of this node at a time, whatever the load. A batch
+    that may be lost holds up the next one for an election timeout; the leader never appends it after a later one.
 
     After a batch, a few proposals wait a moment for others: callers that get a result often propose again at once.
     Otherwise, small and large batches would alternate.
@@ -91,7 +99,7 @@ class ForwardClient(Part):
         """Number of the last request."""
         self._awaited: dict[int, None] = {}
         """The numbers of the requests that have no reply yet, oldest first."""
-        self._waiting: deque[Proposal] = deque()
+        self._waiting = proposals.waiting
         self._under_way: set[_Sent] = set()
         self._latest: _Sent | None = None
         """The newest batch under way. The next batch to the same leader waits for its end."""
@@ -100,24 +108,42 @@ class ForwardClient(Part):
         """Sends the queued proposals, unless enough arrive before."""
         self._enough = 1
         """How many proposals need not wait for others."""
+        self._retry: IDelayedCall | None = None
+        self._retry_interval = node.config.heartbeat_interval / 4
+        self._not_before = -math.inf
+        """When the leader is tried again, after it has refused a batch."""
+        self._wait_until = self._clock.seconds() + 2 * node.config.election_timeout_max
+        """From then on, proposals do not wait for a leader. Infinite while there is one."""
+        self._is_member = bool(core.membership.members)
 
     def proposal(self, proposal: Proposal) -> None:
         """Queue a proposal for the leader, or refuse it. The proposal must have its own deadline."""
         waiting = self._waiting
         while waiting and waiting[0].called:  # expired ones must not fill the queue
             self._proposals.release(waiting.popleft())
-        if not proposal.forward or self._book.leader() is None:
-            self._proposals.fail(proposal, self._book.not_leader())
+        proposal.refusal = refusal = self._refusal()
+        if not proposal.forward or (refusal is not None and self._clock.seconds() >= self._wait_until):
+            self._proposals.fail(proposal, refusal or self._book.not_leader())
             return
         waiting.append(proposal)
         if self._gathering is None or len(waiting) >= self._enough:
             self._schedule()
 
-    def leader_changed(self) -> None:
-        """Send the queued proposals to a new leader, without waiting for the batch sent to the old one.
+    def _refusal(self) -> ConsensusError | None:
+        """Return why there is no other node to send proposals to, or None if there is one."""
+        if (target := self._core.transferring) is not None:
+            return TransferInProgress(target)
+        leader = self._book.leader()
+        return self._book.not_leader() if leader is None or leader.node_id == self._me.node_id else None
 
-        This is safe, because they were never sent. While there is no leader, they wait until their deadlines.
-        """
+    def leader_changed(self) -> None:
+        """Send the queued proposals to a new leader, without waiting for the batch sent to the old one."""
+        was_member, self._is_member = self._is_member, bool(self._core.membership.members)
+        if self._core.leader_id is not None:
+            self._wait_until = math.inf
+        elif self._wait_until == math.inf or not was_member:
+            self._wait_until = self._clock.seconds() + 2 * self._config.election_timeout_max
+        self._not_before = -math.inf
         self._schedule()
 
     def _schedule(self) -> None:
@@ -131,20 +157,31 @@ class ForwardClient(Part):
 
     def _send_next(self) -> None:
         self._scheduled = False
-        core = self._core
-        leader = self._book.leader()
-        if leader is None:
+        core, now = self._core, self._clock.seconds()
+        if core.takes_proposals:
+            self._proposals.flush()
             return
-        if leader.node_id == self._me.node_id:
-            while self._waiting:
-                self._proposals.fail(self._waiting.popleft(), self._book.not_leader())
-            return
+        refusal = self._refusal()
+        while self._waiting and (self._waiting[0].called or (self._life.leaving and core.leader_id is None)):
+            self._proposals.fail(self._waiting.popleft(), NodeStopped())
+        if refusal is None and now >= self._not_before and not self._awaits_reply(now):
+            assert core.leader_id is not None
+            if proposals := self._next_batch():
+                self._proposals.batches_sent += 1
+                self._send(_Sent(core.leader_id, core.term, proposals, self._proposals.batches_sent, now))
+        if self._waiting and self._retry is None:
+            self._retry = self._clock.callLater(self._retry_interval, self._try_again)
+
+    def _awaits_reply(self, now: float) -> bool:
+        """Return whether the next batch has to wait for the one before."""
         latest = self._latest
-        if latest is not None and (latest.leader_id, latest.term) == (leader.node_id, core.term):
-            return
-        proposals = self._next_batch()
-        if proposals:
-            self._send(_Sent(leader.node_id, core.term, proposals))
+        if latest is None or (latest.leader_id, latest.term) != (self._core.leader_id, self._core.term):
+            return False
+        return now < latest.moved_at + self._config.election_timeout_min
+
+    def _try_again(self) -> None:
+        self._retry = None
+        self._schedule()
 
     def _next_batch(self) -> list[Proposal]:
         """Take as many proposals from the front of the queue as fit into one request."""
@@ -164,34 +201,52 @@ class ForwardClient(Part):
     def _send(self, sent: _Sent) -> None:
         self._under_way.add(sent)
         self._latest = sent
-        now = self._clock.seconds()
+        now = sent.moved_at
         forwarded = []
         longest = 0.001
         for proposal in sent.proposals:
             payload, kind, session, sequence, frees = proposal.entry
             remaining = proposal.deadline - now
             longest = max(longest, remaining)
-            proposal.sent = True
+            proposal.sent, proposal.refusal = True, None
             forwarded.append(ForwardedProposal(payload, int(kind), session, sequence, _milliseconds(remaining), frees))
         request = ProposeRequest(sent.term, *self._next_numbers(), tuple(forwarded))
-        _ = self._call(sent.leader_id, request, longest).addCallbacks(
+
+        def moved(_size: int) -> None:
+            sent.moved_at = self._clock.seconds()
+
+        _ = self._call(sent.leader_id, request, longest, moved).addCallbacks(
             self._replied, self._failed, callbackArgs=(sent,), errbackArgs=(sent,)
         )
 
-    def _take_back(self, sent: _Sent) -> bool:
-        """Remove a batch from those under way, so that the next one may go; return whether it was still under way."""
+    def _end(self, sent: _Sent, outcomes: Sequence[ForwardedOutcome | ConsensusError]) -> None:
+        """Settle the proposals of a batch, and let the next one go. Those that may wait for a leader do so."""
         if sent not in self._under_way:
-            return False
+            return
         self._under_way.discard(sent)
         if self._latest is sent:
             self._latest = None
+        ended = list(zip(sent.proposals, outcomes, strict=True))
+        # Only from the end of the newest batch, so that none is sent again after a later one.
+        newest = sent.number == self._proposals.batches_sent
+        while newest and ended and isinstance(refusal := ended[-1][1], NotLeader | TransferInProgress):
+            proposal = ended.pop()[0]
+            proposal.sent, proposal.refusal = False, refusal
+            self._waiting.appendleft(proposal)
+            self._not_before = self._clock.seconds() + self._retry_interval
         waiting = len(self._waiting)
-        self._enough = min(waiting + len(sent.proposals), FEW)
+        self._enough = min(waiting + len(ended), FEW)
         if waiting >= self._enough:
             self._schedule()
         elif self._enough > 1 and self._gathering is None:
             self._gathering = self._clock.callLater(GATHER_SECONDS, self._gathered)
-        return True
+        for proposal, outcome in ended:
+            if isinstance(outcome, ForwardedOutcome):
+                self._settle(proposal, outcome)
+            else:
+                self._proposals.fail(
+                    proposal, self._book.not_leader() if isinstance(outcome, TransferInProgress) else outcome
+                )
 
     def _gathered(self) -> None:
         self._gathering = None
@@ -200,18 +255,14 @@ class ForwardClient(Part):
     def _replied(self, reply: RpcReply, sent: _Sent) -> None:
         if not isinstance(reply, ProposeReply) or len(reply.outcomes) != len(sent.proposals):
             self._failed(Failure(OutcomeUnknown("the leader answered with the wrong message")), sent)
-        elif self._take_back(sent):
-            for proposal, outcome in zip(sent.proposals, reply.outcomes, strict=True):
-                self._settle(proposal, outcome)
+        else:
+            self._end(sent, [self._error_of(each) if each.error else each for each in reply.outcomes])
 
     def _settle(self, proposal: Proposal, outcome: ForwardedOutcome) -> None:
         proposals = self._proposals
-        if outcome.error:
-            proposals.fail(proposal, self._trusted(decode_forwarded_error(outcome.error, outcome.payload)))
-            return
         value: Any = outcome.index
         try:
-            if proposal.entry.kind != EntryKind.SESSION:
+            if proposal.entry.kind == EntryKind.COMMAND:
                 value = self._types.decode_response(outcome.payload)
         except Exception as error:  # an error in the application's conversion concerns this proposal only
             proposals.fail(proposal, ResultUnavailable(outcome.index, describe(error)))
@@ -221,10 +272,7 @@ class ForwardClient(Part):
             proposal.done(outcome.index, value)
 
     def _failed(self, failure: Failure, sent: _Sent) -> None:
-        if self._take_back(sent):
-            error = self._meaning(failure)
-            for proposal in sent.proposals:
-                self._proposals.fail(proposal, error)
+        self._end(sent, [self._meaning(failure)] * len(sent.proposals))
 
     async def operation(self, name: str, arguments: Mapping[str, Any], timeout: float) -> Any:
         """Have the leader carry out an administrative operation; return its result as plain data."""
@@ -235,7 +283,9 @@ class ForwardClient(Part):
             self._core.term, *self._next_numbers(), name, _cbor.dumps(dict(arguments)), _milliseconds(timeout)
         )
         try:
-            reply = await self._call(leader.node_id, request, timeout)
+            # The network's timeout starts anew while earlier requests are arriving; the caller's must not.
+            limit = timeout + 2 * self._config.control_timeout
+            reply = await self._call(leader.node_id, request, timeout).addTimeout(limit, self._clock)
         except CancelledError:
             if self._life.running:
                 raise
@@ -245,7 +295,7 @@ class ForwardClient(Part):
         if not isinstance(reply, OperateReply):
             raise OutcomeUnknown("the leader answered with the wrong message")
         if reply.error:
-            raise self._trusted(decode_forwarded_error(reply.error, reply.payload))
+            raise self._error_of(reply)
         try:
             return _cbor.loads(reply.payload, max_items=_cbor.MANY_ITEMS)
         except _cbor.CborError as error:
@@ -257,10 +307,12 @@ class ForwardClient(Part):
         self._awaited[self._number] = None
         return next(iter(self._awaited)), self._number
 
-    def _call(self, leader_id: int, request: ProposeRequest | OperateRequest, timeout: float) -> Deferred[RpcReply]:
+    def _call(
+        self, leader_id: int, request: ProposeRequest | OperateRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
         # Wait a little longer than the leader itself does, so that its reply can still arrive.
         limit = min(timeout, MAX_TIMEOUT_MS / 1000) + self._config.control_timeout
-        return self._peers.call(leader_id, request, limit).addBoth(self._answered, request.number)
+        return self._peers.call(leader_id, request, limit, progress).addBoth(self._answered, request.number)
 
     def _answered(self, result: Any, number: int) -> Any:
         del self._awaited[number]
@@ -277,19 +329,18 @@ class ForwardClient(Part):
         # Another copy of the request may arrive at a better one.
         return OutcomeUnknown(f"the request was forwarded to the leader, and then: {error}")
 
-    def _trusted(self, error: ConsensusError) -> ConsensusError:
-        """Take the leader's id from a message, but its addresses from our configuration only (A-30)."""
+    def _error_of(self, reply: ForwardedOutcome | OperateReply) -> ConsensusError:
+        """Decode an error. Take the leader's id from it, but its addresses from our configuration only (A-30)."""
+        error = decode_forwarded_error(reply.error, reply.payload)
         return self._book.not_leader(error.leader_id) if isinstance(error, NotLeader) else error
 
     def stop(self) -> None:
-        """Fail all proposals: queued ones have done nothing, sent ones have an unknown outcome."""
-        waiting, self._waiting = self._waiting, deque()
+        """Fail the proposals that were sent: their outcome is unknown."""
         under_way, self._under_way, self._latest = self._under_way, set(), None
-        if self._gathering is not None:
-            self._gathering.cancel()
-            self._gathering = None
-        for proposal in waiting:
-            self._proposals.fail(proposal, NodeStopped(self._life.cause))
+        for timer in (self._gathering, self._retry):
+            if timer is not None:
+                timer.cancel()
+        self._gathering = self._retry = None
         for proposal in [each for sent in under_way for each in sent.proposals]:
             self._proposals.fail(proposal, OutcomeUnknown("the node stopped after it had forwarded the request"))
 

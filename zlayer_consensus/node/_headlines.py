@@ -17,6 +17,11 @@ __all__ = ["Headlines"]
 _REASONS = {
     "no_quorum": (LogLevel.warn, "a majority of the voters does not answer"),
     "disk_stalled": (LogLevel.warn, "its disk has not completed a write for {limit:g} s, and the others are ahead"),
+    "no_progress": (
+        LogLevel.error,
+        "the other voters answer its heartbeats, but its entries do not reach them, so one of them will take over. "
+        "Check whether its network link drops large packets (MTU)",
+    ),
     "no_voter": (LogLevel.info, "it no longer has a vote"),
     "newer_term": (LogLevel.warn, "{peer} is in a newer term, {term}"),
     "transferred": (LogLevel.info, "it is handing over to {peer}"),
@@ -35,6 +40,7 @@ class Headlines(Part):
         self._members = Membership()
         self._checked_at = node.clock.seconds()
         self._wait = self._patience()
+        self._commit_wait: Patience | None = None
         self._missing = ""
         """The missing voters at the last time when there were too few for a quorum."""
 
@@ -87,6 +93,32 @@ class Headlines(Part):
                 since=f"{datetime.fromtimestamp(since, UTC):%Y-%m-%d %H:%M:%S} UTC",
                 seconds=now - self._wait.since,
                 reason=reason,
+            )
+
+    def commit_problem(self) -> str:
+        """Return why entries do not commit at this leader, once they have waited for an election timeout; else ''."""
+        core = self._core
+        if core.commit_wait(self._clock.seconds()) <= self._limit or core.full_members:
+            return ""
+        durable = {peer: each.match for peer, each in core.progress().items()} | {self._me.node_id: core.durable}
+        lacking = [str(voter) for voter in sorted(core.membership.all_voters) if durable[voter] < core.last.index]
+        return f"writes do not commit, because these voters have not stored them: {', '.join(lacking)}"
+
+    def check_commits(self) -> None:
+        """Log that entries do not commit. Call this about every second."""
+        now, problem = self._clock.seconds(), self.commit_problem()
+        if not problem:
+            if self._commit_wait is not None and self._core.leads:
+                self._log.info("writes commit again at node {node}", node=self._me.node_id)
+            self._commit_wait = None
+            return
+        self._commit_wait = self._commit_wait or Patience(now, 0.0)
+        if self._commit_wait.is_over(now, problem):
+            self._log.error(
+                "node {node} leads, but for {seconds:.0f} s {problem}. Check their disks, and the links to them",
+                node=self._me.node_id,
+                seconds=self._core.commit_wait(now),
+                problem=problem,
             )
 
     def stepped_down(self, event: SteppedDown) -> None:

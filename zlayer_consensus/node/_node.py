@@ -17,7 +17,7 @@ from zope.interface import implementer
 from .._clock import monotonic
 from ..admission import Turns
 from ..config import ConsensusConfig
-from ..errors import ConsensusError, NodeRemoved, NodeStopped
+from ..errors import ConsensusError, DeadlineExceeded, NodeRemoved, NodeStopped
 from ..network import StatusReply
 from ..network.interfaces import Envelope, INetwork, IRaftService, RpcReply, RpcRequest
 from ..raft import EntryKind, Member, Membership, RaftCore, Role, name_rule
@@ -47,6 +47,9 @@ from ._wait import Wait
 __all__ = ["ConsensusNode"]
 
 T = TypeVar("T")
+
+_CHECK_BYTES = 16 << 10
+"""The size of the entry that proves that writes work: more than a jumbo frame."""
 
 
 class _Random(Protocol):
@@ -353,8 +356,10 @@ class ConsensusNode(Service):
     ) -> Deferred[Any]:
         """Replicate a command, and apply it on every member; fires with the result of ``apply``.
 
-        The command is then durable on a majority. Commands from one node are applied in the order of their calls, as
-        long as the leader stays the same.
+        The command is then durable on a majority. Commands from one node are applied in the order of their calls.
+
+        While there is no leader, or leadership is being transferred, the command waits until its deadline. It fails at
+        once with ``forward=False``, or if this node has had no leader for two of the longest election timeouts.
 
         :param session: a session's id from :meth:`register_session`. A command with the same ``sequence`` is then
             applied only once, however often it is proposed.
@@ -425,6 +430,30 @@ class ConsensusNode(Service):
         return DeferredList(proposals, consumeErrors=True).addCallback(
             lambda outcomes: [value if ok else value.value for ok, value in outcomes]
         )
+
+    def check_writes(self, *, timeout: float | None = None) -> Deferred[int]:
+        """Prove that writes at this node work; fires with the index of an entry that has gone through the log.
+
+        The entry changes nothing, but is larger than a network packet. A follower forwards it, and waits until it has
+        come back from the leader. The parameters and errors are those of :meth:`propose`.
+
+        :raises DeadlineExceeded: also if the entry was committed, but has not reached this node in time.
+        """
+        return self._task(lambda parts: self._check_writes(parts, timeout))
+
+    async def _check_writes(self, parts: Parts, timeout: float | None) -> int:
+        check_timeout(timeout)
+        config, clock = self._node.config, self._node.clock
+        seconds, began = timeout or config.effective_proposal_timeout, clock.seconds()
+        padding = bytes(min(_CHECK_BYTES, config.max_proposal_bytes))
+        proposal = parts.proposals.submit(padding, EntryKind.NOOP, 0, 0, seconds)
+        index: int = await proposal
+
+        def late(_result: object, _seconds: float) -> None:
+            raise DeadlineExceeded(f"receiving the committed entry {index}", seconds)
+
+        await parts.applier.when_applied(index).addTimeout(max(0.0, began + seconds - clock.seconds()), clock, late)
+        return index
 
     def register_session(
         self, *, owner: str = "", timeout: float | None = None, forward: bool | None = None
@@ -728,7 +757,8 @@ class ConsensusNode(Service):
             "stopped": self._life.over,
             "term_jumps": self._observers.term_jumps,
             "loop": self._probe.metrics(),
-            "failing_tasks": dict(self._life.background_tasks.problems),
+            "failing_tasks": self._life.background_tasks.problems
+            | (self._parts.peers.problems() if self._parts else {}),
         }
         if self._parts is None:
             return Metrics(not_ready=self._life.why_not_running, **rest)

@@ -397,6 +397,8 @@ class ForwardServer(Part):
         if kind == EntryKind.SESSION:
             _, owner = decode_registration(payload)
             payload = SessionSettings.of(self._config).encode(owner)
+        elif kind == EntryKind.NOOP:
+            payload = bytes(len(payload))  # any other content is the note of a recovery
         elif len(payload) <= self._config.max_proposal_bytes:
             command = self._types.decode_request(payload)
             self._levels.check(command)
@@ -451,7 +453,7 @@ class _Results:
 
     def applied(self, applied: Applied, position: int, kind: int) -> None:
         """Add the encoded result of a proposal."""
-        payload = b"" if kind == EntryKind.SESSION else applied.result
+        payload = applied.result if kind == EntryKind.COMMAND else b""
         if not self._has_room(payload):
             self.failed(position, ResultUnavailable(applied.index, "there is no room for it in the leader's reply"))
         else:
@@ -506,10 +508,17 @@ class DuplicateFilter:
         """By member. Copies of requests from a member's earlier lives are refused before they get here."""
 
     def known(self, sender: int, life: Life, request: ProposeRequest | OperateRequest) -> bool:
-        """Return whether a request was accepted before, or may have been."""
+        """Return whether a request was accepted before, or may have been.
+
+        So may proposals that later ones have overtaken, which keeps those of a member in order.
+        """
         seen = self._seen.get(sender)
-        known = seen is not None and seen.life == life and (request.number < seen.floor or request.number in seen.above)
-        return request.term <= self._before or known
+        if request.term <= self._before:
+            return True
+        if seen is None or seen.life != life:
+            return False
+        overtaken = isinstance(request, ProposeRequest) and request.number < seen.proposed
+        return overtaken or request.number < seen.floor or request.number in seen.above
 
     def take(self, sender: int, life: Life, request: ProposeRequest | OperateRequest) -> None:
         """Record that a request is accepted now."""
@@ -517,6 +526,8 @@ class DuplicateFilter:
         if seen is None or seen.life != life:
             seen = self._seen[sender] = _Seen(life)
         seen.above.add(request.number)
+        if isinstance(request, ProposeRequest):
+            seen.proposed = request.number
         floor = max(seen.floor, request.oldest)
         if len(seen.above) > _WINDOW:
             floor = max(floor, min(seen.above))
@@ -529,9 +540,11 @@ class DuplicateFilter:
 class _Seen:
     """The requests of a member that count as accepted: all below ``floor``, and some above."""
 
-    __slots__ = ("above", "floor", "life")
+    __slots__ = ("above", "floor", "life", "proposed")
 
     def __init__(self, life: Life) -> None:
         self.life = life
         self.floor = 0
+        self.proposed = 0
+        """The number of the newest request with proposals."""
         self.above: set[int] = set()

@@ -22,7 +22,7 @@ from ..errors import (
     SenderUnconfirmed,
     TargetMismatch,
 )
-from ..network import Envelope, IdentifyRequest, INetwork, RpcReply, RpcRequest
+from ..network import Envelope, IdentifyRequest, INetwork, Progress, ProposeRequest, RpcReply, RpcRequest, SnapshotChunk
 from ..raft import (
     AppendReply,
     AppendRequest,
@@ -55,6 +55,14 @@ _REPLIES: dict[type, type] = {
     TimeoutNowRequest: TimeoutNowReply,
     ReadIndexRequest: ReadIndexReply,
 }
+_BULK: dict[type, str] = {
+    AppendRequest: "sending entries",
+    SnapshotChunk: "sending a snapshot",
+    ProposeRequest: "forwarding writes",
+}
+"""The requests that have connections of their own, and so can fail while heartbeats are answered."""
+_SLOW_ROUND_TRIPS = 20
+"""So many slow round trips in a row are due to the link, and not to a busy moment. A new TLS connection needs three."""
 _GREET_FROM = 1.0
 _GREET_TO = 60.0
 
@@ -62,10 +70,11 @@ _GREET_TO = 60.0
 class _Silence:
     """A peer that has accepted no message since ``patience`` began."""
 
-    __slots__ = ("last", "patience")
+    __slots__ = ("last", "patience", "reason")
 
     def __init__(self, now: float, seconds: float) -> None:
         self.last = now
+        self.reason = ""
         self.patience = Patience(now, seconds)
 
 
@@ -101,6 +110,12 @@ class Peers(Part):
         self._refusals: dict[int, str] = {}
         """By node id: what is wrong with the peer's last answer."""
         self._silent: dict[int, _Silence] = {}
+        self._failing: dict[tuple[int, str], _Silence] = {}
+        """By node id and kind of request: those of ``_BULK`` whose last one got no reply."""
+        self._failing_lasts = 6 * node.config.bulk_timeout
+        """Seconds after which a failure is forgotten. Forwarded writes are tried only when a client writes."""
+        self._slow_round_trips: defaultdict[int, int] = defaultdict(int)
+        """By node id: how many heartbeats in a row have taken more than a third of their timeout."""
         self.calls: defaultdict[int, CallMetrics] = defaultdict(CallMetrics)
         """By node id."""
 
@@ -125,7 +140,9 @@ class Peers(Part):
             self._envelopes[member.node_id] = envelope
         return envelope
 
-    def call(self, node_id: int, request: RpcRequest, timeout: float) -> Deferred[RpcReply]:
+    def call(
+        self, node_id: int, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
         """Send one RPC to a member.
 
         :raises PeerUnreachable: also if its address is not known, or another node answers there.
@@ -135,12 +152,52 @@ class Peers(Part):
             return fail(PeerUnreachable(f"node {node_id}", "its address is not known", sent=False))
         address = self._book.address(member)
         try:
-            result = self._network.call(address, self.envelope(member), request, timeout)
+            result = self._network.call(address, self.envelope(member), request, timeout, progress)
         except Exception as error:
             self._log.failure("The network raised an exception")
             return fail(PeerUnreachable(address, f"{type(error).__name__}: {error}", sent=True))
         _ = result.addErrback(self._look_at_failure, node_id, address)
+        if (what := _BULK.get(type(request))) is not None:
+            _ = result.addBoth(self._bulk_ended, node_id, what)
         return result
+
+    def _bulk_ended(self, result: RpcReply | Failure, node_id: int, what: str) -> RpcReply | Failure:
+        """Log requests that keep failing although the peer answers others."""
+        now = self._clock.seconds()
+        if not isinstance(result, Failure):
+            failing = self._failing.pop((node_id, what), None)
+            if failing is not None and failing.patience.told:
+                self._log.info("{what} to node {peer} works again", what=what, peer=node_id)
+        elif isinstance(result.value, PeerUnreachable) and node_id not in self._silent:
+            failing = self._failing.get((node_id, what))
+            if failing is None or now - failing.last > self._failing_lasts:
+                failing = self._failing[node_id, what] = _Silence(now, self._config.election_timeout_max)
+            failing.last, failing.reason = now, result.value.reason
+            if failing.patience.is_over(now, failing.reason):
+                self._log.error(
+                    "{what} to node {peer} keeps failing, although it answers other requests: {reason}. "
+                    "Check whether the link drops large packets (MTU)",
+                    what=what,
+                    peer=node_id,
+                    reason=failing.reason,
+                )
+        return result
+
+    def problems(self) -> dict[str, str]:
+        """Return what keeps failing although the peer answers, and the links that are too slow, with the reasons."""
+        leader, since = self._core.leader_id, self._clock.seconds() - self._failing_lasts
+        found = {
+            f"{what} to node {node_id}": failing.reason
+            for (node_id, what), failing in self._failing.items()
+            if failing.patience.told
+            and failing.last >= since
+            and node_id not in self._silent
+            and leader == (node_id if what == _BULK[ProposeRequest] else self._me.node_id)
+        }
+        for node_id, count in self._slow_round_trips.items():
+            if count >= _SLOW_ROUND_TRIPS and leader == self._me.node_id and node_id in self._core.membership.members:
+                found[f"reaching node {node_id} quickly enough"] = self._too_slow()
+        return found
 
     def transport(self, node_id: int) -> str:
         """Return how requests get to a member; see :meth:`INetwork.transport`."""
@@ -177,17 +234,21 @@ class Peers(Part):
 
     def send(self, send: Send) -> None:
         """Send a message of the core. The reply, or its absence, becomes an input of the core."""
-        config = self._config
-        timeout = config.bulk_timeout if type(send.message) is AppendRequest else config.control_timeout
-        begun = self._clock.seconds() if type(send.message) is HeartbeatRequest else None
-        _ = self.call(send.peer, send.message, timeout).addCallbacks(
-            self._replied, self._unanswered, callbackArgs=(send, begun), errbackArgs=(send,)
-        )
+        peer, message = send.peer, send.message
+        if isinstance(message, AppendRequest):
+            after = message.prev.index
+            call = self.call(
+                peer, message, self._config.bulk_timeout, lambda size: self._driver.progressed(peer, (after, size))
+            )
+        else:
+            call = self.call(peer, message, self._config.control_timeout)
+        begun = self._clock.seconds() if type(message) is HeartbeatRequest else None
+        _ = call.addCallbacks(self._replied, self._unanswered, callbackArgs=(send, begun), errbackArgs=(send,))
 
     def _replied(self, reply: RpcReply, send: Send, begun: float | None) -> None:
         answer = cast(Reply, reply)
         if begun is not None:
-            self.calls[send.peer].round_trips.add(self._clock.seconds() - begun)
+            self._round_trip(send.peer, self._clock.seconds() - begun)
         if not isinstance(reply, _REPLIES[type(send.message)]):
             self._log.error("Node {peer} answered with the wrong message", peer=send.peer)
             self._driver.unanswered(send.peer, send.message)
@@ -200,6 +261,21 @@ class Peers(Part):
             if self._silent:
                 self._heard_of(send.peer)
             self._driver.replied(send.peer, send.message, answer)
+
+    def _round_trip(self, node_id: int, seconds: float) -> None:
+        """Count a heartbeat's round trip, and log if they are too long for the timeouts."""
+        self.calls[node_id].round_trips.add(seconds)
+        slow = self._slow_round_trips
+        slow[node_id] = slow[node_id] + 1 if seconds > self._config.control_timeout / 3 else 0
+        if slow[node_id] == _SLOW_ROUND_TRIPS:
+            self._log.warn("The link to node {peer} is slow: {problem}", peer=node_id, problem=self._too_slow())
+
+    def _too_slow(self) -> str:
+        limit_ms = self._config.control_timeout * 1000
+        return (
+            f"round trips take more than {limit_ms / 3:.0f} ms, and heartbeats and votes time out "
+            f'after {limit_ms:.0f} ms, so elections may fail: set profile = "wan", or longer election timeouts'
+        )
 
     def _unanswered(self, failure: Failure, send: Send) -> None:
         self.calls[send.peer].unanswered += 1

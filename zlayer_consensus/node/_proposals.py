@@ -72,6 +72,8 @@ class Proposal(Deferred[Any]):
     """Whether it is in the log. Set only if it has a deadline of its own; else its batch knows."""
     sent = False
     """Whether it was sent to the leader."""
+    refusal: ConsensusError | None = None
+    """Why it waits for a leader, if it does. It fails with this error at its deadline."""
 
     def done(self, index: int, value: Any) -> None:
         """Fire with the result, in the form that the caller wants."""
@@ -87,7 +89,7 @@ class Proposal(Deferred[Any]):
         if appended or self.sent:
             self.errback(OutcomeUnknown(f"no result within {timeout:g} s"))
         else:
-            self.errback(DeadlineExceeded("propose", timeout))
+            self.errback(self.refusal or DeadlineExceeded("propose", timeout))
 
 
 class _Batch:
@@ -145,7 +147,7 @@ class Proposals(Part):
 
     At the leader, a batch goes to ``Driver.propose``. ``Applier`` then calls :meth:`settle` for each applied entry.
 
-    :param forward: ``ForwardClient.proposal`` sends a proposal to the leader, if this node does not lead.
+    :param forward: ``ForwardClient.proposal`` adds a proposal to :attr:`waiting`, if this node cannot append it.
     """
 
     def __init__(
@@ -171,6 +173,10 @@ class Proposals(Part):
         self._replies = replies
         self._forward = forward
         self._gathered: deque[_Batch] = deque()
+        self.waiting: deque[Proposal] = deque()
+        """Proposals that wait to be sent to a leader, which may be this node. They are older than the gathered ones."""
+        self.batches_sent = 0
+        """How many batches this node has appended or forwarded."""
         self._filling: _Batch | None = None
         self._flush_call: IDelayedCall | None = None
         self._waits_for_others = False
@@ -189,7 +195,7 @@ class Proposals(Part):
         self._max_bytes = node.config.max_proposal_bytes
         self._max_count = node.config.max_pending_proposals
         # The common deadline of a batch is only watched once the batch is appended.
-        self._longest_wait = min(_LONGEST_WAIT, node.config.proposal_timeout / 100)
+        self._longest_wait = min(_LONGEST_WAIT, node.config.effective_proposal_timeout / 100)
         self._batch_entries = node.pieces.batch_entries
         self._batch_bytes = node.pieces.batch_bytes
         self.count = 0
@@ -231,7 +237,7 @@ class Proposals(Part):
         self.count += 1
         self.bytes += size
         batch = self._filling
-        if batch is None or len(batch.proposals) >= self._batch_entries or batch.bytes >= self._batch_bytes:
+        if batch is None or self._is_full(batch):
             batch = self._begin_batch()
         elif self._waits_for_others and len(batch.proposals) + 1 >= self._enough:
             self._flush_in(0)
@@ -241,13 +247,13 @@ class Proposals(Part):
         batch.proposals.append(proposal)
         batch.bytes += size
         if timeout is None and self._waits_for_space:
-            timeout = self._config.proposal_timeout
+            timeout = self._config.effective_proposal_timeout
         if timeout is not None:
             self._give_deadline(proposal, timeout, self._clock.seconds() + timeout)
         return proposal
 
     def _begin_batch(self) -> _Batch:
-        clock, timeout = self._clock, self._config.proposal_timeout
+        clock, timeout = self._clock, self._config.effective_proposal_timeout
         batch = self._filling = _Batch(self, clock.seconds() + timeout, timeout)
         self._gathered.append(batch)
         if self._flush_call is None:
@@ -287,19 +293,21 @@ class Proposals(Part):
         if self._flush_call is not None and self._flush_call.active():
             self._flush_call.cancel()
         self._flush_call, self._waits_for_others, self._waits_for_space = None, False, False
-        if self._gathered:
+        if self._gathered or self.waiting:
             self._driver.propose(self._route_oldest_batch, self._core_answered)
 
     def _route_oldest_batch(self) -> list[NewEntry]:
         """Decide where the oldest batch goes; return its entries if this node is to append them.
 
-        If this node does not lead, the batch is forwarded. If there is no space, it waits or is refused. It stays
+        If this node cannot append it, the batch is forwarded. If there is no space, it waits or is refused. It stays
         queued until that is done, so that :meth:`stop` finds it.
         """
+        core = self._core
+        if self.waiting and core.takes_proposals:
+            self._take_back_waiting()
         if not self._gathered:
             return []
         batch = self._gathered[0]
-        core = self._core
         if core.full_members:
             self._filling = None  # a refused caller may propose again at once
             self._refuse_unless_freeing(OutOfSpace(core.full_members, self._space.missing_bytes))
@@ -314,11 +322,25 @@ class Proposals(Part):
         if len(self._gathered) > 1 and self._flush_call is None:
             self._flush_call = self._clock.callLater(0, self.flush)
         self._drop_ended(batch)
-        if core.role is Role.LEADER and batch.proposals:
+        if core.takes_proposals and batch.proposals:
             return [each.entry for each in batch.proposals]
         self._pass_on(batch)
         self._dealt_with(batch)
         return []
+
+    def _take_back_waiting(self) -> None:
+        """Put the proposals that have waited for a leader before all others, because this node leads now."""
+        batches: list[_Batch] = []
+        while self.waiting:
+            if not batches or self._is_full(batches[-1]):
+                batches.append(_Batch(self, self._clock.seconds(), 0.0))  # each of them has its own deadline
+            proposal = self.waiting.popleft()
+            batches[-1].proposals.append(proposal)
+            batches[-1].bytes += len(proposal.entry.payload)
+        self._gathered.extendleft(reversed(batches))
+
+    def _is_full(self, batch: _Batch) -> bool:
+        return len(batch.proposals) >= self._batch_entries or batch.bytes >= self._batch_bytes
 
     def _core_answered(self, outcome: Proposed | ConsensusError) -> None:
         """Record that the oldest batch was appended, or refuse its proposals."""
@@ -331,6 +353,7 @@ class Proposals(Part):
             batch.count = len(batch.proposals)
             self._gathered.popleft()
             self._pending.append(batch)
+            self.batches_sent += 1
             self.waits = True
             self._deadlines.add(batch, True)
         else:
@@ -365,7 +388,7 @@ class Proposals(Part):
                     self._give_deadline(proposal, batch.timeout, batch.deadline)
         self._filling = None
         first = self._gathered.popleft()
-        while self._gathered and len(first.proposals) < self._batch_entries and first.bytes < self._batch_bytes:
+        while self._gathered and not self._is_full(first):
             following = self._gathered.popleft()
             first.proposals += following.proposals
             first.bytes += following.bytes
@@ -506,7 +529,8 @@ class Proposals(Part):
 
     def stop(self) -> None:
         """Fail all proposals: those that were not appended have done nothing, the others have an unknown outcome."""
-        gathered = [p for batch in self._gathered for p in _take_rest(batch)]
+        gathered = [*self.waiting, *(p for batch in self._gathered for p in _take_rest(batch))]
+        self.waiting.clear()
         appended = [p for batch in self._pending for p in batch.proposals]
         appended += [stray.proposal for strays in self._strays.values() for stray in strays]
         self._gathered.clear()
@@ -542,4 +566,4 @@ def check_session(session: object, sequence: object) -> None:
 
 def is_proposable(kind: int) -> bool:
     """Whether clients may propose entries of this kind."""
-    return kind in (EntryKind.COMMAND, EntryKind.SESSION)
+    return kind in (EntryKind.COMMAND, EntryKind.SESSION, EntryKind.NOOP)

@@ -64,6 +64,7 @@ class Readiness(Part):
         if not self._asking:
             self._ask()
         self._headlines.check_quorum()
+        self._headlines.check_commits()
 
     def stop(self) -> None:
         """Begin no further barriers."""
@@ -104,7 +105,7 @@ class Readiness(Part):
         if self._state.replacing:
             return "a snapshot from the leader is replacing its state"
         becomes_voter = core.membership.auto_promote | core.membership.voters - core.committed_membership.all_voters
-        return lag or ("it is being made a voter" if me in becomes_voter else "")
+        return lag or self._headlines.commit_problem() or ("it is being made a voter" if me in becomes_voter else "")
 
     def _lag(self) -> str:
         """Return why no recent barrier is complete, or an empty string if one is."""

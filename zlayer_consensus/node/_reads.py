@@ -88,7 +88,7 @@ class Reads(Part):
         read = Read()
         read.action = action
         read.forward = forward
-        read.timeout = config.proposal_timeout if timeout is None else timeout
+        read.timeout = config.effective_proposal_timeout if timeout is None else timeout
         read.deadline = self._clock.seconds() + read.timeout
         self._deadlines.add(read, timeout is None)
         if not self._gathered:

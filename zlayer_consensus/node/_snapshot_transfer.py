@@ -58,7 +58,7 @@ class SnapshotSenders(Part):
     async def _run(self, request: SendSnapshot) -> None:
         last: LogId | None = None
         try:
-            sender = _Sender(self._node, self._core, self._store, self._peers, request.peer)
+            sender = _Sender(self._node, self._core, self._driver, self._store, self._peers, request.peer)
             try:
                 last = await sender.run()
             finally:
@@ -84,9 +84,12 @@ class SnapshotSenders(Part):
 class _Sender(Part):
     """One transfer: first the manifest, then the chunks, from the position that the receiver names."""
 
-    def __init__(self, node: NodeContext, core: RaftCore, store: IStateMachineStore, peers: Peers, peer: int) -> None:
+    def __init__(
+        self, node: NodeContext, core: RaftCore, driver: Driver, store: IStateMachineStore, peers: Peers, peer: int
+    ) -> None:
         super().__init__(node)
         self._core = core
+        self._driver = driver
         self._store = store
         self._peers = peers
         self._peer = peer
@@ -120,7 +123,7 @@ class _Sender(Part):
             moved = status == "continue" and self._position > before
             if status == "continue" and self._position > furthest:
                 furthest, progress_at, self._back_off = self._position, now, _BACK_OFF_FROM
-            elif now - progress_at >= self._config.snapshot_timeout:
+            elif now - progress_at >= self._config.effective_snapshot_timeout:
                 self._log.warn("The snapshot for node {peer} makes no progress; the transfer ends", peer=self._peer)
                 return None
             if not moved:
@@ -141,7 +144,7 @@ class _Sender(Part):
     async def _exchange(self) -> str:
         """Send one chunk; return the reply's status, or ``lost``."""
         try:
-            reply = await self._peers.call(self._peer, await self._chunk(), self._config.bulk_timeout)
+            reply = await self._peers.call(self._peer, await self._chunk(), self._config.bulk_timeout, self._arrived)
         except (CancelledError, StorageError):
             raise
         except NodeRemoved:
@@ -150,6 +153,8 @@ class _Sender(Part):
             return "lost"
         if not isinstance(reply, SnapshotChunkReply) or reply.status not in _STATUSES:
             return "lost"
+        if reply.status in ("busy", "full"):
+            self._driver.progressed(self._peer, None)
         if reply.status == "restart":
             if not self._announced:
                 return "lost"  # the manifest was sent just now
@@ -158,10 +163,16 @@ class _Sender(Part):
             self._announced = False  # the peer looks for room at each announcement
         if reply.status == "continue":
             self._position = self._normal(reply.part, reply.offset)
+            self._arrived(0)
             if not self._announced:
                 self._announced = True
                 self._tell()
         return reply.status
+
+    def _arrived(self, size: int) -> None:
+        """Record that so many bytes after the present position have arrived."""
+        part, offset = self._position
+        self._driver.progressed(self._peer, (self._last.index, sum(self._sizes[:part]) + offset + size))
 
     def _tell(self) -> None:
         """Log what is sent, and how much of it the peer has already from before a break."""
@@ -231,7 +242,7 @@ class SnapshotReceiver(Part):
         """Return how much of a needed snapshot has arrived, as text for people; empty if none is under way."""
         if self._receiver is None or self._key is None or self._key[1].index <= self._core.last.index:
             return ""
-        if self._clock.seconds() - self._received_at > self._config.snapshot_timeout:
+        if self._clock.seconds() - self._received_at > self._config.effective_snapshot_timeout:
             return ""
         size = sum(size for size, _ in self._receiver.manifest.parts)
         return f"it has received {100 - 100 * self._to_come() // max(1, size)} % of a snapshot from the leader"

@@ -202,6 +202,11 @@ class RaftCore:
         """Whether this member leads and has committed an entry of its own term."""
         return self._s.leader is not None and self._s.leader.ready
 
+    @property
+    def takes_proposals(self) -> bool:
+        """Whether :meth:`propose` would append now, unless disks are full."""
+        return self._s.takes_proposals
+
     def member(self, node_id: int) -> Member | None:
         """Return a member of the configuration in effect, or one whose removal is under way."""
         return self._s.member(node_id)
@@ -272,7 +277,11 @@ class RaftCore:
         if late > s.config.election_timeout_min and s.membership.all_voters != {s.node_id}:
             # This process was paused, and heartbeats that arrived meanwhile may still be unread (H-14).
             s.election_deadline = s.now + s.random_timeout()
-        elif _election.may_campaign(s) and s.oldest_write_age() <= s.config.election_timeout_max:
+        elif (
+            _election.may_campaign(s)
+            and s.now >= s.rests_until
+            and s.oldest_write_age() <= s.config.election_timeout_max
+        ):
             _election.campaign(s)
         else:
             # Clients must not be sent to a leader that is silent.
@@ -367,11 +376,10 @@ class RaftCore:
 
         def run() -> None:
             leader = s.leader
-            # A leader that is about to resign appends nothing more, so that its heir has the longest log (H-42).
-            if leader is None or s.node_id not in s.membership.all_voters:
-                s.out.refused += (Refused(None, s.not_leader()),)
-            elif leader.transfer is not None:
+            if leader is not None and leader.transfer is not None:
                 s.out.refused += (Refused(None, TransferInProgress(leader.transfer.target)),)
+            elif leader is None or not s.takes_proposals:
+                s.out.refused += (Refused(None, s.not_leader()),)
             elif leader.full_members and not all(new.frees for new in new_entries):
                 s.out.refused += (Refused(None, OutOfSpace(leader.full_members)),)
             elif new_entries:
@@ -384,6 +392,19 @@ class RaftCore:
         leader = self._s.leader
         if leader is not None and (progress := leader.peers.get(peer)) is not None:
             progress.last_client = now
+
+    def progressed(self, peer: int, arrived: tuple[int, int] | None, now: float) -> None:
+        """Record that an append or a snapshot is on its way to a peer, so that this leader does not step down.
+
+        :param arrived: the index that the append follows or at which the snapshot ends, and how many bytes of it the
+            peer has confirmed. Bytes that it has confirmed before do not count. None: the peer waits for its disk.
+        """
+        _leader.on_progress(self._s, peer, arrived, now)
+
+    def commit_wait(self, now: float) -> float:
+        """Return for how many seconds entries have waited at this leader without a commit; 0 at other members."""
+        s = self._s
+        return now - s.leader.committed_at if s.leader is not None and s.commit < s.log.last.index else 0.0
 
     def change_membership(self, token: Token, change: MembershipChange, time_ms: int, now: float) -> Effects:
         """Change the membership; ``Done(token, position of the final configuration)`` follows once it is committed."""

@@ -10,7 +10,7 @@ from ._changes import obey_configuration
 from ._effects import LogRead, PeerAlarm, SendSnapshot
 from ._elapsed import advance_time
 from ._messages import AppendReply, AppendRequest, HeartbeatReply, HeartbeatRequest
-from ._progress import LeaderState, Progress, ProgressState
+from ._progress import NO_LIMIT, LeaderState, Progress, ProgressState
 from ._quorum import agreed_index, has_quorum
 from ._repairs import note_repair, note_repaired
 from ._replication import (
@@ -38,9 +38,13 @@ __all__ = [
     "on_heartbeat_lost",
     "on_heartbeat_reply",
     "on_log_read",
+    "on_progress",
     "on_snapshot_sent",
     "tick_leader",
 ]
+
+_NO_PROGRESS_TIMEOUTS = 3
+"""Longest election timeouts for which a leader tries in vain to replicate an entry, and then does not campaign."""
 
 
 def become_leader(s: State) -> None:
@@ -90,12 +94,42 @@ def tick_leader(s: State, leader: LeaderState) -> None:
         s.stalled = True
         s.become_follower(s.term, None, "disk_stalled")
         return
+    limit = _NO_PROGRESS_TIMEOUTS * s.config.election_timeout_max
+    if _cannot_replicate(s, leader, since=s.now - limit) and has_quorum(s.membership, live - {s.node_id}):
+        s.rests_until = s.now + limit
+        s.become_follower(s.term, None, "no_progress")
+        return
     _changes.drop_departed(s, leader)
     send_round(s, leader)
     _reads.assign(s, leader)
     _changes.promote_ready(s, leader)
     _changes.raise_levels(s, leader)
     _changes.hand_over_if_full(s, leader)
+
+
+def _cannot_replicate(s: State, leader: LeaderState, since: float) -> bool:
+    """Return whether an entry has waited to commit since then, because nothing has reached the voters that lack it.
+
+    Heartbeats are small and have their own connections, so they can pass where appends do not.
+    """
+    needed = max(s.commit + 1, leader.first_index)
+    if leader.committed_at >= since or leader.full_members or s.log.durable < needed:
+        return False
+    lacking = [p for peer, p in leader.peers.items() if peer in s.membership.all_voters and p.match < needed]
+    return not any(p.progressed_at >= since or p.reading for p in lacking)
+
+
+def on_progress(s: State, peer: int, arrived: tuple[int, int] | None, now: float) -> None:
+    """Record that a part of an append or of a snapshot has arrived; see :meth:`RaftCore.progressed`."""
+    p = s.leader.peers.get(peer) if s.leader else None
+    if p is None:
+        return
+    if arrived is not None:
+        behind_others = p.state is ProgressState.REPLICATE and arrived[0] > p.match
+        if behind_others or (arrived[0] == p.arrived[0] and arrived[1] <= p.arrived[1]):
+            return
+        p.arrived = arrived
+    p.progressed_at = now
 
 
 def _end_streaks(s: State, leader: LeaderState) -> None:
@@ -127,6 +161,8 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
         note_repair(s, leader, peer, p, reply.repair, reply.last_index)
     whole = note_repaired(s, peer, p, request.repaired, reply.repair)
     p.levels = reply.levels
+    if reply.writing or reply.full:
+        p.progressed_at = s.now
     if reply.full is not p.full:
         p.full = reply.full
         look_for_space(s, leader)
@@ -223,6 +259,7 @@ def _matched(s: State, leader: LeaderState, peer: int, p: Progress, match: int, 
     if match > p.match:
         p.match = match
         p.match_round = leader.round
+        p.progressed_at, p.batch_bytes = s.now, min(2 * p.batch_bytes, NO_LIMIT)
         p.next = max(p.next, match + 1)
     if current and p.state is ProgressState.PROBE:
         p.state = ProgressState.REPLICATE
@@ -240,6 +277,8 @@ def on_append_lost(s: State, peer: int, request: AppendRequest) -> None:
         # A probe is repeated at the same position, since a new leader does not know the match index yet.
         p.start_over(p.next if p.state is ProgressState.PROBE else p.match + 1)
         p.paused = p.missed = True
+        if size := sum(len(entry.raw) for entry in request.entries):
+            p.batch_bytes = max(1, size // 2)
 
 
 def on_log_read(s: State, request: LogRead, entries: Sequence[Entry] | None) -> None:

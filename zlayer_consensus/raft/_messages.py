@@ -84,6 +84,7 @@ class HeartbeatReply:
     :param commit: its commit index, which shows the leader whether it needs a newer one.
     :param full: whether its disk is full, so that it only accepts entries with ``reserve`` (S-10).
     :param levels: the feature levels that it understands, or is willing to work at.
+    :param writing: whether it is waiting for its disk, so that the leader does not blame the link.
     """
 
     term: int
@@ -93,6 +94,7 @@ class HeartbeatReply:
     repair: bytes = b""
     full: bool = False
     levels: FeatureLevels = FIRST_LEVELS
+    writing: bool = False
 
 
 @value_class

@@ -15,7 +15,18 @@ from ._effects import Token
 from ._thrift import Streak
 from ._types import FeatureLevels, LogId
 
-__all__ = ["LeaderState", "PeerProgress", "PendingChange", "PendingRead", "Progress", "ProgressState", "Transfer"]
+__all__ = [
+    "NO_LIMIT",
+    "LeaderState",
+    "PeerProgress",
+    "PendingChange",
+    "PendingRead",
+    "Progress",
+    "ProgressState",
+    "Transfer",
+]
+
+NO_LIMIT = 1 << 30
 
 
 class ProgressState(enum.Enum):
@@ -41,6 +52,12 @@ class Progress:
     inflight_bytes: int = 0
     last_append: float = 0.0
     """When the last append was sent."""
+    batch_bytes: int = NO_LIMIT
+    """A limit for the next append. It shrinks when one is lost, and grows again with each that arrives."""
+    arrived: tuple[int, int] = (0, 0)
+    """``(index, bytes)``: the most that has arrived of the append after this index, or of the snapshot up to it."""
+    progressed_at: float = -math.inf
+    """When the peer last confirmed new bytes, or was seen waiting for a disk."""
     last_client: float = -math.inf
     """When the peer last asked for something that one of its clients waits for: a read index, or a proposal."""
     reading: bool = False

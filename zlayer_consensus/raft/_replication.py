@@ -113,12 +113,13 @@ def replicate(s: State, peer: int, p: Progress) -> None:
             _start_snapshot(s, peer, p)
             return
         entries: Sequence[Entry] | None = ()
+        max_bytes = min(config.max_payload_bytes, p.batch_bytes)
         if p.next <= s.log.last.index:
-            entries = s.log.entries(p.next, s.log.last.index, config.max_payload_entries, config.max_payload_bytes)
+            entries = s.log.entries(p.next, s.log.last.index, config.max_payload_entries, max_bytes)
         if entries is None:
             p.reading = True
             last = min(s.log.last.index, p.next + config.max_payload_entries - 1)
-            s.out.log_reads += (LogRead(peer, s.term, p.stream, p.next, last, config.max_payload_bytes),)
+            s.out.log_reads += (LogRead(peer, s.term, p.stream, p.next, last, max_bytes),)
             return
         send_append(s, peer, p, prev, entries)
 

@@ -140,6 +140,8 @@ class State:
         """Whether this member's disk is full."""
         self.stalled = False
         """Whether this member stepped down because of a slow disk. It does not campaign until a write completes."""
+        self.rests_until = -math.inf
+        """After this member stepped down because its entries did not arrive: when it may campaign again."""
         self.removed = False
         self.stopped = False
         self.out = Effects()
@@ -163,6 +165,11 @@ class State:
             return True
         log = self.log
         return log.membership_index > self.commit and self.node_id in log.membership_at(self.commit).all_voters
+
+    @property
+    def takes_proposals(self) -> bool:
+        """Whether this member leads, and is not about to hand over. Its successor needs the whole log (H-42)."""
+        return self.leader is not None and self.leader.transfer is None and self.node_id in self.membership.all_voters
 
     @property
     def offered_levels(self) -> FeatureLevels:
@@ -191,6 +198,11 @@ class State:
         """Return a random election timeout in seconds."""
         low, high = self.config.election_timeout_min, self.config.election_timeout_max
         return low + (high - low) * self.random()
+
+    @property
+    def writing(self) -> bool:
+        """Whether a write is under way."""
+        return bool(self._issued)
 
     def oldest_write_age(self) -> float:
         """Return the age in seconds of the oldest write that has not completed, or 0."""

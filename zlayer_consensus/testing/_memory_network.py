@@ -19,6 +19,7 @@ from ..network import (
     Envelope,
     INetwork,
     IRaftService,
+    Progress,
     RpcReply,
     RpcRequest,
     decode_answer,
@@ -47,6 +48,7 @@ class Link:
     :param straggle: the probability that a message is delayed further, by up to ``straggle_delay`` seconds.
     :param clogged: whether messages are held back until :meth:`MemoryNetwork.unclog`.
     :param hangs: whether the name of the target does not resolve: calls fail at their timeout, and send nothing.
+    :param max_bytes: larger requests are lost, as on a link with a wrong MTU; 0 for no limit.
     :param streams: whether the requests of each kind of traffic, and their replies, share a connection. Each message
         then waits for those before it. After a lost one nothing more arrives, until a call runs into its timeout; then
         all calls on this connection fail.
@@ -61,6 +63,7 @@ class Link:
     straggle_delay: float = 0.0
     clogged: bool = False
     hangs: bool = False
+    max_bytes: int = 0
     streams: bool = False
 
 
@@ -452,8 +455,10 @@ class _Endpoint:
         self.enter = enter
         self._network = network
 
-    def call(self, address: str, envelope: Envelope, request: RpcRequest, timeout: float) -> Deferred[RpcReply]:
-        """Send one RPC."""
+    def call(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
+        """Send one RPC. It arrives all at once."""
         network, source = self._network, self.address
         address = network.aliases.get(address, address)
         if self.stopped:
@@ -473,6 +478,11 @@ class _Endpoint:
             done.stream.calls[done] = None
         elif network._happens(link.duplicate):
             done.copies = 2
+        if link.max_bytes and len(encode_request(envelope, request)[1]) > link.max_bytes:
+            network.troubles += 1
+            if done.stream is not None:
+                done.stream.stuck = True
+            return done.result
         for _ in range(done.copies):
             network._travel(
                 source, address, lambda: network._execute(source, address, (envelope, request), done), done.stream

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
@@ -14,7 +14,15 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.turns import turn
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.errors import ClusterMismatch, InvalidMessage, NodeRemoved, NodeStopped, PeerUnreachable
-from zlayer_consensus.network import Envelope, RpcReply, RpcRequest, encode_request, request_limits
+from zlayer_consensus.network import (
+    Envelope,
+    ForwardedOutcome,
+    ProposeReply,
+    RpcReply,
+    RpcRequest,
+    encode_request,
+    request_limits,
+)
 from zlayer_consensus.network._errors import encode_error
 from zlayer_consensus.network.stream import _client, _server
 from zlayer_consensus.network.stream._client import ClientStream
@@ -84,15 +92,20 @@ class Case(SynchronousTestCase):
         self.clock = Clock()
         self.node = RecordingService()
         self.ended: list[ClientStream] = []
+        self.died: list[float] = []
+        self.arrived: list[int] = []
         self.refusals: list[str] = []
         self.due = [0.0]
         self.client = ClientStream(
             "peer:1",
             ENVELOPE,
             1,
+            seconds=self.clock.seconds,
+            ping_timeout=5.0,
             idle_timeout=50.0,
             due=self.due.append,
             ended=self.ended.append,
+            died=self.died.append,
             traffic=(called := Traffic()),
         )
         self.traffic = called, Traffic()
@@ -121,13 +134,13 @@ class Case(SynchronousTestCase):
         end = self.clock.seconds() + seconds
         while min(self.due) <= end:
             self.clock.advance(max(0.0, min(self.due) - self.clock.seconds()))
-            self.due = [self.client.look(self.clock.seconds())]
+            self.due[:] = [self.client.look(self.clock.seconds())]
             self.pump()
         self.clock.advance(end - self.clock.seconds())
         self.pump()
 
     def call(self, request: RpcRequest, timeout: float = 1.0, envelope: Envelope = ENVELOPE) -> Deferred[RpcReply]:
-        return self.client.call(envelope, request, timeout, self.clock.seconds())
+        return self.client.call(envelope, request, timeout, self.arrived.append)
 
     def unreachable(self, call: Deferred[RpcReply], *, sent: bool) -> str:
         error: Any = self.failureResultOf(call, PeerUnreachable).value
@@ -271,10 +284,14 @@ class SlowPeerTests(Case):
         self.pump()
         self.assertEqual(self.successResultOf(call), REPLIES["append"])
 
-    def test_requests_whose_time_is_over_are_never_sent(self) -> None:
-        late, cancelled = self.call(REQUESTS["append"], 0.1), self.call(REQUESTS["append"])
+    def test_request_whose_time_is_over_was_not_sent(self) -> None:
+        late = self.call(REQUESTS["append"], 0.1)
         self.pass_time(0.2)
         self.unreachable(late, sent=False)
+        self.unreachable(self.first, sent=True)
+
+    def test_request_that_is_cancelled_is_never_sent(self) -> None:
+        cancelled = self.call(REQUESTS["append"])
         cancelled.cancel()
         self.failureResultOf(cancelled, CancelledError)
         self.there.reads = True
@@ -291,6 +308,51 @@ class SlowPeerTests(Case):
         self.pump()
         for call in waiting:
             self.successResultOf(call)
+
+
+class SlowLinkTests(Case):
+    """50 kB a second, so that a large request takes twenty times its timeout."""
+
+    def trickle(self, wire: Wire, seconds: int) -> None:
+        for _ in range(5 * seconds):
+            data, wire.sent = wire.sent[:10_000], wire.sent[10_000:]
+            if data:
+                wire.other.protocol.dataReceived(data)
+            if wire.paused and not wire.sent:
+                wire.paused = False
+                wire.producer.resumeProducing()
+            wire.other.flush()
+            self.clock.advance(0.2)
+            self.client.look(self.clock.seconds())
+
+    def test_large_request_and_what_waits_behind_it(self) -> None:
+        calls = [self.call(LARGE), self.call(REQUESTS["append"])]
+        self.trickle(self.here, 23)
+        self.assertEqual([self.successResultOf(call) for call in calls], [REPLIES["append"]] * 2)
+        self.assertEqual(self.arrived, sorted(set(self.arrived)))
+        self.assertGreater(self.arrived[-1], 1_000_000)
+
+    def test_request_that_stops_halfway(self) -> None:
+        call = self.call(LARGE)
+        self.trickle(self.here, 10)
+        self.assertNoResult(call)
+        self.there.reads = False
+        self.pass_time(1.1)
+        self.unreachable(call, sent=True)
+
+    def test_large_reply(self) -> None:
+        reply = ProposeReply((ForwardedOutcome("", bytes(1 << 20), 1),))
+        self.node.handler = lambda *_: succeed(reply)
+        call = self.call(REQUESTS["propose"])
+        self.trickle(self.there, 23)
+        self.assertEqual(self.successResultOf(call), reply)
+
+    def test_later_calls_do_not_keep_one_alive_that_gets_no_reply(self) -> None:
+        self.node.hold()
+        call = self.call(REQUESTS["append"])
+        _ = self.call(LARGE).addErrback(lambda _: None)
+        self.trickle(self.here, 2)
+        self.assertIn("no reply within 1 s", self.unreachable(call, sent=True))
 
 
 class SilentPeerTests(Case):
@@ -317,6 +379,34 @@ class SilentPeerTests(Case):
         self.node.held[1][1].callback(REPLIES["append"])
         self.pump()
         self.assertEqual(self.successResultOf(other), REPLIES["append"])
+
+    def test_full_socket_with_only_unsent_calls(self) -> None:
+        self.there.reads = False
+        self.call(LARGE).addErrback(lambda _: None).cancel()
+        call = self.call(REQUESTS["append"], 600.0)
+        self.pass_time(10.1)
+        self.assertIn("stopped answering", self.unreachable(call, sent=False))
+        self.assertEqual(self.died, [0.0])
+
+    def test_idle_stream_is_closed_when_another_connection_has_died(self) -> None:
+        self.successResultOf(self.answered())
+        self.client.suspect(silent_since=0.0)
+        self.assertEqual(self.ended, [])
+        self.pass_time(2.0)
+        self.client.suspect(silent_since=1.0)
+        self.assertEqual((self.ended, self.died), ([self.client], []))
+
+    def test_busy_stream_gets_a_ping_when_another_connection_has_died(self) -> None:
+        self.node.hold()
+        call = self.call(REQUESTS["propose"], 600.0)
+        for reads in (True, False):
+            self.pass_time(1.0)
+            self.assertNoResult(call)
+            self.there.reads = reads
+            self.client.suspect(silent_since=self.clock.seconds() - 0.75)
+            self.pump()
+        self.pass_time(0.76)
+        self.unreachable(call, sent=True)
 
     def test_unused_connection(self) -> None:
         self.successResultOf(self.answered())

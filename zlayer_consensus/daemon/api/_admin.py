@@ -233,6 +233,12 @@ class AdminApi:
         await self._node.trigger("snapshot")
         return reply_json(request, {"snapshot": _log_id(self._node.metrics().snapshot)})
 
+    async def check_writes(self, request: IRequest) -> bytes:
+        """Serve ``POST /v1/check``: an entry that changes nothing goes through the log, and back to this node."""
+        timeout = Options(request.uri, ("timeout",)).timeout
+        json_fields(read_json(request, optional=True), "", ())
+        return reply_json(request, {"index": await self._node.check_writes(timeout=timeout)})
+
     async def open_session(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/sessions``."""
         keywords = _keywords(request)

@@ -16,7 +16,7 @@ _SMALL: Final = 16 << 10
 """Longest JSON body of a request that has few fields, in bytes."""
 # Those who watch the stream have their own places.
 _PROBES: Final = frozenset({b"/health", b"/ready", b"/v1/status", b"/v1/cluster", b"/metrics", EVENTS})
-_ADMINISTRATION: Final = (b"/v1/members", b"/v1/transfer", b"/v1/snapshot", b"/v1/backup", b"/v1/compact")
+_ADMINISTRATION: Final = (b"/v1/members", b"/v1/transfer", b"/v1/snapshot", b"/v1/backup", b"/v1/compact", b"/v1/check")
 _KEY_OPERATIONS: Final = {b"GET": "get", b"HEAD": "get", b"PUT": "put", b"DELETE": "delete"}
 _OPERATIONS: Final = {b"/v1/kv": "range", b"/v1/txn": "txn", b"/v1/sessions": "session", b"/app": "app", b"/ui": "ui"}
 _BODILESS: Final = frozenset({b"GET", b"HEAD", b"DELETE"})

@@ -160,6 +160,10 @@ class Routes:
     async def _snapshot(self, request: IRequest) -> bytes:
         return await self._admin.snapshot(request)
 
+    @_route("POST", "/v1/check", need_administration)
+    async def _check_writes(self, request: IRequest) -> bytes:
+        return await self._admin.check_writes(request)
+
     @_route("GET", "/v1/backup", need_to_read_all)
     async def _save(self, request: IRequest) -> bytes:
         return await self._backup.backup(request)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -11,11 +12,12 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
-from twisted.web.client import Agent, HTTPConnectionPool, ResponseDone
+from twisted.web.client import URI, Agent, HTTPConnectionPool, ResponseDone
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IResponse
 from zope.interface import implementer
 
+from ..._clock import monotonic
 from ..._outgoing import (
     NO_COOKIES,
     BytesProducer,
@@ -30,7 +32,7 @@ from ...errors import ConsensusError, PeerUnreachable
 from .._codec import PROTOCOL_VERSION, UNDERSTOOD, decode_answer, encode_request
 from .._errors import MAX_ERROR_BYTES
 from .._schema import ENDPOINTS, Endpoint
-from ..interfaces import Envelope, INetwork, RpcReply, RpcRequest
+from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
 from ..stream._frames import Traffic
 from ._headers import CBOR, PROTOCOL_HEADER, STREAM, identity_headers, parse_versions
 
@@ -51,6 +53,8 @@ class _Peer:
     def __init__(self, address: str, scheme: str) -> None:
         base = base_url(address, scheme)
         self.urls = {name: ready_url(base.child("raft", name)) for name in (*ENDPOINTS, STREAM)}
+        self.uri = URI.fromBytes(self.urls[STREAM].to_text().encode("ascii"))
+        """Where the peer accepts streams."""
         self.version = PROTOCOL_VERSION
         self._headers: tuple[Envelope, int, Headers] | None = None
 
@@ -81,9 +85,10 @@ class HttpNetwork:
     redirects, keeps no cookies, and stops reading a reply that exceeds its limit.
 
     :param reactor: for connections and their idle time-outs.
-    :param clock: for the time-outs of calls. The default is the reactor, whose time is the wall clock's.
-    :param connect_timeout: seconds for making a connection, without its TLS handshake. The time-out of the call may end
-        it sooner. A handshake then goes on, and the next call gets the connection.
+    :param clock: for the timeouts of calls; by default the reactor.
+    :param connect_timeout: seconds for making a connection, without its TLS handshake. A call that waits longer than
+        its own timeout for a connection fails; a handshake then goes on, and the next call gets the connection. Once
+        the request is sent, the call's timeout starts anew.
     :param idle_timeout: seconds after which an unused connection is closed. It must be shorter than the idle time-out
         of the peer's site (75 for ours, 60 for twisted.web's); otherwise a request may be lost when the peer closes
         first.
@@ -104,23 +109,26 @@ class HttpNetwork:
         agent_factory: Callable[[str], IAgent] | None = None,
     ) -> None:
         self._reactor = reactor
-        self._clock: IReactorTime = IReactorTime(reactor) if clock is None else clock
+        self._clock: IReactorTime = monotonic(IReactorTime(reactor) if clock is None else clock)
         self._pools: list[HTTPConnectionPool] = []
         self._clients: dict[tuple[str, str], HTTPClient] = {}
         """By kind of traffic, and by the name of the member that has to answer. No two members share a connection, also
         if one has taken over the address of the other."""
         self._peers: dict[str, _Peer] = {}
-        self._calls: set[_Call] = set()
+        self._calls: dict[_Call, None] = {}
         self._last_rpc = 0
         self._stopped = False
         self._stop_waiters: list[Deferred[None]] | None = None
         self._tls = tls
         self._idle_timeout = idle_timeout
+        self._connect_timeout = connect_timeout
         self._agent_factory = agent_factory
         self._endpoints = Endpoints(reactor, connect_timeout, tls)
         self.traffic = Traffic()
 
-    def call(self, address: str, envelope: Envelope, request: RpcRequest, timeout: float) -> Deferred[RpcReply]:
+    def call(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
         """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
         if self._stopped:
             return fail(PeerUnreachable(address, "this network was stopped", sent=False))
@@ -130,15 +138,23 @@ class HttpNetwork:
             return fail(PeerUnreachable(address, f"invalid address: {error}", sent=False))
         self._last_rpc += 1
         name, body = encode_request(envelope, request, self._last_rpc, peer.version)
-        call = _Call(self._calls, peer, address, ENDPOINTS[name], envelope, self._last_rpc, body, self.traffic)
+        call = _Call(
+            self._calls, peer, address, ENDPOINTS[name], envelope, self._last_rpc, body, self.traffic, progress
+        )
         # The time-out starts first, because sending may fail at once.
-        call.start(self._clock, timeout)
+        call.start(self._clock, timeout, self._suspect)
         call.send(self._client(call.endpoint.lane, envelope.target_name if self._tls else ""), self._reactor)
         return call.result
 
     def transport(self, address: str) -> str:
         """Return ``http``."""
         return "http"
+
+    def _suspect(self, address: str, silent_since: float) -> None:
+        """Act on a connection that has died. A NAT or a firewall that forgets one has usually forgotten all."""
+        for call in self._calls:
+            if call.address == address:
+                call.suspect(silent_since)
 
     def _peer(self, address: str) -> _Peer:
         peer = self._peers.get(address)
@@ -191,7 +207,7 @@ class _Call:
 
     def __init__(
         self,
-        calls: set[_Call],
+        calls: dict[_Call, None],
         peer: _Peer,
         address: str,
         endpoint: Endpoint,
@@ -199,25 +215,65 @@ class _Call:
         rpc: int,
         body: bytes,
         traffic: Traffic,
+        progress: Progress | None,
     ) -> None:
         self.endpoint = endpoint
         self.result: Deferred[RpcReply] = Deferred(self._cancelled)
         self._calls = calls
         self._peer = peer
-        self._address = address
+        self.address = address
         self._envelope = envelope
         self._rpc = rpc
         self._version = peer.version
-        self._body = BytesProducer(body)
+        self._body = BytesProducer(body, self._uploaded)
+        self._progress = progress
         self._traffic = traffic
+        self._worked_at, self._ends_at = -math.inf, math.inf
+        self._moved_at: float | None = None
+        """When more of the request was last sent, or more of the reply arrived; None until there is a connection."""
         self._deadline: IDelayedCall | None = None
         self._exchange: Deferred[Any] | None = None
         self._reader: _Reader | None = None
 
-    def start(self, clock: IReactorTime, timeout: float) -> None:
-        """Start the time-out."""
-        self._calls.add(self)
-        self._deadline = clock.callLater(timeout, self.abandon, f"no reply within {timeout:g} s")
+    def start(self, clock: IReactorTime, timeout: float, died: Callable[[str, float], object]) -> None:
+        """Start the timeout.
+
+        :param died: called with the address and the start of the silence, if the call fails on its connection.
+        """
+        self._calls[self] = None
+        self._clock, self._timeout, self._died = clock, timeout, died
+        self._deadline = clock.callLater(timeout, self._late)
+
+    def moved(self, *, confirmed: bool = True) -> None:
+        """Restart the timeout.
+
+        :param confirmed: whether this shows that the connection works.
+        """
+        if self._deadline is not None and self._deadline.active():
+            self._moved_at = self._clock.seconds()
+            self._ends_at = self._moved_at + self._timeout
+            self._deadline.reset(self._timeout)
+            if confirmed:
+                self._worked_at = self._moved_at
+
+    def suspect(self, silent_since: float) -> None:
+        """Wait only as long again as a dead connection was silent, unless this one has worked since."""
+        deadline, now = self._deadline, self._clock.seconds()
+        if self._moved_at is not None and self._worked_at < silent_since and deadline is not None and deadline.active():
+            self._ends_at = min(self._ends_at, 2 * now - silent_since)
+            deadline.reset(max(0.0, self._ends_at - now))
+
+    def _uploaded(self, size: int) -> None:
+        self.moved(confirmed=size > 0)
+        if size and self._progress is not None:
+            self._progress(size)
+
+    def _late(self) -> None:
+        if self._moved_at is None:
+            self.abandon(f"no connection within {self._timeout:g} s; the host is down, or round trips take longer")
+        else:
+            self._died(self.address, self._moved_at)  # before the caller calls again
+            self.abandon(f"no reply within {round(self._ends_at - self._moved_at, 3):g} s")
 
     def send(self, client: HTTPClient, reactor: Any) -> None:
         """Send the request."""
@@ -236,7 +292,7 @@ class _Call:
 
     def abandon(self, reason: str) -> None:
         """Fail the call, and close its connection."""
-        self._finish(Failure(PeerUnreachable(self._address, reason, sent=self._body.started)))
+        self._finish(Failure(PeerUnreachable(self.address, reason, sent=self._body.is_written)))
         self._cut()
 
     def complete(self, status: int, headers: Headers, body: bytes) -> None:
@@ -249,7 +305,7 @@ class _Call:
                 self.endpoint.name,
                 status,
                 body,
-                address=self._address,
+                address=self.address,
                 envelope=self._envelope,
                 rpc=self._rpc,
                 version=self._version,
@@ -266,7 +322,7 @@ class _Call:
 
     def _fail(self, failure: Failure) -> None:
         self._exchange = None
-        if not self._body.started:
+        if self._moved_at is None:
             # The peer is down. It may come back with another version.
             self._peer.version = PROTOCOL_VERSION
         self.abandon(reason_of(failure))
@@ -281,10 +337,10 @@ class _Call:
         self._cut()
 
     def _end(self) -> None:
-        self._calls.discard(self)
+        self._calls.pop(self, None)
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()
-        if self._body.started:
+        if self._body.is_written:
             self._traffic.sent[self._envelope.target_id] += self._body.length
 
     def _cut(self) -> None:
@@ -313,6 +369,8 @@ class _Reader(Protocol):
             self._call.abandon("the reply is larger than its limit")
         else:
             self._parts.append(data)
+            if self._call.endpoint.lane != "control":  # those replies are small, and some come from unknown servers
+                self._call.moved()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Pass a complete body on, or fail the call."""

@@ -62,7 +62,9 @@ def raft_site(service: IRaftService, reactor: Any) -> LimitedSite:
 
     :param service: the node.
     """
-    site = limited_site(Resource(), limits=SiteLimits(body=raft_body_limit(request_limits())), reactor=reactor)
+    site = limited_site(
+        Resource(), limits=SiteLimits(body=raft_body_limit(request_limits()), body_rate=0), reactor=reactor
+    )
     serve_raft(site, service, reactor)
     return site
 

@@ -12,16 +12,15 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.protocol import Factory
 from twisted.logger import Logger
 from twisted.python.failure import Failure
-from twisted.web.client import URI
 from zope.interface import implementer
 
 from ..._outgoing import reason_of
 from .._messages import IdentifyRequest
 from .._schema import ENDPOINT_OF
-from ..interfaces import Envelope, INetwork, RpcReply, RpcRequest
+from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
 from ..stream._client import ClientStream
+from ..stream._server import SILENCE
 from ._client import HttpNetwork
-from ._headers import STREAM
 from ._upgrade import ClientUpgrade
 
 __all__ = ["StreamNetwork"]
@@ -31,7 +30,6 @@ _LONGEST_DELAY: Final = 64.0
 """Seconds between two attempts to begin a stream. They double with each that fails."""
 _TELLING_DELAY: Final = 8.0
 """The delay at which a line is logged. A peer that starts or stops refuses a few attempts before."""
-_UPGRADE_SECONDS: Final = 10.0
 _MAX_LINKS: Final = 4096
 
 _log = Logger("zlayer_consensus.network")
@@ -70,13 +68,15 @@ class StreamNetwork(HttpNetwork):
         self._timer: IDelayedCall | None = None
         """The only timer of all calls over streams."""
 
-    def call(self, address: str, envelope: Envelope, request: RpcRequest, timeout: float) -> Deferred[RpcReply]:
+    def call(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
         """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
         lane = ENDPOINT_OF[type(request)].lane
         link = self._links.get((address, lane))
         if link is not None and link.stream is not None and link.stream.serves(envelope):
-            return link.stream.call(envelope, request, timeout, self._clock.seconds())
-        reply = super().call(address, envelope, request, timeout)
+            return link.stream.call(envelope, request, timeout, progress)
+        reply = super().call(address, envelope, request, timeout, progress)
         if isinstance(request, IdentifyRequest):
             return reply  # a node answers it also before it belongs to the cluster, and accepts no stream then
         return reply.addCallback(self._reached, address, lane, envelope)
@@ -112,7 +112,7 @@ class StreamNetwork(HttpNetwork):
                     link.stream = None
                 attempt = Deferred.fromCoroutine(self._begin(link, address, envelope))
                 link.attempt = None if attempt.called else attempt
-                _ = attempt.addTimeout(_UPGRADE_SECONDS, self._clock).addErrback(self._refused, link, address)
+                _ = attempt.addTimeout(2 * self._connect_timeout, self._clock).addErrback(self._refused, link, address)
         return reply
 
     async def _begin(self, link: _Link, address: str, envelope: Envelope) -> None:
@@ -121,15 +121,17 @@ class StreamNetwork(HttpNetwork):
             address,
             envelope,
             peer.version,
+            seconds=self._clock.seconds,
+            ping_timeout=min(self._connect_timeout, SILENCE / 2),
             idle_timeout=self._idle_timeout,
             due=self._look_at,
             ended=partial(self._ended, link, address),
+            died=partial(self._died, address),
             traffic=self.traffic,
         )
-        uri = URI.fromBytes(peer.urls[STREAM].to_text().encode("ascii"))
-        upgrade = ClientUpgrade(uri, envelope, peer.version, stream)
+        upgrade = ClientUpgrade(peer.uri, envelope, peer.version, stream)
         endpoints = self._endpoints.towards(envelope.target_name if self._tls else "")
-        await endpoints.endpointForURI(uri).connect(Factory.forProtocol(lambda: upgrade))
+        await endpoints.endpointForURI(peer.uri).connect(Factory.forProtocol(lambda: upgrade))
         await upgrade.accepted
         link.stream, link.attempt = stream, None
         self._streams.add(stream)
@@ -154,6 +156,16 @@ class StreamNetwork(HttpNetwork):
                 link.delay = _SHORTEST_DELAY
             else:
                 self._refused(Failure(ConnectionError("it was closed before the first answer")), link, address)
+
+    def _died(self, address: str, silent_since: float) -> None:
+        self._endpoints.close_idle(self._peer(address).uri)  # the pools only notice their own connections
+        self._suspect(address, silent_since)
+
+    def _suspect(self, address: str, silent_since: float) -> None:
+        super()._suspect(address, silent_since)
+        for (other, _), link in list(self._links.items()):
+            if other == address and link.stream is not None:
+                link.stream.suspect(silent_since)
 
     def _look_at(self, due: float) -> None:
         """Look after the streams at this time."""

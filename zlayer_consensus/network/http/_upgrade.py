@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import ITCPTransport
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 from twisted.web.client import URI
@@ -77,6 +78,9 @@ class ClientUpgrade(Protocol):
     def connectionMade(self) -> None:
         """Send the request."""
         assert self.transport is not None
+        if ITCPTransport.providedBy(self.transport):
+            # Or a small frame waits until the one before is acknowledged. twisted.web does this at the other end.
+            self.transport.setTcpNoDelay(True)
         self.transport.write(self._request)
 
     def dataReceived(self, data: bytes) -> None:

@@ -98,7 +98,8 @@ class SiteLimits:
     :param headers_timeout: time for the request line and headers, from the start of the connection, or from the first
         byte if the connection was kept alive.
     :param body_timeout: time for a body, from the end of its headers. A long body gets more, by ``body_rate``.
-    :param body_rate: a body gets one more second for every so many bytes of its declared length.
+    :param body_rate: a body gets one more second for every so many bytes of its declared length. With 0, it may take
+        any time, as long as it does not pause for ``body_timeout``.
     :param idle_timeout: a kept-alive connection without a request is closed after this time. Clients have to close
         theirs sooner, otherwise a request may be lost when the site closes first.
     :param linger_timeout: how long the rest of a refused body is read and dropped. Closing at once would reset the
@@ -691,12 +692,15 @@ class _Channel(HTTPChannel):
             return
         if self.paused:
             return
+        rate = self.limits.body_rate
+        if self._in_body and not rate:
+            self._stop_deadline()
         begun = self._in_body or self.requests or self._buffer or not self._used
         if not begun or self._deadline is not None:
             return
         seconds = self.limits.headers_timeout
         if self._in_body:
-            seconds = self.limits.body_timeout + (self.length or 0) / self.limits.body_rate
+            seconds = self.limits.body_timeout + ((self.length or 0) / rate if rate else 0)
         self._deadline = self.callLater(seconds, self._too_late)
 
     def _stop_deadline(self) -> None:

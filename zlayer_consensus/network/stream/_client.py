@@ -18,12 +18,13 @@ from ...errors import ConsensusError, InvalidMessage, NodeStopped, PeerUnreachab
 from .._codec import decode_answer, encode_request
 from .._schema import ENDPOINTS
 from .._sending import send_now
-from ..interfaces import Envelope, RpcReply, RpcRequest
+from ..interfaces import Envelope, Progress, RpcReply, RpcRequest
 from ._frames import (
     HEADER_BYTES,
     NUMBERS,
     PING,
     PONG,
+    PROGRESS,
     REPLY,
     REQUEST,
     RPCS,
@@ -38,26 +39,21 @@ __all__ = ["ClientStream"]
 
 _MAX_WAITING: Final = 64 << 20
 """Bytes of requests that may wait until the peer reads."""
-_LONGEST_PATIENCE: Final = 30.0
-"""Seconds of silence after which a peer is asked for a sign of life, however long a call may take. The peer closes a
-connection on which it has not heard anything for 75 seconds."""
 _LIMITS: Final = answer_limits()
 
 
 class _Call(Deferred[RpcReply]):
     """One call, which fires with the reply."""
 
-    __slots__ = ("begun", "envelope", "heard", "name", "number", "patience", "timeout", "unsent")
+    __slots__ = ("envelope", "moved_at", "name", "number", "progress", "timeout", "unsent")
 
     number: int
     name: str
     envelope: Envelope
     timeout: float
-    begun: float
-    patience: float
-    """How long the peer may be silent before it is asked for a sign of life."""
-    heard: int
-    """How often something had arrived when the call began."""
+    moved_at: float
+    """When the call began, or when more of it, or of a call before it, last arrived."""
+    progress: Progress | None
     unsent: tuple[bytes, bytes] | None
     """The frame, while it waits here."""
 
@@ -66,18 +62,21 @@ class _Call(Deferred[RpcReply]):
 class ClientStream(Protocol):
     """Calls one peer over one connection. Replies may arrive in any order.
 
-    While the peer does not read, requests wait here, up to a limit. They fail as not sent when their time is over. A
-    peer that sends nothing at all for half the time of a call is asked for a sign of life; if it stays silent for as
-    long again, the connection is given up.
+    A call fails when nothing of it, or of a call before it, has arrived at either end for its timeout. While the peer
+    does not read, requests wait here, up to a limit, and may fail as not sent. A peer that sends nothing at all for
+    half of a call's timeout gets a ping; if it stays silent for as long again, the connection is closed.
 
     The stream has no timers: somebody has to call :meth:`look` when it is due.
 
     :param address: the peer's, for errors.
     :param envelope: who calls whom. Only the lives may differ from call to call.
     :param version: the version of the protocol.
+    :param seconds: returns monotonic time.
+    :param ping_timeout: most seconds of silence before a ping, however long a call may take.
     :param idle_timeout: seconds after which an unused connection is closed.
     :param due: called with the time when :meth:`look` has to be called.
     :param ended: called once, with this stream, when it takes no more calls.
+    :param died: called before that if the peer has stopped answering, with the time since which it is silent.
     :param traffic: counts the bytes.
     """
 
@@ -87,9 +86,12 @@ class ClientStream(Protocol):
         envelope: Envelope,
         version: int,
         *,
+        seconds: Callable[[], float],
+        ping_timeout: float,
         idle_timeout: float,
         due: Callable[[float], object],
         ended: Callable[[ClientStream], object],
+        died: Callable[[float], object],
         traffic: Traffic | None = None,
     ) -> None:
         self._traffic = traffic or Traffic()
@@ -99,6 +101,9 @@ class ClientStream(Protocol):
         self._idle_timeout = idle_timeout
         self._due = due
         self._ended = ended
+        self._died = died
+        self._seconds = seconds
+        self._ping_timeout = ping_timeout
         self._open = True
         self._retired = False
         self._wire: Any = None
@@ -106,12 +111,9 @@ class ClientStream(Protocol):
         self._calls: dict[int, _Call] = {}
         self._number = 0
         """The number of the last call."""
-        self._heard = 0
-        """How often something has arrived."""
-        self._silence = 0, 0.0
-        """The value of ``_heard`` at the last look, and since when it is the same."""
-        self._given_up_at = math.inf
-        """When the peer is given up, if it was asked for a sign of life."""
+        self._heard_at = -math.inf
+        self._silent_since = self._given_up_at = math.inf
+        """After a ping: since when a reply is awaited, and when the connection is closed without one."""
         self._paused = False
         self._unsent: deque[_Call] = deque()
         self._unsent_bytes = 0
@@ -126,7 +128,7 @@ class ClientStream(Protocol):
     @property
     def answered(self) -> bool:
         """Whether the peer has ever sent anything."""
-        return self._heard > 0
+        return self._heard_at > -math.inf
 
     def serves(self, envelope: Envelope) -> bool:
         """Return whether calls with this envelope may use the stream."""
@@ -146,7 +148,9 @@ class ClientStream(Protocol):
         self._envelope = envelope  # the next call most likely has the same object
         return True
 
-    def call(self, envelope: Envelope, request: RpcRequest, timeout: float, now: float) -> Deferred[RpcReply]:
+    def call(
+        self, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
         """Send one request; see :meth:`INetwork.call`."""
         number = self._number + 1
         name, body = encode_request(envelope, request, number, self._version)
@@ -162,9 +166,8 @@ class ClientStream(Protocol):
         call.name = name
         call.envelope = envelope
         call.timeout = timeout
-        call.begun = now
-        call.patience = min(timeout / 2, _LONGEST_PATIENCE)
-        call.heard = self._heard
+        call.moved_at = now = self._seconds()
+        call.progress = progress
         call.unsent = None
         self._traffic.sent[envelope.target_id] += HEADER_BYTES + size
         frame = frame_header(REQUEST, NUMBERS[name], 0, number, size), body
@@ -176,7 +179,7 @@ class ClientStream(Protocol):
             send_now(self._wire, b"".join(frame))
         else:  # with so many calls, others most likely follow in this turn
             self._wire.writeSequence(frame)
-        self._due(now + call.patience)
+        self._due(now + min(timeout / 2, self._ping_timeout))
         return call
 
     def _cancelled(self, call: Deferred[RpcReply]) -> None:
@@ -211,18 +214,33 @@ class ClientStream(Protocol):
 
     def dataReceived(self, data: bytes) -> None:
         """Take answers."""
-        self._heard += 1
+        self._heard_at, self._given_up_at = self._seconds(), math.inf
         self._traffic.received[self._envelope.target_id] += len(data)
         reader = self._reader
         reader.feed(data)
         try:
             while self._open and (frame := reader.next()) is not None:
                 kind, _, status, number, body = frame
-                # The call may have ended before.
-                if kind != PONG and (call := self._calls.pop(number, None)) is not None:
+                if kind == PONG:
+                    continue
+                call = self._calls.get(number) if kind == PROGRESS else self._calls.pop(number, None)
+                self._moved(number)
+                if call is None:  # it has ended before
+                    continue
+                if kind != PROGRESS:
                     self._answered(call, 200 if kind == REPLY else status, body)
+                elif call.progress is not None:
+                    call.progress(status << 10)
+            if arriving := reader.arriving:
+                self._moved(arriving[0])
         except BadFrame as error:
             self.give_up(f"it sent a frame that is no answer: {error}")
+
+    def _moved(self, number: int) -> None:
+        """Restart the timeouts of a call, and of those that wait behind it."""
+        for call in self._calls.values():
+            if call.number >= number:
+                call.moved_at = self._heard_at
 
     def _expects(self, _kind: int, rpc: int, number: int) -> bool:
         """Return whether the rest of an answer is worth keeping."""
@@ -252,30 +270,42 @@ class ClientStream(Protocol):
 
         :return: when to call this again.
         """
-        if self._silence[0] != self._heard:
-            self._silence = self._heard, now
+        if self._given_up_at <= now:
             self._given_up_at = math.inf
-        elif self._given_up_at <= now:
+            self._died(self._silent_since)
             self.give_up("it has stopped answering")
-        if not self._calls:
-            return self._look_when_idle(now)
-        due = patience = math.inf
+        due = math.inf if self._calls else self._look_when_idle(now)
         for call in list(self._calls.values()):
-            deadline = call.begun + call.timeout
-            if deadline <= now:
+            wait = min(call.timeout / 2, self._ping_timeout)
+            silent_since = max(call.moved_at, self._heard_at)
+            if silent_since + wait <= now:
+                self._ping(silent_since, now + wait)
+            else:
+                due = min(due, silent_since + wait)
+            if call.moved_at + call.timeout <= now:
                 self._fail(call, f"no reply within {call.timeout:g} s")
-                continue
-            due = min(due, deadline)
-            if call.unsent is None:
-                silent_since = call.begun if call.heard == self._heard else self._silence[1]
-                if silent_since + call.patience > now:
-                    due = min(due, silent_since + call.patience)
-                else:
-                    patience = min(patience, call.patience)
-        if patience < math.inf and self._given_up_at == math.inf:
-            self._given_up_at = now + patience
-            self._wire.write(frame_header(PING, 0, 0, 0, 0))
+            else:
+                due = min(due, call.moved_at + call.timeout)
         return min(due, self._given_up_at)
+
+    def suspect(self, silent_since: float) -> None:
+        """Act on another connection to the peer that has died, unless this one has worked since it fell silent.
+
+        An idle stream is closed, which loses nothing. A busy one gets as long again to answer a ping.
+        """
+        if self._heard_at >= silent_since:
+            return
+        if self._calls:
+            self._ping(silent_since, 2 * self._seconds() - silent_since)
+            self._due(self._given_up_at)
+        else:
+            self.give_up("another connection to it has died")
+
+    def _ping(self, silent_since: float, deadline: float) -> None:
+        if self._given_up_at == math.inf:
+            self._silent_since = silent_since
+            self._wire.write(frame_header(PING, 0, 0, 0, 0))
+        self._given_up_at = min(self._given_up_at, deadline)
 
     def _look_when_idle(self, now: float) -> float:
         if self._idle[0] != self._number:

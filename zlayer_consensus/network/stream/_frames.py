@@ -19,6 +19,7 @@ __all__ = [
     "NUMBERS",
     "PING",
     "PONG",
+    "PROGRESS",
     "REPLY",
     "REQUEST",
     "RPCS",
@@ -40,6 +41,8 @@ ERROR: Final = 3
 PING: Final = 4
 """Asks for a :data:`PONG` at once, from a peer that has been silent."""
 PONG: Final = 5
+PROGRESS: Final = 6
+"""Confirms the beginning of a request that is still arriving. Its status is the number of KiB so far."""
 
 RPCS: Final = ("", *ENDPOINTS)
 """The name of each RPC by its number in a header. 0 is for frames that belong to none."""
@@ -59,7 +62,7 @@ def request_frame_limits(limits: Mapping[str, int]) -> Limits:
 
 def answer_limits() -> Limits:
     """Return the limits for the end that calls."""
-    limits = {(PONG, 0): 0}
+    limits = {(PONG, 0): 0, (PROGRESS, 0): 0}
     for name, endpoint in ENDPOINTS.items():
         limits[REPLY, NUMBERS[name]] = endpoint.reply_limit
         limits[ERROR, NUMBERS[name]] = MAX_ERROR_BYTES
@@ -119,6 +122,16 @@ class FrameReader:
         self._wanted = 0
         """The size of ``_partial`` from which on it is looked at again; 0 if there is none."""
         self._skip = 0
+        self._begun = 0, 0
+        """The number and the size of the last frame that did not arrive at once."""
+
+    @property
+    def arriving(self) -> tuple[int, int] | None:
+        """The number of the frame whose body is incomplete, and how many of its bytes have arrived; or None."""
+        number, size = self._begun
+        if self._skip:
+            return number, size - self._skip
+        return (number, self.kept) if self._wanted > HEADER_BYTES else None
 
     def feed(self, data: bytes) -> None:
         """Take received bytes. Then call :meth:`next` until it returns None."""
@@ -162,6 +175,7 @@ class FrameReader:
         if end <= len(data):
             self.kept = len(data) - end
             return kind, rpc, status, number, data[start:end]
+        self._begun = number, HEADER_BYTES + size
         if self._begin(kind, rpc, number):
             self._wait_for(HEADER_BYTES + size)
         else:

@@ -18,7 +18,20 @@ from .._errors import error_body
 from .._schema import ENDPOINTS
 from .._sending import send_now
 from ..interfaces import Envelope, IRaftService, RpcReply
-from ._frames import ERROR, HEADER_BYTES, PING, PONG, REPLY, RPCS, BadFrame, FrameReader, Limits, Traffic, frame_header
+from ._frames import (
+    ERROR,
+    HEADER_BYTES,
+    PING,
+    PONG,
+    PROGRESS,
+    REPLY,
+    RPCS,
+    BadFrame,
+    FrameReader,
+    Limits,
+    Traffic,
+    frame_header,
+)
 
 __all__ = ["SILENCE", "ServerStream"]
 
@@ -26,6 +39,8 @@ SILENCE: Final = 75.0
 """Seconds after which a silent caller is given up, perhaps only after twice as long."""
 _MAX_UNREAD: Final = 64 << 20
 """Bytes of answers that may wait until the caller reads. Then the connection is given up."""
+_PROGRESS_INTERVAL: Final = 0.1
+"""Least seconds between two confirmations of a request that is still arriving."""
 _FRAMES_AT_ONCE: Final = 4
 """Frames that are handled before it is another connection's turn."""
 
@@ -87,6 +102,7 @@ class ServerStream(Protocol):
         self._unread = 0
         """Bytes of answers since the peer has stopped reading."""
         self._kept = 0
+        self._confirm_at = 0.0
 
     def connectionMade(self) -> None:
         """Begin to take requests."""
@@ -149,6 +165,9 @@ class ServerStream(Protocol):
             self._wire.unregisterProducer()  # otherwise the connection stays open if the peer does not read
             self._wire.loseConnection()
         if self._open:
+            if (arriving := self._reader.arriving) and (now := self._clock.seconds()) >= self._confirm_at:
+                self._confirm_at = now + _PROGRESS_INTERVAL
+                self._send(PROGRESS, 0, arriving[1] >> 10, arriving[0], b"")
             if not self._reading:
                 self._read_or_wait()
             if self._reader.kept or self._kept:

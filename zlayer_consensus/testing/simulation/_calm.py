@@ -182,7 +182,12 @@ class Calm:
     def _limit(self) -> float:
         """Return the time limit in seconds."""
         config, knobs = self._config, self._context.knobs
-        seconds = _ELECTIONS * config.election_timeout_max + 2 * config.bulk_timeout + 2 * config.snapshot_timeout + 5.0
+        seconds = (
+            _ELECTIONS * config.election_timeout_max
+            + 2 * config.bulk_timeout
+            + 2 * config.effective_snapshot_timeout
+            + 5.0
+        )
         step = 2 * (2 * knobs.delay[1] + 4 * (0.0 if knobs.inline_disk else knobs.disk_latency))
         logs, snapshots = [0], 0
         for process in self._processes():

@@ -291,7 +291,7 @@ class Client:
         self._send(tasks, host.process)
 
     def _send(self, tasks: list[Task], process: Process) -> None:
-        random, usual = self.random, self._context.config.proposal_timeout
+        random, usual = self.random, self._context.config.effective_proposal_timeout
         attempt = Attempt(tasks, process)
         forward = self.forward if random.random() < 0.9 else None
         timeout = None if self.timeout is None else self.timeout * usual

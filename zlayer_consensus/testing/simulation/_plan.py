@@ -207,11 +207,11 @@ def _config(random: Random, shortest: int, profile: str, quick: bool) -> Consens
         max_inflight_bytes=choice((1, 500, 8 << 20)),
         replication_lag_threshold=choice((0, 3, 1000)),
         rpc_timeout=max(0.001, bulk),
-        snapshot_timeout=bulk * choice((1, 5)) * (4 if profile == "wan" else 1),
+        snapshot_timeout=bulk * choice((1, 5)),
         snapshot_chunk_bytes=(
             random.choices((1, 20, 300, 1 << 18), (0.005, 0.5, 2, 3))[0] if quick else choice((300, 1 << 18))
         ),
-        proposal_timeout=unit_ms / 1000 * random.choices((0.1, 1, 4), (0.1, 1, 1))[0],
+        proposal_timeout=shortest / 1000 * random.choices((0.1, 1, 4), (0.1, 1, 1))[0],
         max_proposal_bytes=largest,
         max_pending_proposals=random.choices((1, 3, 20_000), (1, 2, 4))[0],
         max_pending_bytes=choice((largest, 64 << 20)),

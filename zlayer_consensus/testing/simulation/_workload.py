@@ -70,7 +70,7 @@ class Workload:
         self._ledger = ledger
         self._checker = checker
         self._working = working
-        self._usual_timeout = context.config.proposal_timeout
+        self._usual_timeout = context.config.effective_proposal_timeout
         knobs = context.knobs
         actions = application.actions(knobs.keys, knobs.value_bytes, upgraded=context.plan.upgrades)
         encode = application.types.encode_request

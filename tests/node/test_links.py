@@ -1,0 +1,100 @@
+"""Links over which heartbeats pass, and other requests do not, or only slowly."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.node_cluster import NodeCluster, NodeTestCase, log_lines
+from zlayer_consensus.errors import OutcomeUnknown
+from zlayer_consensus.node import ConsensusNode
+
+LARGE = ["set", "k", "x" * 3000]
+
+
+def drop_large(cluster: NodeCluster, node: ConsensusNode, max_bytes: int = 1400) -> None:
+    """Let the links of a node lose all requests that need more than one packet."""
+    for other in cluster.nodes.values():
+        if other is not node:
+            for ends in ((node.address, other.address), (other.address, node.address)):
+                cluster.network.link(*ends).max_bytes = max_bytes
+
+
+class LargeRequestTests(NodeTestCase):
+    def test_leader_whose_entries_do_not_arrive_says_so_and_steps_down(self) -> None:
+        cluster, lines = self.cluster, log_lines(self)
+        drop_large(cluster, self.lead)
+        cluster.error(self.lead.propose(LARGE), OutcomeUnknown)
+        self.assertIn("writes do not commit", self.lead.metrics().not_ready)
+        self.assertTrue([line for line in lines if line.startswith("error") and "writes do not commit" in line])
+        cluster.until(lambda: not self.lead.is_leader, seconds=5.0)
+        self.assertIn("its entries do not reach them", lines[-1] + lines[-2])
+        other = cluster.leader()
+        self.assertIsNot(other, self.lead)
+        cluster.result(other.propose(LARGE))
+
+    def test_leader_stays_if_the_others_are_no_majority(self) -> None:
+        cluster = self.cluster
+        cluster.crash(self.follower.node_id)
+        drop_large(cluster, self.lead)
+        _ = self.lead.propose(LARGE).addErrback(lambda _: None)
+        term = self.lead.metrics().term
+        cluster.run(60.0, step=0.05)
+        metrics = self.lead.metrics()
+        self.assertEqual((metrics.role, metrics.term, metrics.ready), ("leader", term, False))
+        self.assertEqual(list(metrics.failing_tasks), [f"sending entries to node {self.follower.node_id}"])
+        drop_large(cluster, self.lead, 0)
+        cluster.until(lambda: self.lead.metrics().ready and not self.lead.metrics().failing_tasks)
+
+    def test_batches_shrink_until_they_pass(self) -> None:
+        drop_large(self.cluster, self.lead, 20_000)
+        results = self.cluster.result(self.lead.propose_many([LARGE] * 10, timeout=60))
+        self.assertEqual(results, [None] + [LARGE[2]] * 9)
+
+    def test_follower_that_cannot_forward_says_so(self) -> None:
+        cluster, node, lines = self.cluster, self.follower, log_lines(self)
+        drop_large(cluster, node)
+        for _ in range(2):
+            cluster.error(node.propose(LARGE), OutcomeUnknown)
+            cluster.run(1.0)
+        task = f"forwarding writes to node {self.lead.node_id}"
+        self.assertEqual(list(node.metrics().failing_tasks), [task])
+        self.assertTrue([line for line in lines if line.startswith("error") and task in line])
+        cluster.result(node.propose(["add", "n", 1]))
+        self.assertEqual(node.metrics().failing_tasks, {})
+
+    def test_member_that_is_down_is_no_failing_link(self) -> None:
+        self.cluster.isolate(self.follower)
+        for _ in range(30):
+            self.cluster.result(self.lead.propose(LARGE))
+            self.cluster.run(1.0, step=0.05)
+        self.assertEqual(self.lead.metrics().failing_tasks, {})
+
+    def test_check_of_writes_finds_the_member_that_large_entries_do_not_reach(self) -> None:
+        cluster = self.cluster
+        broken, other = cluster.followers()
+        checks: list[Deferred[Any]] = [node.check_writes() for node in cluster.nodes.values()]
+        self.assertEqual(len({cluster.result(each) for each in checks}), 3)
+        self.assertEqual(cluster.states(), [{}] * 3)
+        cluster.network.link(self.lead.address, broken.address).max_bytes = 9000
+        cluster.result(other.check_writes())
+        self.assertIn("receiving the committed entry", str(cluster.error(broken.check_writes())))
+
+
+class LongLinkTests(SynchronousTestCase):
+    def test_round_trips_that_are_too_long_for_the_timeouts(self) -> None:
+        for profile, warnings in (("lan", 2), ("wan", 0)):
+            cluster, lines = NodeCluster(self, profile=profile), log_lines(self)
+            cluster.network.default.delay = (0.15, 0.15)
+            leader = cluster.begin(1, 2, 3)
+            cluster.run(30.0, step=0.05)
+            self.assertEqual(len([line for line in lines if 'set profile = "wan"' in line]), warnings)
+            self.assertEqual(len(leader.metrics().failing_tasks), warnings)
+
+    def test_wan_multiplies_the_timeout_of_proposals(self) -> None:
+        cluster = NodeCluster(self, profile="wan")
+        leader = cluster.begin(1, 2, 3)
+        cluster.isolate(leader)
+        self.assertIn("within 20 s", str(cluster.error(leader.propose(LARGE), OutcomeUnknown)))

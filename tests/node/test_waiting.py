@@ -1,0 +1,113 @@
+"""A write that certainly did nothing waits for a leader, and keeps its place."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.node_cluster import DiskCluster, NodeTestCase
+from zlayer_consensus.errors import NodeStopped, NotLeader, OutcomeUnknown, TransferInProgress
+from zlayer_consensus.node import ConsensusNode
+
+
+def count(node: ConsensusNode, number: int, **options: Any) -> list[Deferred[Any]]:
+    """Propose commands whose results are 1, 2, 3 and so on, if they are applied once and in order."""
+    return [node.propose(["add", "n", 1], **options) for _ in range(number)]
+
+
+class BootstrapTests(SynchronousTestCase):
+    def test_write_right_after_the_bootstrap(self) -> None:
+        """Also if the node had waited long for the others."""
+        cluster = DiskCluster(self)
+        members = [cluster.member(node_id) for node_id in (1, 2, 3)]
+        first = cluster.make(1)
+        written = first.bootstrap(members).addCallback(lambda _: count(first, 1)[0])
+        cluster.run(30.0, step=0.1)
+        for node_id in (2, 3):
+            _ = cluster.make(node_id).bootstrap(members)
+        self.assertEqual(cluster.result(written), 1)
+
+
+class WaitingTests(NodeTestCase):
+    def test_writes_outlast_the_death_of_the_leader_in_their_order(self) -> None:
+        """One of the two nodes will lead itself, and the other will forward to it."""
+        cluster = self.cluster
+        cluster.crash(self.lead.node_id)
+        writes: dict[int, list[Deferred[Any]]] = {node_id: [] for node_id in cluster.nodes}
+        for _ in range(40):
+            for node_id, node in cluster.nodes.items():
+                writes[node_id].append(node.propose(["add", str(node_id), 1]))
+            cluster.run(0.1)
+        for each in writes.values():
+            self.assertEqual([cluster.result(write) for write in each], list(range(1, 41)))
+
+    def test_writes_outlast_a_transfer(self) -> None:
+        for at_leader in (True, False):
+            leader = self.cluster.leader()
+            target, other = self.cluster.followers()
+            self.cluster.network.clog(leader.address, target.address)
+            transfer = leader.transfer_leadership(target.node_id)
+            writes = [(leader if at_leader else other).propose(["add", str(at_leader), 1]) for _ in range(3)]
+            self.cluster.run(0.5)
+            self.cluster.network.unclog(leader.address, target.address)
+            self.assertEqual([self.cluster.result(write) for write in writes], [1, 2, 3])
+            self.cluster.result(transfer)
+            self.cluster.settle()
+
+    def test_writes_outlast_a_transfer_that_fails(self) -> None:
+        self.cluster.isolate(self.follower)
+        transfer = self.lead.transfer_leadership(self.follower.node_id)
+        hurried = self.lead.propose(["add", "n", 1], timeout=0.5)
+        writes: list[Deferred[Any]] = []
+        for _ in range(40):
+            writes += count(self.lead, 1)
+            self.cluster.run(0.1)
+        self.cluster.error(transfer)
+        self.cluster.error(hurried, TransferInProgress)
+        self.assertEqual([self.cluster.result(write) for write in writes], list(range(1, 41)))
+
+    def test_write_is_not_sent_again_after_a_later_one(self) -> None:
+        """Its refusal by the old leader is late, and the next write has gone to the new leader."""
+        cluster, network = self.cluster, self.cluster.network
+        node, target = cluster.followers()
+        network.clog(node.address, self.lead.address)
+        [first] = count(node, 1)
+        cluster.run(0.05)
+        cluster.result(self.lead.transfer_leadership(target.node_id))
+        self.assertEqual(cluster.result(count(node, 1)[0]), 1)
+        network.unclog(node.address, self.lead.address)
+        cluster.error(first, NotLeader, seconds=0.1)
+
+    def test_node_without_a_leader_refuses_at_once_after_two_election_timeouts(self) -> None:
+        node = self.follower
+        self.cluster.isolate(node)
+        self.cluster.until(lambda: node.leader_id is None)
+        self.cluster.error(count(node, 1, forward=False)[0], NotLeader, seconds=0.01)
+        [write] = count(node, 1)
+        self.cluster.run(4.9)
+        self.assertNoResult(write)
+        self.cluster.error(write, NotLeader, seconds=0.2)
+        self.cluster.run(1.1)
+        self.cluster.error(count(node, 1)[0], NotLeader, seconds=0.01)
+
+    def test_shutdown_does_not_wait_for_a_leader(self) -> None:
+        node = self.follower
+        self.cluster.isolate(node)
+        self.cluster.until(lambda: node.leader_id is None)
+        [write] = count(node, 1, timeout=600)
+        self.cluster.run(0.1)
+        self.cluster.result(node.shutdown(), seconds=0.5)
+        self.failureResultOf(write, NodeStopped)
+
+    def test_lost_write_does_not_hold_up_later_ones_and_never_overtakes_them(self) -> None:
+        cluster, node = self.cluster, self.follower
+        link = cluster.network.link(node.address, self.lead.address)
+        link.delay = (20.0, 20.0)
+        late = node.propose(["set", "k", "late"], timeout=600)
+        cluster.run(0.02)
+        link.delay = (0.001, 0.001)
+        cluster.result(node.propose(["set", "k", "next"]))
+        cluster.error(late, OutcomeUnknown)
+        self.assertEqual(self.lead.machine.state["k"], "next")

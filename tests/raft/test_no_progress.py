@@ -1,0 +1,73 @@
+"""A leader steps down if its heartbeats are answered, but its entries do not arrive."""
+
+from __future__ import annotations
+
+from unittest import TestCase
+
+from tests.kits.core_cluster import Cluster, Node
+from tests.kits.core_scripts import led
+from zlayer_consensus.raft import AppendRequest, Role
+
+LIMIT = 9.0
+
+
+def stuck(size: int = 3) -> tuple[Cluster, Node]:
+    """Return a cluster whose leader has an entry, and loses all appends."""
+    c, lead = led(size)
+    c.loses = lambda envelope: envelope.source == 1 and isinstance(envelope.message, AppendRequest)
+    lead.write(b"large")
+    return c, lead
+
+
+class NoProgressTests(TestCase):
+    def test_another_voter_takes_over(self) -> None:
+        c, lead = stuck()
+        c.advance(LIMIT - 0.1)
+        self.assertIs(lead.role, Role.LEADER)
+        c.advance(0.5)
+        self.assertEqual([each.reason for each in lead.stepped_down], ["no_progress"])
+        c.advance(4.0)
+        self.assertNotEqual(c.leader().id, 1)
+
+    def test_it_stands_again_later(self) -> None:
+        """Its log is the longest, so after the loss of another voter only it can be elected."""
+        c, lead = stuck()
+        c.advance(LIMIT + 0.4)
+        c[3].crash()
+        c.loses = lambda _: False
+        c.advance(LIMIT - 1.0)
+        self.assertIsNot(lead.role, Role.LEADER)
+        c.advance(5.0)
+        self.assertEqual(c[2].commands, [b"large"])
+
+    def test_new_bytes_count_and_repeated_ones_do_not(self) -> None:
+        c, lead = stuck()
+        after = lead.core.commit
+        for size in range(1, 30):
+            lead.core.progressed(2, (after, size), c.now)
+            c.advance(1.0)
+        self.assertIs(lead.role, Role.LEADER)
+        for size in range(1, 11):
+            lead.core.progressed(2, (after, size), c.now)
+            c.advance(1.0)
+        self.assertIsNot(lead.role, Role.LEADER)
+
+    def test_not_if_the_others_are_no_majority(self) -> None:
+        c, lead = stuck(2)
+        c.advance(60.0)
+        self.assertEqual(lead.stepped_down, [])
+
+    def test_not_because_of_slow_disks(self) -> None:
+        c, lead = led()
+        c[2].hold_disk = c[3].hold_disk = True
+        lead.write(b"x")
+        c.advance(60.0)
+        self.assertEqual(lead.stepped_down, [])
+
+    def test_not_in_an_idle_cluster(self) -> None:
+        c, lead = led()
+        c.advance(60.0)
+        c.loses = lambda envelope: isinstance(envelope.message, AppendRequest)
+        lead.write(b"x")
+        c.advance(LIMIT - 0.1)
+        self.assertEqual(lead.stepped_down, [])
