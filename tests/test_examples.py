@@ -54,6 +54,33 @@ class SizeTests(SynchronousTestCase):
         self.assertEqual(len([line for line in lines if line and not line.startswith('"""')]), 10)
 
 
+class QuickstartTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        self.directory = Path(directory.name)
+        text = (EXAMPLES / "quickstart.py").read_text(encoding="utf-8")
+        self.text = text.replace("7000 + node_id", f"{free_ports(2)}[node_id - 1]")
+
+    def check_run(self, text: str, keys: int) -> None:
+        command = [sys.executable, "-c", text]
+        done = subprocess.run(
+            command, cwd=self.directory, env=child_environment(), capture_output=True, timeout=PATIENCE, check=False
+        )
+        self.assertEqual((done.returncode, done.stderr.decode()), (0, ""))
+        expected = [f"keys: {keys}", "node 1 reads: hello", "voters: [1, 2]", "node 2 reads: hello"]
+        self.assertEqual(done.stdout.decode().splitlines(), expected)
+
+    def test_in_memory(self) -> None:
+        self.check_run(self.text, 1)
+        self.assertEqual(list(self.directory.iterdir()), [])
+
+    def test_two_lines_keep_the_data_for_the_next_run(self) -> None:
+        text = self.text.replace("# log_store =", "log_store =").replace("# state_machine =", "state_machine =")
+        self.check_run(text, 1)
+        self.check_run(text.replace('Put("greeting", "hello")', 'Put("other", "key")'), 2)
+
+
 class CounterTests(SynchronousTestCase):
     def test_three_processes_count_together_and_two_go_on(self) -> None:
         directory = tempfile.TemporaryDirectory()
