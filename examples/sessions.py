@@ -107,9 +107,10 @@ async def serve(reactor, number):
     reactor.addSystemEventTrigger("before", "shutdown", node.shutdown)
     peers, visitors = (f"tcp:{port + own.node_id}:interface=127.0.0.1" for port in (7000, 8000))
     await serverFromString(reactor, peers).listen(zc.raft_site(node, reactor))
-    await serverFromString(reactor, visitors).listen(Site(guest_book(Sessions(node, reactor))))
     await node.start()
     await node.bootstrap(MEMBERS)
+    await node.wait.ready()
+    await serverFromString(reactor, visitors).listen(Site(guest_book(Sessions(node, reactor))))
     cause = await node.when_stopped()
     if cause is not None:
         raise cause

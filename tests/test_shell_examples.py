@@ -54,8 +54,12 @@ zconsensus status --wait
 """
 """Nodes without TLS for clients, as ``make cluster`` starts them, and a fourth one that waits."""
 STOP = '[ -z "$(jobs -p)" ] || { kill $(jobs -p); wait || true; }\n'
-READY = "for n in 1 2 3; do until curl --silent --output page http://127.0.0.1:800$n/; do sleep 0.2; done; done"
 """For programs of the documentation, which use the same ports."""
+CURL = 'curl() { command curl --silent --show-error --fail "$@"; }'
+"""Makes an error response a failure of the command."""
+FOURTH = """from embedding import counter, zc
+zc.run(4, [zc.InitialMember(4, "127.0.0.1:7004", "127.0.0.1:8004")], "counter4", counter, join=["127.0.0.1:7001"])"""
+"""The node that embedding.rst adds."""
 
 
 def blocks(page: str) -> Iterator[tuple[str, str]]:
@@ -95,9 +99,7 @@ def runnable(command: str, printed: str) -> str:
     if nodes := re.findall(r"(?m)^twistd -n .*--config (\S+)$", command):
         command = re.sub(r"(?m)^twistd -n .*$", r"\g<0> >>log.txt 2>&1 &", command)
         command += f"zconsensus status --wait --config {nodes[-1]} >/dev/null\n"
-    command = re.sub(
-        r"(?m)^(for n in 1 2 3; do python .*) & done$", rf"{STOP}\1 >>log.txt 2>&1 & done\n{READY}", command
-    )
+    command = re.sub(r"(?m)^for n in 1 2 3; do python ", rf"{STOP}\g<0>", command)
     # A refusal says to try again, because the node ran until a moment ago.
     command = re.sub(r"(?m)^zconsensus member replace .*$", r"until \g<0>; do sleep 0.2; done", command)
     return re.sub(r"(?m)^curl -N .*$", r"\g<0> | sed '/^event: events/{n;q}'", command)  # the answer does not end
@@ -216,7 +218,37 @@ class PagesTests(SynchronousTestCase):
         self.follow("http-api", "client", before=f"{PLAIN}cp {DOCS}/examples/numbers.py .")
 
     def test_programs(self) -> None:
-        self.follow("examples", "README", "embedding", before=f"cp {ROOT}/examples/*.py {DOCS}/examples/embedding.py .")
+        before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.py {DOCS}/examples/embedding.py ."
+        fourth = f"""
+            echo '{FOURTH}' >fourth.py
+            python fourth.py >counter4.log &
+            until curl http://127.0.0.1:8004/v1/status >page 2>&1; do sleep 0.2; done
+        """
+        self.follow("examples", "embedding", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
+
+    def test_readme(self) -> None:
+        """Its blocks are pasted without any help, after its programs are saved under the names that it gives."""
+        machines = Machines()
+        self.addCleanup(machines.close)
+        text = PAGES["README"].read_text(encoding="utf-8")
+        programs = re.findall(r"(?s)Save this as `(\S+)`:\n\n```python\n(.*?)```", text)
+        self.assertEqual(len(programs), text.count("```python"))
+        for name, code in programs:
+            (machines.home / name).write_text(code, encoding="utf-8")
+        pasted = "".join(block for _, block in blocks("README") if not ELSEWHERE.search(block))
+        # The reader stops the application once it has counted, and starts it again.
+        until_counted = r"""
+            for start in 1 2; do
+                \g<0> >app$start.log &
+                until grep -s count: app$start.log; do kill -0 $!; sleep 0.1; done
+                kill $!; wait
+            done
+        """
+        pasted = re.sub(r"(?m)^twistd -ny .*$", until_counted, pasted)
+        printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{pasted}echo the end")
+        expected = ["^1$", "^1$", "^hello", "count: 1$", "count: 2$", "^PASSED", " 1 passed", "greeting", "^the end"]
+        self.assertRegex(printed, "(?ms)" + ".*".join(expected))
+        self.assertNotIn("Traceback", printed + "".join(log.read_text("utf-8") for log in machines.home.glob("*.log")))
 
     def test_every_page_with_commands_is_followed(self) -> None:
         source = Path(__file__).read_text(encoding="utf-8")
@@ -226,6 +258,10 @@ class PagesTests(SynchronousTestCase):
 
 
 class OptionsTests(SynchronousTestCase):
+    def test_links_of_the_readme_lead_to_files(self) -> None:
+        for target in re.findall(r"\]\((?!https:)(.+?)\)", PAGES["README"].read_text(encoding="utf-8")):
+            self.assertTrue((ROOT / target).is_file(), target)
+
     def test_commands_that_are_not_run_exist(self) -> None:
         """Also those in the text."""
         makefile = (ROOT / "Makefile").read_text(encoding="utf-8")

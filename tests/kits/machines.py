@@ -245,6 +245,7 @@ def _main(name: str, argv: list[str]) -> int:
         sys.argv = argv[1:]
         if argv[1] == "-m":
             sys.argv = argv[2:]
+            sys.path.insert(0, os.getcwd())
             runpy.run_module(argv[2], run_name="__main__", alter_sys=True)
         else:
             sys.path.insert(0, os.path.dirname(os.path.abspath(argv[1])))
