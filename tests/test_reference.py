@@ -12,7 +12,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import ConsensusConfig, ConsensusNode
 from zlayer_consensus.client import ConsensusClient
-from zlayer_consensus.daemon._config import StorageConfig
 
 from . import DOCS
 
@@ -47,7 +46,7 @@ class MigrationTests(SynchronousTestCase):
         kinds = {"node": ConsensusNode, "client": ConsensusClient}
         for kind, name in re.findall(r"``(node|client)\.(\w+)", ours):
             self.assertTrue(name == "wait" or hasattr(kinds[kind], name), f"{kind}.{name}")
-        settings = {field.name for field in (*attrs.fields(ConsensusConfig), *attrs.fields(StorageConfig))}
+        settings = {field.name for field in attrs.fields(ConsensusConfig)}
         self.assertLessEqual(set(re.findall(r"``([a-z]+(?:_[a-z]+)+)``", ours)), settings)
 
     def test_those_of_pysyncobj(self) -> None:
