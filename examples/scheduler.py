@@ -127,7 +127,7 @@ async def main(node):
         await deferLater(reactor, 1)
 
 
-def pages(node, _machine):
+def pages(node):
     app = Klein()
 
     @app.route("/<name>", methods=["PUT", "DELETE"])
@@ -137,7 +137,7 @@ def pages(node, _machine):
 
     @app.route("/")
     async def show(_request):
-        containers = await node.read_state(lambda machine: machine.state.containers)
+        containers = await node.read_state(lambda state: state.containers)
         return json.dumps({name: each.machine for name, each in containers.items()}, indent=4)
 
     return app.resource()

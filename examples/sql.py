@@ -125,7 +125,7 @@ def query(sql, reader):
         return json.dumps(reader.execute(sql).fetchall(), default=bytes.hex)
 
 
-def pages(node, _database):
+def pages(node):
     app = Klein()
 
     @app.route("/", methods=["POST"])
@@ -146,4 +146,4 @@ def pages(node, _database):
 
 if __name__ == "__main__":
     members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-    zc.run(int(sys.argv[1]), members, f"sql{sys.argv[1]}", zc.Application(Database(), resource=pages))
+    zc.run(int(sys.argv[1]), members, f"sql{sys.argv[1]}", zc.Application(Database, resource=pages))

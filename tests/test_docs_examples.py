@@ -97,7 +97,7 @@ class LeasesTests(SynchronousTestCase):
 class JobsTests(SynchronousTestCase):
     def test_commands_results_and_state_come_back_as_they_are(self) -> None:
         names = runpy.run_path(str(EXAMPLES / "jobs.py"))
-        machine, types = names["jobs"].machine, names["jobs"].types
+        machine, types = names["jobs"].make_machine(), names["jobs"].types
 
         def work(index: int, command: Any) -> Any:
             job = machine.apply(types.decode_request(types.encode_request(command)), ApplyContext(index, 0, 0))

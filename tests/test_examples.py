@@ -357,7 +357,7 @@ class SqlTests(StateMachineContract, SynchronousTestCase):
 
     def test_bad_requests(self) -> None:
         """They are the caller's defects, and leave no traceback in the log."""
-        browser: Any = StubTreq(self.program.pages(SimpleNamespace(propose=succeed), None))
+        browser: Any = StubTreq(self.program.pages(SimpleNamespace(propose=succeed)))
         for method, path, body in (
             ("GET", "/", b""),
             ("GET", "/?sql=%ff", b""),

@@ -10,7 +10,7 @@ import uuid
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
 from decimal import Decimal
-from typing import Any
+from typing import Any, cast
 
 import attrs
 import cattrs
@@ -336,9 +336,9 @@ class ClassTests(SynchronousTestCase):
 
     def test_a_new_field_with_a_default_reads_old_entries(self) -> None:
         """How a type may grow: entries in the log were written without the field."""
-        old = declare_raft_types(request=attrs.make_class("Job", {"name": attrs.field(type=str)}))
+        old: Any = declare_raft_types(request=attrs.make_class("Job", {"name": attrs.field(type=str)}))
         fields = {"name": attrs.field(type=str), "priority": attrs.field(type=int, default=3)}
-        new = declare_raft_types(request=attrs.make_class("Job", fields))
+        new: Any = declare_raft_types(request=attrs.make_class("Job", fields))
         data = old.encode_request(old.request("backup"))
         self.assertEqual(new.decode_request(data), new.request("backup", 3))
 
@@ -417,6 +417,7 @@ class OwnTests(SynchronousTestCase):
         self.assertEqual(original, {"jobs": [{"name": "a"}]})
 
     def test_what_nobody_can_change_is_handed_over_as_it_is(self) -> None:
+        kind: Any
         for kind, value in ((Any, "text"), (bytes, b"x"), (int, 5), (Done, Done(7, "k")), (Done | None, Done(7))):
             self.assertIs(declare_raft_types(response=kind).own_response(value), value)
 
@@ -432,6 +433,6 @@ class OwnTests(SynchronousTestCase):
             (Done, {"revision": 7}),
             (Done | None, 5),
         ):
-            types = declare_raft_types(response=kind)
+            types = declare_raft_types(response=cast(Any, kind))
             error = self.assertRaises(ConversionError, types.own_response, wrong)
             self.assertEqual(str(error), str(self.assertRaises(ConversionError, types.encode_response, wrong)))

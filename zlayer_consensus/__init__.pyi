@@ -1,10 +1,12 @@
 """The public names. Each is loaded when it is first used."""
 
+from .application import (
+    Application as Application,
+)
 from .config import (
     ConsensusConfig as ConsensusConfig,
 )
 from .daemon import (
-    Application as Application,
     run as run,
 )
 from .errors import (

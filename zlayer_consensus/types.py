@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Generic
+
+from typing_extensions import TypeForm, TypeVar
 
 from ._cbor import MANY_ITEMS
 from ._codec import Codec, Configure, codec_for
@@ -10,8 +13,15 @@ from .errors import ConversionError
 
 __all__ = ["ConversionError", "RaftTypes", "declare_raft_types"]
 
+Request = TypeVar("Request", default=Any)
+"""The type of an application's commands."""
+Response = TypeVar("Response", default=Any)
+"""The type of their results."""
+State = TypeVar("State", default=Any)
+"""What ``read_state`` passes to its function: the state that ``apply`` changes, or the application's state machine."""
 
-class RaftTypes:
+
+class RaftTypes(Generic[Request, Response]):
     """Converts an application's requests and responses to bytes and back. Returned by :func:`declare_raft_types`.
 
     A request is encoded once, by the node to which it is proposed. The same bytes go to every log, and each node
@@ -19,20 +29,22 @@ class RaftTypes:
     encoding checks that decoding returns an equal value, and refuses the request otherwise.
     """
 
-    def __init__(self, request: Any, response: Any, request_codec: Codec, response_codec: Codec) -> None:
+    def __init__(self, request: object, response: object, request_codec: Codec, response_codec: Codec) -> None:
         self.request = request
         self.response = response
-        self.encode_request = request_codec.encode
-        self.decode_request = request_codec.decode
-        self.encode_response = response_codec.encode
-        self.decode_response = response_codec.decode
+        self.encode_request: Callable[[Request], bytes] = request_codec.encode
+        self.decode_request: Callable[[bytes], Request] = request_codec.decode
+        self.encode_response: Callable[[Response], bytes] = response_codec.encode
+        self.decode_response: Callable[[bytes], Response] = response_codec.decode
         self.own_response = response_codec.own
 
     def __repr__(self) -> str:
         return f"RaftTypes(request={self.request!r}, response={self.response!r})"
 
 
-def declare_raft_types(request: Any = Any, response: Any = Any, *, configure: Configure | None = None) -> RaftTypes:
+def declare_raft_types(
+    request: TypeForm[Request] = Any, response: TypeForm[Response] = Any, *, configure: Configure | None = None
+) -> RaftTypes[Request, Response]:
     """Declare the types of an application's requests and responses.
 
     A type is one of:

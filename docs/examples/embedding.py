@@ -14,7 +14,7 @@ def increment(state, step):
     return state["count"]
 
 
-def pages(node, _machine):
+def pages(node):
     app = Klein()
 
     @app.route("/", methods=["POST"])
@@ -23,7 +23,7 @@ def pages(node, _machine):
 
     @app.route("/", methods=["GET"])
     def read(request):
-        return node.read_state(lambda machine: machine.state["count"]).addCallback(str)
+        return node.read_state(lambda state: state["count"]).addCallback(str)
 
     return app.resource()
 

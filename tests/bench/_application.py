@@ -22,7 +22,7 @@ class _Run(Resource):
 
     isLeaf = True
 
-    def __init__(self, node: Any, _machine: Any) -> None:
+    def __init__(self, node: Any) -> None:
         super().__init__()
         self._node = node
 
@@ -40,4 +40,4 @@ class _Run(Resource):
         return NOT_DONE_YET
 
 
-application = Application(Total(), types=declare_raft_types(bytes, int), resource=_Run)
+application = Application(Total, types=declare_raft_types(bytes, int), resource=_Run)

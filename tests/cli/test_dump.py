@@ -43,7 +43,7 @@ class Order:
 
 
 ORDERS = declare_raft_types(request=Order, response=int)
-orders = Application(Counter(), types=ORDERS)
+orders = Application(Counter, types=ORDERS)
 
 
 class DumpTests(CliTestCase):
@@ -208,7 +208,7 @@ class DumpTests(CliTestCase):
         self.assertIn("Order(item='apples', count=3", self.run_log("dump", self.data, "--application", name).output)
         self.assertEqual("ff", second["payload_hex"])
         self.assertIn("ConversionError", second["payload_error"])
-        plain = self.of_kind("entry", "dump", self.data, "--application", "tests.kits.application:Counter")
+        plain = self.of_kind("entry", "dump", self.data, "--application", "tests.kits.application:counter")
         self.assertIn("payload", plain[0])
         for wrong in ("tests.kits.application:Absent", "no.such.module:x"):
             found = self.run_log("dump", self.data, "--application", wrong, exit_code=2)

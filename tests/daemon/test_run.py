@@ -18,7 +18,6 @@ from collections.abc import Callable
 from io import StringIO
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 from twisted.application.service import MultiService
 from twisted.internet import reactor
@@ -186,7 +185,7 @@ class WrongSettingsTests(SynchronousTestCase):
         said = StringIO()
         self.patch(sys, "__stderr__", said)
         directory = self.mktemp()
-        application = zc.Application({}, lambda state, command: None)
+        application: zc.Application = zc.Application({}, lambda state, command: None)
         stop = self.assertRaises(SystemExit, zc.run, node_id, members, directory, application)
         self.assertEqual(stop.code, 2)
         self.assertFalse(os.path.exists(directory))
@@ -200,14 +199,6 @@ class WrongSettingsTests(SynchronousTestCase):
         self.assertIn('members[2] = "127.0.0.1:7002": must be a', self.refusal(1, first, "127.0.0.1:7002"))
         self.assertIn('client_address of member 1 = ""', self.refusal(1, zc.InitialMember(1, "127.0.0.1:7001")))
         self.assertIn("members[2].client", self.refusal(1, first, zc.InitialMember(2, "127.0.0.1:7002")))
-
-    def test_what_the_program_defines_and_does_not_hand_over(self) -> None:
-        """Types and resource belong into the Application: nobody finds out that they are not used."""
-        application = zc.Application({}, lambda state, command: None)
-        for name, value in (("types", zc.declare_raft_types()), ("resource", lambda node, machine: None)):
-            with patch.dict(globals(), {name: value}), self.assertRaises(TypeError) as caught:
-                zc.run(1, [], self.mktemp(), application)
-            self.assertIn(f"Application(..., {name}={name})", str(caught.exception))
 
 
 class ServicesTests(TestCase):
@@ -239,7 +230,7 @@ class ServicesTests(TestCase):
         for expected, node in enumerate(nodes, 1):
             self.assertEqual(await count(node), expected)
         for node in nodes:
-            self.assertEqual(await node.read_state(lambda machine: machine.state["count"]), 3)
+            self.assertEqual(await node.read_state(lambda state: state["count"]), 3)
 
     async def test_a_node_that_cannot_take_part_stops_alone(self) -> None:
         """The application goes on, and its log says why."""

@@ -30,7 +30,8 @@ from tests.kits.node_cluster import log_lines
 from tests.kits.pki import issue, write
 from zlayer_consensus import errors
 from zlayer_consensus._clock import monotonic_source
-from zlayer_consensus.daemon._application import Application
+from zlayer_consensus.application import Application
+from zlayer_consensus.daemon._application import application_resource
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.daemon._clock import install_monotonic_clock
 from zlayer_consensus.daemon._config import ConfigFileError
@@ -119,10 +120,7 @@ class OptionsTests(SynchronousTestCase):
         for application, problem in (
             ("no_such_module:App", 'node.application = "no_such_module:App": no_such_module cannot be imported'),
             ("os:App", "has no attribute App"),
-            (
-                "collections:OrderedDict",
-                "gives no state machine (TypeError: OrderedDict does not provide IStateMachine",
-            ),
+            ("collections:OrderedDict", "must be a zlayer_consensus.Application, not a type"),
         ):
             self.assertIn(problem, self.refused("--config", self.write(application=application), "--check"))
 
@@ -140,57 +138,32 @@ class OptionsTests(SynchronousTestCase):
         self.addCleanup(sys.modules.pop, name, None)
         return name
 
-    def test_what_stands_beside_a_state_machine_is_not_ignored(self) -> None:
-        """Types and resource belong into an Application: nobody finds out that they are not used."""
-        module = self.own("")
-        self.assertEqual(self.run_options("--config", self.write(application=f"{module}:machine"), "--check")[0], 0)
-        for name, text in (
-            ("types", "types = zc.declare_raft_types()\n"),
-            ("resource", "def resource(node, machine):\n    raise AssertionError\n"),
-            ("resource", "machine.resource = lambda node, machine: None\n"),
-        ):
-            line = self.refused("--config", self.write(application=f"{self.own(text)}:machine"), "--check")
-            self.assertIn(f"has {name} that the application does not use: pass it, Application(..., {name}=", line)
-
-    def test_what_stands_beside_an_application_is_not_ignored(self) -> None:
-        """But it may well stand there if the application was given it."""
-        text = "types = zc.declare_raft_types()\ndef resource(node, machine):\n    raise AssertionError\n"
-        for given, left_out in (
-            ("", "types"),
-            (", types=types", "resource"),
-            (", resource=resource", "types"),
-            (", types=types, resource=resource", ""),
-        ):
-            name = self.own(f"{text}app = zc.Application([], lambda state, item: None{given})\n")
-            arguments = ("--config", self.write(application=f"{name}:app"), "--check")
-            if left_out:
-                self.assertIn(f"has {left_out} that the application does not use", self.refused(*arguments))
-            else:
-                self.assertEqual(self.run_options(*arguments)[0], 0)
-
     def test_application_with_wrong_arguments(self) -> None:
         for arguments, problem in (
-            ("ressource=None", "unexpected keyword argument 'ressource'"),
-            ("types=types", "types must be a RaftTypes, from declare_raft_types, not <module 'types'"),
-            ("resource='/app'", "resource must be a function of node and state machine, not '/app'"),
+            ("machine, ressource=None", "unexpected keyword argument 'ressource'"),
+            ("machine, types=types", "types must be a RaftTypes, from declare_raft_types, not <module 'types'"),
+            ("machine, resource='/app'", "resource must be a function of the node, not '/app'"),
+            ("machine()", "each node needs a state machine of its own: pass the class FunctionStateMachine"),
+            ("{}", "an initial state needs an apply function"),
+            ("dict", "cannot create its state machine (TypeError: dict does not provide IStateMachine"),
         ):
-            module = self.own(f"def application():\n    return zc.Application(machine(), {arguments})\n")
+            module = self.own(f"application = zc.Application({arguments})\n")
             line = self.refused("--config", self.write(application=f"{module}:application"), "--check")
             self.assertIn(problem, line)
 
     def test_application_whose_resource_is_none(self) -> None:
-        def klein(node: Any, machine: Any) -> Any:
+        def klein(node: Any) -> Any:
             return Klein()
 
-        def broken(node: Any, machine: Any) -> Any:
+        def broken(node: Any) -> Any:
             raise KeyError("page")
 
         for pages, problem in (
             (klein, 'klein": must return a web resource, not a Klein: return its resource()'),
             (broken, "broken\": fails with KeyError: 'page'"),
         ):
-            application = Application({}, lambda state, command: None, resource=pages)
-            error = self.assertRaises(ConfigFileError, application.pages, None, "node.toml")
+            application: Application = Application({}, lambda state, command: None, resource=pages)
+            error = self.assertRaises(ConfigFileError, application_resource, application, None, "node.toml")
             self.assertIn("node.toml: application.resource = ", str(error))
             self.assertIn(problem, str(error))
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
@@ -264,14 +237,14 @@ class LateVolumeTests(SynchronousTestCase):
         process = ProcessExit()
         config: Any = mock.Mock(data_dir=temporary.name, node_id=1)
         service = NodeService(config, mock.Mock(), mock.Mock(), process)
-        service._node = mock.Mock()
-        service._node.metrics.return_value = mock.Mock(cluster_id=b"", incarnation=b"a" * 16)
+        node = mock.Mock()
+        node.metrics.return_value = mock.Mock(cluster_id=b"", incarnation=b"a" * 16)
         write_identity(RealFileSystem(), temporary.name, Identity(1, b"a" * 16))
-        service._look_for_volume()
+        service._look_for_volume(node)
         self.assertIsNone(process.code)
         write_identity(RealFileSystem(), temporary.name, Identity(1, b"b" * 16, b"c" * 16))
         with mock.patch.object(sys, "__stderr__", io.StringIO()) as errors:
-            service._look_for_volume()
+            service._look_for_volume(node)
         self.assertEqual(process.code, ExitCode.DISK_FAILED)
         self.assertIn("a volume was mounted there after the start", errors.getvalue())
 

@@ -100,15 +100,15 @@ class Total:
         self.count, self.length = json.loads(b"".join([chunk async for chunk in chunks]))
 
 
-def _pages(node: Any, machine: Any) -> Resource:
+def _pages(node: Any) -> Resource:
     root = Resource()
-    if isinstance(machine, Total):
+    if isinstance(node.machine, Total):
         root.putChild(b"total", _Page(node, bytes, lambda machine: [machine.count, machine.length]))
     else:
         root.putChild(b"add", _Page(node, int, lambda machine: machine.value))
     return root
 
 
-counter = Application(Counter(), resource=_pages)
-mended_counter = Application(_MendedCounter(), resource=_pages)
-total = Application(Total(), resource=_pages)
+counter = Application(Counter, resource=_pages)
+mended_counter = Application(_MendedCounter, resource=_pages)
+total = Application(Total, resource=_pages)

@@ -41,7 +41,10 @@ def member(node_id: int) -> Member:
     return Member(node_id, bytes([node_id]) * 16, f"10.0.0.{node_id}:7000", f"10.0.0.{node_id}:8000")
 
 
-class FakeNode:
+_AnyNode: Any = object
+
+
+class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a ConsensusNode
     """Node 1 of three; ``leader_id`` says who leads, and a follower forwards unless it is told not to.
 
     Everything is applied at once, unless ``hold`` is set: then it waits for :meth:`release`.

@@ -55,7 +55,7 @@ class ProposeTests(NodeTestCase):
         requests = [["set", "a", 1], ["fail", "no"], ["add", "a", 1]]
         first, failed, last = self.cluster.result(self.lead.propose_many(requests))
         self.assertEqual((first, last), (None, 2))
-        self.assertIsInstance(failed, DomainError)
+        assert isinstance(failed, DomainError)
         self.assertEqual(failed.reason, "no")
 
     def test_domain_error_is_a_result(self) -> None:
@@ -124,7 +124,7 @@ class BoundedQueueTests(NodeTestCase):
         self.assertEqual(self.lead.metrics().pending_proposals, 0)
 
     def test_reads_beyond_the_bound_are_refused_at_once(self) -> None:
-        waiting = [self.lead.read_state(lambda machine: len(machine.state)) for _ in range(6)]
+        waiting = [self.lead.read_state(lambda state: len(state)) for _ in range(6)]
         self.failureResultOf(waiting[5], Overloaded)
         self.assertEqual([self.cluster.result(each) for each in waiting[:5]], [0] * 5)
         self.assertEqual(self.lead.metrics().pending_reads, 0)
@@ -138,8 +138,8 @@ class BoundedQueueTests(NodeTestCase):
 
 
 class ReadTests(NodeTestCase):
-    def read(self, machine: Any) -> Any:
-        return dict(machine.state)
+    def read(self, state: Any) -> Any:
+        return dict(state)
 
     def test_reads_see_what_was_acknowledged(self) -> None:
         """At the leader and, through it, at a follower (H-73, H-75)."""
@@ -154,7 +154,7 @@ class ReadTests(NodeTestCase):
         old = self.lead.node_id
         self.cluster.crash(old)
         new = self.cluster.leader([node_id for node_id in self.ids if node_id != old])
-        read = new.read_state(lambda machine: (dict(machine.state), new.metrics().applied))
+        read = new.read_state(lambda state: (dict(state), new.metrics().applied))
         state, applied = self.cluster.result(read)
         self.assertEqual(state, {"n": 1})
         position = self.cluster.result(new.propose_with_index(["set", "n", 2])).index
@@ -187,7 +187,7 @@ class ReadTests(NodeTestCase):
 
     def test_what_cannot_be_copied_is_refused_with_what_can(self) -> None:
         """Such as a view of a dict, which would change with the state."""
-        error = self.cluster.error(self.lead.read_state(lambda machine: machine.state.items()), TypeError)
+        error = self.cluster.error(self.lead.read_state(lambda state: state.items()), TypeError)
         self.assertIn("dict_items cannot be copied", str(error))
         self.assertIn("return a list", str(error))
 
@@ -322,7 +322,7 @@ class ClockTests(NodeTestCase):
             _, time_ms, elapsed_ms = self.cluster.result(self.lead.propose(["time"]))
             times.append(time_ms)
             elapsed.append(elapsed_ms)
-            self.assertEqual(self.cluster.result(self.follower.read_state(lambda machine: len(machine.state))), 0)
+            self.assertEqual(self.cluster.result(self.follower.read_state(lambda state: len(state))), 0)
         self.assertGreaterEqual(times[1] - times[0], DAY * 1000)
         self.assertLessEqual(times[2] - times[0], -DAY * 1000 + 60_000)
         passed = [later - earlier for earlier, later in pairwise(elapsed)]

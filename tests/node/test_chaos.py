@@ -62,7 +62,7 @@ class Client:
         self.done = self.sequence
         reader = self.chaos.any_node()
         if reader is not None:
-            seen = await reader.read_state(lambda machine: machine.state.get(self.name, 0), timeout=2.0)
+            seen = await reader.read_state(lambda state: state.get(self.name, 0), timeout=2.0)
             if seen != self.done:
                 raise AssertionError(f"{self.name}: {self.done} acknowledged, a read saw {seen}")
 
@@ -92,7 +92,7 @@ class Chaos:
         return waiting
 
     def any_node(self) -> ConsensusNode | None:
-        return self.random.choice(list(self.cluster.nodes.values()) or [None])
+        return self.random.choice(list(self.cluster.nodes.values())) if self.cluster.nodes else None
 
     def up(self, node_id: int) -> None:
         self.cluster.log_settings["tail_bytes"] = self.random.choice([0, 1000, 1 << 20])

@@ -99,7 +99,9 @@ class PowerFailureTests(SynchronousTestCase):
             led.add(old)
             cluster.power_failure(old)
             new = cluster.leader()
-            self.assertEqual(cluster.result(new.read_state(lambda m: dict(m.state))), chained(commands), f"turn {turn}")
+            self.assertEqual(
+                cluster.result(new.read_state(lambda state: dict(state))), chained(commands), f"turn {turn}"
+            )
             cluster.make(old)
         cluster.settle()
         self.assertEqual(cluster.states(), [chained(commands)] * 3)

@@ -230,7 +230,7 @@ class ForwardingTests(NodeTestCase):
         many = self.follower.propose_many([["set", "x", 1], ["fail", "why"], ["set", "x", 2]])
         first, second, third = self.cluster.result(many)
         self.assertEqual((first, third), (None, 1))
-        self.assertIsInstance(second, DomainError)
+        assert isinstance(second, DomainError)
         self.assertEqual((second.reason, second.details), ("why", {"key": 1}))
 
     def test_batches_are_bounded_in_bytes(self) -> None:
@@ -447,7 +447,7 @@ class ForwardingTests(NodeTestCase):
             self.follower.propose_many([["set", "x", 1], ["set", "x", "bad"], ["set", "x", 2]])
         )
         self.assertEqual((first, third), (None, 1))
-        self.assertIsInstance(second, InvalidMessage)
+        assert isinstance(second, InvalidMessage)
         self.assertIn("strange", second.detail)
         self.assertTrue(self.lead.is_leader)
 

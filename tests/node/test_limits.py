@@ -55,7 +55,7 @@ class TimeoutTests(NodeTestCase):
         for node in (self.lead, self.follower):
             for timeout in (86_400, 86_400.0, 1, None):
                 self.cluster.result(node.propose(["set", "key", 1], timeout=timeout))
-                self.assertEqual(self.cluster.result(node.read_state(lambda m: m.state["key"], timeout)), 1)
+                self.assertEqual(self.cluster.result(node.read_state(lambda state: state["key"], timeout)), 1)
             self.cluster.result(node.wait(lambda metrics: True, 1e-9))
         self.cluster.error(self.follower.wait(lambda metrics: False, 1e-9))
 

@@ -39,7 +39,7 @@ class MembershipTests(NodeTestCase):
         self.assertEqual(node.machine.state, self.lead.machine.state)
         self.assertEqual(node.metrics().cluster_id, self.lead.metrics().cluster_id)
         self.assertEqual((node.metrics().role, node.learner_ids), ("learner", {4}))
-        self.assertEqual(self.cluster.result(node.read_state(lambda m: len(m.state))), 50)
+        self.assertEqual(self.cluster.result(node.read_state(lambda state: len(state))), 50)
 
     def test_a_voter_is_a_learner_first(self) -> None:
         """H-44."""

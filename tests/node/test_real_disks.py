@@ -58,7 +58,7 @@ class FailingNodeTests(TestCase):
             node = make_node(directory, reactor)
             self.addCleanup(node.shutdown)
             await node.start()
-            state = await node.read_state(lambda machine: dict(machine.state), 60.0)
+            state = await node.read_state(lambda state: dict(state), 60.0)
             count = state.get("count", 0)
             expected: dict[str, object] = {}
             for number in range(1, count + 1):
@@ -145,7 +145,7 @@ class SlowDiskTests(TestCase):
         for _ in range(20):
             await deferLater(reactor, 0.01)
             self.assertFalse(waiting.called)
-            state = await node.read_state(lambda machine: dict(machine.state), 60.0)
+            state = await node.read_state(lambda state: dict(state), 60.0)
             self.assertEqual({}, state)
         files.gate.set()
         await waiting

@@ -149,7 +149,7 @@ class OwnResultTests(ResultTestCase):
         self.cluster.settle()
         for linearizable in (True, False):
             for node in (self.lead, self.follower):
-                waiting = node.read_state(lambda machine: machine.state["jobs"], linearizable=linearizable)
+                waiting = node.read_state(lambda state: state["jobs"], linearizable=linearizable)
                 self.cluster.result(waiting)[0]["name"] = "changed"
         self.assert_well()
         self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}]})

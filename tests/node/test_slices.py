@@ -137,8 +137,6 @@ class SlowDiskTests(NodeTestCase):
         self.cluster.result(self.lead.propose(["set", "b", 2]))
         self.cluster.run(1.0)
         self.assertEqual({"a": 1}, follower.machine.state)
-        self.assertEqual(
-            {"a": 1, "b": 2}, self.cluster.result(follower.read_state(lambda machine: dict(machine.state)))
-        )
+        self.assertEqual({"a": 1, "b": 2}, self.cluster.result(follower.read_state(lambda state: dict(state))))
         while syncs:
             syncs.pop(0).callback(None)

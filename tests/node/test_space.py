@@ -110,11 +110,11 @@ class FullDiskTests(SynchronousTestCase):
         self.assertEqual(leader.node_id, c.error(full.read_state(len), NotLeader).leader_id)
         self.assertLess(c.clock.seconds() - asked, 1.0)
         # It takes no entry. It may have had room for a snapshot.
-        self.assertLess(c.result(full.read_state(lambda machine: len(machine.state), linearizable=False)), 90)
+        self.assertLess(c.result(full.read_state(lambda state: len(state), linearizable=False)), 90)
         c.disks[full.node_id].capacity = None
         c.settle()
         c.until(lambda: not full.metrics().full)
-        self.assertEqual(100, c.result(full.read_state(lambda machine: len(machine.state))))
+        self.assertEqual(100, c.result(full.read_state(lambda state: len(state))))
 
     def test_one_full_node_gets_what_was_deleted_elsewhere(self) -> None:
         """S-10: in a snapshot, for which it has room, as it takes no entries; also if no snapshot is due."""
@@ -138,7 +138,7 @@ class FullDiskTests(SynchronousTestCase):
             c.run(120.0, 0.05)
             c.settle()
             self.assertFalse(full.metrics().full)
-            self.assertEqual(11, c.result(full.read_state(lambda machine: len(machine.state))))
+            self.assertEqual(11, c.result(full.read_state(lambda state: len(state))))
 
     def test_one_full_node_gets_a_newer_snapshot_that_is_smaller(self) -> None:
         """S-10: one was taken before the deletions, for which it has no room; that no other is due does not matter."""
@@ -172,7 +172,7 @@ class FullDiskTests(SynchronousTestCase):
         self.assertGreater(sum(node.metrics().full for node in c.nodes.values()), 1)
         for node in c.nodes.values():
             self.assertFalse(node.metrics().stopped)
-            self.assertEqual(count, c.result(node.read_state(lambda machine: len(machine.state))))
+            self.assertEqual(count, c.result(node.read_state(lambda state: len(state))))
         follower = c.followers()[0]
         for number in range(count - 20):
             node = follower if number % 2 else leader
@@ -205,7 +205,7 @@ class FullDiskTests(SynchronousTestCase):
         c.until(lambda: c.nodes[first].metrics().applied >= 230, 30.0)
         c.run(5.0)  # a new leader's first entry comes last
         self.assertTrue(c.nodes[first].metrics().full)
-        self.assertEqual(230, c.result(c.nodes[first].read_state(lambda machine: len(machine.state))))
+        self.assertEqual(230, c.result(c.nodes[first].read_state(lambda state: len(state))))
 
     def test_one_that_lacks_room_for_a_snapshot_is_full(self) -> None:
         """S-10: entries find room there, but it can take none: with another that is full there is no majority."""

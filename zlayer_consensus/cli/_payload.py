@@ -199,10 +199,4 @@ def _decoder(application: str) -> Callable[[bytes], Any]:
         return decode
     from ..daemon import application_named
 
-    types = application_named(application, "--application").types
-    if types is None:
-        from ..types import declare_raft_types
-
-        types = declare_raft_types()
-    decode_request: Callable[[bytes], Any] = types.decode_request
-    return decode_request
+    return application_named(application, "--application").types.decode_request

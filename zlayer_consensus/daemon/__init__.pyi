@@ -1,7 +1,6 @@
 """The public names. Each is loaded when it is first used."""
 
 from ._application import (
-    Application as Application,
     application_named as application_named,
 )
 from ._run import (

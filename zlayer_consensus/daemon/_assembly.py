@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from twisted.web.resource import Resource
 
 from ..admission import Turns
+from ..application import Application
 from ..kv import KeyValueMachineBase
 from ..network import (
     Head,
@@ -26,7 +27,7 @@ from ..network import (
 )
 from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
-from ._application import Application
+from ._application import application_resource
 from ._clients import Clients
 from ._config import NodeConfig
 from ._descriptors import ConnectionLimits
@@ -57,7 +58,7 @@ def make_stores(config: NodeConfig, application: Application, reactor: Any) -> t
         reserve_bytes=config.storage.reserve_bytes,
         pin_thread=config.busy_poll,
     )
-    return log_store, FileStateMachine(config.data_dir, application.machine, reactor=reactor)
+    return log_store, FileStateMachine(config.data_dir, application.make_machine(), reactor=reactor)
 
 
 def make_network(config: NodeConfig, reactor: Any) -> HttpNetwork:
@@ -80,7 +81,7 @@ def build_node(
     :param turns: divides the time of the event loop among everything that clients cause.
     :param loop_work: returns the processor seconds for which the event loop has worked.
     """
-    machine, check = application.machine, None
+    machine, check = stores[1].machine, None
     if isinstance(machine, KeyValueMachineBase):
         check = partial(machine.check_quota, limit=config.storage.quota_bytes)
     return ConsensusNode(
@@ -160,13 +161,13 @@ def client_root(
     addresses += [address for each in config.members for address in (each.peer_address, each.client_address)]
     return client_resource(
         node,
-        application.machine,
+        node.machine,
         reactor,
         around,
         read_timeout=config.consensus.effective_proposal_timeout,
         allowed_hosts=[*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses)],
         clients=clients,
-        pages=application.pages(node, config.sources.of("node.application")),
+        pages=application_resource(application, node, config.sources.of("node.application")),
     )
 
 

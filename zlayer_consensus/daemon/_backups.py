@@ -17,6 +17,7 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from ..errors import ConsensusError
+from ..node import ConsensusNode
 from ..offline.backup import BackupDamage, BackupFile, BackupHeader, encode_backup_head
 from ..storage import IExecutor, ISnapshotReader, RealFileSystem
 from ._config import BackupConfig
@@ -41,7 +42,7 @@ _TIME: Final = "%Y%m%dT%H%M%SZ"
 _log = Logger("zlayer_consensus.daemon")
 
 
-def header_of(node: Any, machine: Any, reader: ISnapshotReader, stale_of: int | None = None) -> BackupHeader:
+def header_of(node: ConsensusNode, machine: Any, reader: ISnapshotReader, stale_of: int | None = None) -> BackupHeader:
     """Return the header for a backup of a snapshot.
 
     :param stale_of: see :class:`BackupHeader`.
@@ -98,7 +99,7 @@ class ScheduledBackups:
         self,
         config: BackupConfig,
         data_dir: str,
-        node: Any,
+        node: ConsensusNode,
         machine: Any,
         executor: IExecutor,
         clock: Any,

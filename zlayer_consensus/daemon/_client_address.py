@@ -15,6 +15,7 @@ from twisted.web.client import Agent
 from twisted.web.http_headers import Headers
 
 from .._outgoing import Endpoints, reason_of
+from ..node import ConsensusNode
 from ..node._reach import until_right
 from ._clients import Client
 from ._config import NodeConfig
@@ -29,7 +30,7 @@ _NOT_FOUND = 404
 _log = Logger("zlayer_consensus.daemon")
 
 
-def check_client_address(config: NodeConfig, node: Any, reactor: Any) -> Deferred[None]:
+def check_client_address(config: NodeConfig, node: ConsensusNode, reactor: Any) -> Deferred[None]:
     """Check that this node answers at its advertised client address, and repeat that until it does.
 
     A warning is logged if another server answers there, or none. Only a plain TCP listener is checked. For TLS this

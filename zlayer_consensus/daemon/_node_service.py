@@ -12,6 +12,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from twisted.application.service import Service
@@ -24,12 +25,13 @@ from twisted.python.components import Componentized
 from twisted.python.failure import Failure
 
 from ..admission import Turns
+from ..application import Application
 from ..errors import AddressInUse, ConsensusError, MainFailed, StorageError, StorageFailed
 from ..network import serve_raft
+from ..node import ConsensusNode
 from ..storage import RealFileSystem, ThreadExecutor
 from ..storage.log.identity import read_identity
 from ._advertised import loopback_warning
-from ._application import Application
 from ._assembly import build_node, client_root, initial_members, make_network, make_sites, make_stores
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
@@ -88,7 +90,7 @@ class NodeService(Service):
         self._binding: list[Deferred[None]] = []
         self._binding_error: AddressInUse | None = None
         self._ports: dict[str, IListeningPort] = {}
-        self._node: Any = None
+        self._node: ConsensusNode | None = None
         self._backups: ScheduledBackups | None = None
         self._starting: Deferred[None] | None = None
         self._looking: Deferred[None] | None = None
@@ -186,7 +188,7 @@ class NodeService(Service):
         if config.backup is not None:
             executor = ThreadExecutor(self._reactor, "backups")
             self._backups = ScheduledBackups(
-                config.backup, config.data_dir, node, self._application.machine, executor, self._reactor, time.time
+                config.backup, config.data_dir, node, node.machine, executor, self._reactor, time.time
             )
         around = Surroundings(
             collector_stats=collector_stats,
@@ -219,7 +221,7 @@ class NodeService(Service):
         )
         joins = bool(config.join) or config.existing
         if not cluster_id:
-            node.repeat("checking the data directory", self._look_for_volume, _REFRESH_SECONDS)
+            node.repeat("checking the data directory", partial(self._look_for_volume, node), _REFRESH_SECONDS)
         if cluster_id or not joins:
             # A node that belongs to a cluster creates none; it only takes the members' addresses from the list.
             await node.bootstrap(initial_members(config))
@@ -227,21 +229,21 @@ class NodeService(Service):
             await node.join(list(config.join))
         if self._application.main is not None:
             await node.wait.ready()
-            await self._run_main(self._application.main)
+            await self._run_main(self._application.main, node)
 
-    async def _run_main(self, main: Callable[[Any], Any]) -> None:
+    async def _run_main(self, main: Callable[[ConsensusNode], object], node: ConsensusNode) -> None:
         """Do the program's own work. It is cancelled together with the start, of which it is the end."""
         try:
-            await maybeDeferred(main, self._node)
+            await maybeDeferred(main, node)
         except Exception as error:
-            if self._stopping or self._node.metrics().stopped:
+            if self._stopping or node.metrics().stopped:
                 return  # it failed because the node stops, and the node says why
             _log.failure("the application's main has failed")
             raise MainFailed(f"{type(error).__name__}: {error}") from error
 
-    def _look_for_volume(self) -> None:
+    def _look_for_volume(self, node: ConsensusNode) -> None:
         """End a node without data if a volume was mounted over its directory since: the next start finds the data."""
-        metrics, path = self._node.metrics(), self._config.data_dir
+        metrics, path = node.metrics(), self._config.data_dir
         if metrics.cluster_id:
             return
         try:

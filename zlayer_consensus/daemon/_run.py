@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from ..application import Application
 from ..config import ConsensusConfig
-from ._application import Application, forgotten_part
 
 if TYPE_CHECKING:
     from ..node import InitialMember
@@ -60,16 +59,12 @@ def run(
     :param busy_poll: whether a busy reactor polls for a moment before it sleeps; see :ref:`busy-polling`.
     :param log_level: the lowest level that is logged. None leaves logging to the program.
     :param log_format: ``text``, or ``json`` for one JSON object per line.
-    :raises TypeError: if ``application`` is not an :class:`~zlayer_consensus.Application`, or was created without the
-        ``types`` or the ``resource`` that the calling module defines.
+    :raises TypeError: if ``application`` is not an :class:`~zlayer_consensus.Application`.
     :raises SystemExit: if the node fails, after one line that says why. The exit codes are those of the daemon
         (:doc:`/running`). After an orderly stop, also by a signal, the call returns.
     """
     if not isinstance(application, Application):
         raise TypeError(f"wrap it in an Application(...): {application!r}")
-    program = sys.modules.get(sys._getframe(1).f_globals.get("__name__", ""))
-    if forgotten := forgotten_part(application, program):
-        raise TypeError(f"the program has {forgotten}")
     from twisted.internet import reactor
     from twisted.logger import globalLogBeginner
 

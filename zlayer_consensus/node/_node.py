@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, DeferredList, fail, maybeDeferred
@@ -22,7 +22,7 @@ from ..network import StatusReply
 from ..network.interfaces import Envelope, INetwork, IRaftService, RpcReply, RpcRequest
 from ..raft import EntryKind, Member, Membership, RaftCore, Role, name_rule
 from ..storage.interfaces import ILogStore, ISnapshotReader, IStateMachineStore
-from ..types import RaftTypes, declare_raft_types
+from ..types import RaftTypes, Request, Response, State, declare_raft_types
 from ._admin import membership_of
 from ._applied import AppliedState, load_newest_snapshot
 from ._background import GuardedClock
@@ -58,13 +58,16 @@ class _Random(Protocol):
 
 
 @implementer(IRaftService)
-class ConsensusNode(Service):
+class ConsensusNode(Service, Generic[Request, Response, State]):
     """One member of a Raft cluster. Call its methods only on the reactor's thread.
 
     Every Deferred that a node returns fires with a result, with a *definite* failure, or with
     :class:`~zlayer_consensus.errors.OutcomeUnknown`. A definite failure means that this call has done nothing, and
     never will. It says nothing about earlier calls with the same command. Cancelling a Deferred ends the wait, not the
     operation. A stopped node cannot be started again: create a new one.
+
+    The class is generic in the application's commands, results and state, as in ``ConsensusNode[Add | Finish, Job,
+    Queue]``. Each of them is ``Any`` by default.
 
     A node is also a Twisted service: ``startService`` starts it, and ``stopService`` shuts it down.
 
@@ -107,8 +110,8 @@ class ConsensusNode(Service):
         network: INetwork,
         clock: IReactorTime,
         turns: Turns | None = None,
-        types: RaftTypes | None = None,
-        check_command: Callable[[Any], None] | None = None,
+        types: RaftTypes[Request, Response] | None = None,
+        check_command: Callable[[Request], None] | None = None,
         wall_clock: Callable[[], float] = time.time,
         random: _Random | None = None,
         loop_work: Callable[[], float] | None = None,
@@ -346,14 +349,14 @@ class ConsensusNode(Service):
 
     def propose(
         self,
-        request: Any,
+        request: Request,
         *,
         session: int = 0,
         sequence: int = 0,
         timeout: float | None = None,
         forward: bool | None = None,
         frees_space: bool = False,
-    ) -> Deferred[Any]:
+    ) -> Deferred[Response]:
         """Replicate a command, and apply it on every member; fires with the result of ``apply``.
 
         The command is then durable on a majority. Commands from one node are applied in the order of their calls.
@@ -399,16 +402,16 @@ class ConsensusNode(Service):
 
     def propose_with_index(
         self,
-        request: Any,
+        request: Request,
         *,
         session: int = 0,
         sequence: int = 0,
         timeout: float | None = None,
         forward: bool | None = None,
         frees_space: bool = False,
-    ) -> Deferred[Applied]:
+    ) -> Deferred[Applied[Response]]:
         """Like :meth:`propose`, but fires with an ``Applied``: the index of the command's entry, and the result."""
-        waiting = self.propose(
+        waiting: Deferred[Any] = self.propose(
             request, session=session, sequence=sequence, timeout=timeout, forward=forward, frees_space=frees_space
         )
         if isinstance(waiting, Proposal):  # else it was refused
@@ -416,8 +419,8 @@ class ConsensusNode(Service):
         return waiting
 
     def propose_many(
-        self, requests: Sequence[Any], *, timeout: float | None = None, forward: bool | None = None
-    ) -> Deferred[list[Any]]:
+        self, requests: Sequence[Request], *, timeout: float | None = None, forward: bool | None = None
+    ) -> Deferred[list[Response | Exception]]:
         """Propose several commands at once, in order; fires with a list of one result or error for each.
 
         They are not a transaction: some may be applied and others not.
@@ -426,7 +429,9 @@ class ConsensusNode(Service):
             check_timeout(timeout)
         except ValueError as error:
             return fail(error)
-        proposals = [self.propose(request, timeout=timeout, forward=forward) for request in requests]
+        proposals: list[Deferred[Any]] = [
+            self.propose(request, timeout=timeout, forward=forward) for request in requests
+        ]
         return DeferredList(proposals, consumeErrors=True).addCallback(
             lambda outcomes: [value if ok else value.value for ok, value in outcomes]
         )
@@ -498,13 +503,16 @@ class ConsensusNode(Service):
 
     def read_state(
         self,
-        read: Callable[[Any], T],
+        read: Callable[[State], T],
         timeout: float | None = None,
         *,
         linearizable: bool = True,
         forward: bool | None = None,
     ) -> Deferred[T]:
-        """Read the state; fires with the result of ``read(machine)``.
+        """Read the state; fires with the result of ``read(state)``.
+
+        If the application is a state and a function, ``read`` gets the state itself, and its result is copied. If it is
+        a class, ``read`` gets the instance, and has to copy what may change later.
 
         The state includes every write that was acknowledged before this call (§6.4). A follower asks the leader for the
         read index, and waits while there is no leader. ``read`` must not change the state. If it raises an exception,
@@ -524,7 +532,7 @@ class ConsensusNode(Service):
             return maybeDeferred(self._read_here, read)
         return self._read(read, timeout, forward)
 
-    def _read_here(self, read: Callable[[Any], T]) -> Deferred[T]:
+    def _read_here(self, read: Callable[[State], T]) -> Deferred[T]:
         parts = self._running()
         return parts.applier.when_applied(0).addCallback(lambda _: parts.reads.call(read))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
@@ -21,6 +21,7 @@ from ..errors import (
     ProposalTooLarge,
 )
 from ..raft import EntryKind, NewEntry, Proposed, RaftCore, Role
+from ..types import Response
 from ._address_book import AddressBook
 from ._applied import AppliedState
 from ._context import NodeContext, Part
@@ -43,11 +44,11 @@ _HELD_BACK_SECONDS = 0.01
 """How long proposals wait at a time while the log has almost no space (S-10)."""
 
 
-class Applied(NamedTuple):
+class Applied(NamedTuple, Generic[Response]):
     """The result of a command, and the index of its entry in the log."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
-    result: Any
+    result: Response
 
 
 class Proposal(Deferred[Any]):

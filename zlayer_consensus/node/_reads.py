@@ -13,6 +13,7 @@ from twisted.python.failure import Failure
 
 from ..errors import ConsensusError, DeadlineExceeded, NodeStopped, NotLeader, Overloaded
 from ..raft import RaftCore, Role
+from ..storage import FunctionStateMachine
 from ._address_book import AddressBook
 from ._applied import AppliedState
 from ._applier import Applier
@@ -151,14 +152,14 @@ class Reads(Part):
                 read.callback(value)
 
     def call(self, read: Callable[[Any], T]) -> T:
-        """Call ``read`` with the present state, and return the result. It is copied if the machine requires that.
+        """Call ``read`` with the present state, and return the result. See ``ConsensusNode.read_state``.
 
         Raises any exception of ``read``, and a ``TypeError`` if the result cannot be copied.
         """
         machine = self._state.machine
-        value = read(machine)
-        if not getattr(machine, "reads_are_copied", False):
-            return value
+        if not isinstance(machine, FunctionStateMachine):
+            return read(machine)
+        value = read(machine.state)
         try:
             return deepcopy(value)
         except Exception as error:

@@ -49,9 +49,6 @@ class FunctionStateMachine:
     :raises ConversionError: if the initial state does not match its type.
     """
 
-    reads_are_copied = True
-    """``read_state`` copies its result, so that callers cannot change the state."""
-
     def __init__(
         self,
         initial_state: Any,

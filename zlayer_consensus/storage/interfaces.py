@@ -228,8 +228,6 @@ class IStateMachine(Interface):
     ``restores_in_place``
         ``restore`` drops the old state when it begins, so that memory never holds two states. Reads at this node wait
         until ``restore`` is done.
-    ``reads_are_copied``
-        What ``read_state`` reads is copied before the caller gets it.
     """
 
     def apply(command: Any, context: ApplyContext) -> Any:

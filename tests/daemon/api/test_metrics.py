@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
@@ -184,7 +184,7 @@ def families() -> list[Metric]:
     backups: Any = SimpleNamespace(last=None, interval_seconds=60, problem="")
     tls: Any = SimpleNamespace(ends=datetime.now(UTC), problem="")
     collector = NodeCollector(
-        SimpleNamespace(metrics=lambda: present),
+        cast(Any, SimpleNamespace(metrics=lambda: present)),
         machine,
         Surroundings(
             collector_stats=CollectorStats(),

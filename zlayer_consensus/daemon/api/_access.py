@@ -18,6 +18,7 @@ from twisted.web.iweb import IRequest
 from ...admission import Kind, RefusalLog
 from ...errors import WrongCluster
 from ...network import Head
+from ...node import ConsensusNode
 from .._clients import NOBODY, Client, Clients, Right
 from ._browsers import BrowserRules
 from ._http import ApiError, bad
@@ -86,7 +87,9 @@ class Gate:
 
     _log = Logger()
 
-    def __init__(self, node: Any, clients: Clients, allowed_hosts: Iterable[str], seconds: Callable[[], float]) -> None:
+    def __init__(
+        self, node: ConsensusNode, clients: Clients, allowed_hosts: Iterable[str], seconds: Callable[[], float]
+    ) -> None:
         self._node = node
         self._browsers = BrowserRules(node, allowed_hosts)
         self._clients = clients

@@ -23,6 +23,7 @@ from ._surroundings import Surroundings
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls
+from ...node import ConsensusNode
 
 __all__ = ["AdminApi"]
 
@@ -38,7 +39,7 @@ class AdminApi:
     :param clients: the clients that the configuration names.
     """
 
-    def __init__(self, node: Any, machine: Any, around: Surroundings, clients: Clients) -> None:
+    def __init__(self, node: ConsensusNode, machine: Any, around: Surroundings, clients: Clients) -> None:
         self._node = node
         self._machine = machine
         self._around = around
@@ -191,27 +192,29 @@ class AdminApi:
     async def remove_member(self, request: IRequest, node_id: str) -> bytes:
         """Serve ``DELETE /v1/members/{id}``."""
         options = Options(request.uri, (*_OPTIONS, "retain", "force"))
-        keywords = {"timeout": options.timeout, "forward": options.forward}
         flags = {name: options.choice(name, ("yes", "no")) == "yes" for name in ("retain", "force")}
         number = _path_id(node_id)
         if number in self._node.learner_ids:
             if flags["retain"]:
                 raise bad("retain", f"node {number} is a learner already; retain applies to voters only")
-            membership = await self._node.remove_learner(number, **keywords)
+            membership = await self._node.remove_learner(number, timeout=options.timeout, forward=options.forward)
         else:
-            membership = await self._node.remove_voter(number, **flags, **keywords)
+            membership = await self._node.remove_voter(
+                number, **flags, timeout=options.timeout, forward=options.forward
+            )
         return _show_members(request, membership)
 
     async def change_address(self, request: IRequest, node_id: str) -> bytes:
         """Serve ``PUT /v1/members/{id}/address``."""
         options = Options(request.uri, (*_OPTIONS, "force"))
-        keywords = {"timeout": options.timeout, "forward": options.forward}
         force = options.choice("force", ("yes", "no")) == "yes"
         body = json_fields(read_json(request), "", ("peer_address",), ("client_address",))
         number = _path_id(node_id)
         peer_address = _address(body["peer_address"], "peer_address")
         client_address = _address(body.get("client_address", ""), "client_address", may_be_empty=True)
-        membership = await self._node.change_address(number, peer_address, client_address, force=force, **keywords)
+        membership = await self._node.change_address(
+            number, peer_address, client_address, force=force, timeout=options.timeout, forward=options.forward
+        )
         return _show_members(request, membership)
 
     async def transfer(self, request: IRequest) -> bytes:

@@ -11,6 +11,7 @@ from twisted.web.iweb import IRequest
 from zope.interface import implementer
 
 from ...errors import Overloaded
+from ...node import ConsensusNode
 from ...offline.backup import BACKUP_DIGEST_BYTES, encode_backup_head
 from ...storage import ISnapshotReader
 from .._backups import copy_backup, header_of
@@ -33,7 +34,7 @@ class BackupApi:
     :param clock: an ``IReactorTime``, for the client's timeout.
     """
 
-    def __init__(self, node: Any, machine: Any, clock: Any) -> None:
+    def __init__(self, node: ConsensusNode, machine: Any, clock: Any) -> None:
         self._node = node
         self._machine = machine
         self._clock = clock

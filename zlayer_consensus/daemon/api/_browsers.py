@@ -13,6 +13,7 @@ from ipaddress import IPv4Address
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
+from ...node import ConsensusNode
 from ._http import ApiError
 from ._paths import EVENTS
 
@@ -28,7 +29,7 @@ class BrowserRules:
     :param allowed_hosts: other DNS names at which clients reach this node.
     """
 
-    def __init__(self, node: Any, allowed_hosts: Iterable[str] = ()) -> None:
+    def __init__(self, node: ConsensusNode, allowed_hosts: Iterable[str] = ()) -> None:
         self._node = node
         machine = socket.gethostname()
         names = ("localhost", machine, machine.partition(".")[0], *allowed_hosts)

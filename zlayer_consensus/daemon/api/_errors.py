@@ -12,6 +12,7 @@ from twisted.web.iweb import IRequest
 
 from ... import errors
 from ...network import HttpAnswer, header_lines
+from ...node import ConsensusNode
 from ._http import ApiError, Headers, to_json
 
 __all__ = ["answered_errors", "error_answer", "error_reply"]
@@ -40,15 +41,15 @@ _REFUSED: Final = {
 """Statuses of what the key-value store refuses, by reason."""
 
 
-def error_reply(request: IRequest, node: Any, error: BaseException | None) -> bytes:
+def error_reply(request: IRequest, node: ConsensusNode | None, error: BaseException | None) -> bytes:
     """Set up the response for an error, and return its body; see :func:`error_answer`."""
     return error_answer(error, node, request.method + b" " + request.path).set_up(request)
 
 
-def error_answer(error: BaseException | None, node: Any, target: bytes) -> HttpAnswer:
+def error_answer(error: BaseException | None, node: ConsensusNode | None, target: bytes) -> HttpAnswer:
     """Return the answer for an error.
 
-    :param node: whose configuration knows the leader's address.
+    :param node: whose configuration knows the leader's address; None while the node recovers.
     :param target: method and path of the request, for the log if the error is a defect.
     """
     answered_errors[error.code if isinstance(error, ApiError | errors.ConsensusError) else "internal"] += 1
@@ -66,11 +67,11 @@ def error_answer(error: BaseException | None, node: Any, target: bytes) -> HttpA
     return error_answer(errors.InternalError(), node, target)
 
 
-def _not_leader(node: Any, error: errors.NotLeader) -> HttpAnswer:
+def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> HttpAnswer:
     # The address comes from the configuration, never from another node's message (A-30).
-    leader = node.leader_member()
+    leader = None if node is None else node.leader_member()
     if leader is None:
-        attributes = {"leader_id": None, "leader_client_address": ""}
+        attributes: dict[str, object] = {"leader_id": None, "leader_client_address": ""}
         message = "no leader is known at the moment; this request has done nothing"
         return _answer(503, "no_leader", message, attributes, {b"retry-after": b"1"})
     address = leader.client_address

@@ -26,7 +26,7 @@ from ...kv import (
 )
 from ...kv import RangeResult as _RangeResult
 from ...network import Head, HttpAnswer, header_lines
-from ...node import Applied
+from ...node import Applied, ConsensusNode
 from .._clients import ANYBODY, Client, Right
 from ._access import Visitor, client_of, need
 from ._http import (
@@ -105,7 +105,7 @@ class KeyValueApi:
     :param read_timeout: this timeout in seconds, unless the request sets another.
     """
 
-    def __init__(self, node: Any, machine: Any, clock: Any, read_timeout: float) -> None:
+    def __init__(self, node: ConsensusNode, machine: Any, clock: Any, read_timeout: float) -> None:
         self._node = node
         self._machine = machine
         self._clock = clock

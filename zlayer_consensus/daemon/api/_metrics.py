@@ -24,7 +24,7 @@ from ..._histogram import BOUNDS, Histogram
 from ..._version import VERSION
 from ...kv import KeyValueMachineBase
 from ...network import LimitedSite, Traffic
-from ...node import Metrics
+from ...node import ConsensusNode, Metrics
 from ...raft import Role
 from .._backups import ScheduledBackups
 from .._gc import CollectorStats
@@ -101,7 +101,7 @@ class NodeCollector:
     :param machine: its state machine.
     """
 
-    def __init__(self, node: Any, machine: Any, around: Surroundings) -> None:
+    def __init__(self, node: ConsensusNode, machine: Any, around: Surroundings) -> None:
         self._node = node
         self._machine = machine
         self._around = around

@@ -11,6 +11,7 @@ from twisted.web.resource import IResource, Resource
 
 from ...kv import KeyValueMachineBase
 from ...network import Head, HttpAnswer, LimitedSite
+from ...node import ConsensusNode
 from .._clients import Clients
 from ._access import Gate, Visitor
 from ._admin import AdminApi
@@ -27,7 +28,7 @@ __all__ = ["ClientResource", "client_resource"]
 
 
 def client_resource(
-    node: Any,
+    node: ConsensusNode,
     machine: Any,
     clock: Any = None,
     around: Surroundings | None = None,
@@ -74,7 +75,7 @@ class ClientResource(Resource):
     """Checks every request, and passes it on: to the application, to the web page, or to the interface."""
 
     def __init__(
-        self, node: Any, gate: Gate, store: KeyValueApi | None, interface: IResource, pages: IResource | None
+        self, node: ConsensusNode, gate: Gate, store: KeyValueApi | None, interface: IResource, pages: IResource | None
     ) -> None:
         super().__init__()
         self._node = node
@@ -126,7 +127,7 @@ class _Refusal(Resource):
 
     isLeaf = True
 
-    def __init__(self, node: Any, error: ApiError) -> None:
+    def __init__(self, node: ConsensusNode, error: ApiError) -> None:
         super().__init__()
         self._node = node
         self._error = error
@@ -141,7 +142,7 @@ class _Interface(Resource):
 
     isLeaf = True
 
-    def __init__(self, node: Any, store: KeyValueApi | None, routes: IResource) -> None:
+    def __init__(self, node: ConsensusNode, store: KeyValueApi | None, routes: IResource) -> None:
         super().__init__()
         self._node = node
         self._store = store

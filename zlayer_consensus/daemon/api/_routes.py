@@ -13,6 +13,7 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import IResource
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
 
+from ...node import ConsensusNode
 from ._access import clients_only, need_administration, need_some_writes, need_to_read_all
 from ._admin import AdminApi
 from ._backup import BackupApi
@@ -56,7 +57,7 @@ class Routes:
 
     def __init__(
         self,
-        node: Any,
+        node: ConsensusNode,
         admin: AdminApi,
         metrics: MetricsApi,
         backup: BackupApi,

@@ -19,6 +19,7 @@ from zope.interface import implementer
 
 from ...errors import IncarnationMismatch, Overloaded
 from ...network import StatusReply
+from ...node import ConsensusNode
 from ._http import Options, reply_json, to_json
 
 __all__ = ["WatchApi"]
@@ -43,7 +44,7 @@ class WatchApi:
     :param places: how many may watch at a time.
     """
 
-    def __init__(self, node: Any, clock: Any, places: int = _MOST_WATCHERS) -> None:
+    def __init__(self, node: ConsensusNode, clock: Any, places: int = _MOST_WATCHERS) -> None:
         self._node = node
         self._clock = clock
         self._places = max(1, min(places, _MOST_WATCHERS))

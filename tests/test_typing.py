@@ -1,0 +1,69 @@
+"""An application's types reach its callers, as mypy sees them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import assert_type
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus import Application, Applied, ApplyContext, ConsensusNode, RaftTypes, declare_raft_types
+from zlayer_consensus.kv import KeyValueMachine
+from zlayer_consensus.storage import FunctionStateMachine
+
+
+@dataclass
+class Basket:
+    items: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class Add:
+    item: str
+
+
+@dataclass(frozen=True)
+class Clear:
+    pass
+
+
+def change(basket: Basket, command: Add | Clear, context: ApplyContext) -> int:
+    basket.items = [*basket.items, command.item] if isinstance(command, Add) else []
+    return len(basket.items)
+
+
+TYPES = declare_raft_types(request=Add | Clear, response=int)
+
+
+async def use(node: ConsensusNode[Add | Clear, int, Basket]) -> None:
+    """Checked by mypy, which also reports an ``ignore`` on a line where it finds no error."""
+    assert_type(await node.propose(Add("tea")), int)
+    assert_type(await node.propose_with_index(Clear()), Applied[int])
+    assert_type(await node.read_state(lambda basket: basket.items), list[str])
+    await node.propose("nonsense")  # type: ignore[arg-type]
+    await node.propose_many([Add("tea"), 5])  # type: ignore[list-item]
+    (await node.propose(Clear())).upper()  # type: ignore[attr-defined]
+    await node.read_state(lambda basket: basket.state)  # type: ignore[attr-defined]
+
+
+async def use_another(node: ConsensusNode[str, int, Basket]) -> None:
+    """A ``main`` for an application with other commands."""
+
+
+def define() -> None:
+    """Checked by mypy."""
+    assert_type(TYPES, RaftTypes[Add | Clear, int])
+    assert_type(Application(Basket(), change, types=TYPES, main=use), Application[Add | Clear, int, Basket])
+    assert_type(Application(KeyValueMachine, types=TYPES), Application[Add | Clear, int, KeyValueMachine])
+    Application(Basket(), change, types=TYPES, main=use_another)  # type: ignore[arg-type]
+    Application(Basket(), change, types=declare_raft_types(request=str))  # type: ignore[arg-type]
+
+
+class RecipeTests(SynchronousTestCase):
+    def test_each_node_has_a_state_of_its_own(self) -> None:
+        initial = Basket(["tea"])
+        application = Application(initial, change, types=TYPES)
+        one, other = application.make_machine(), application.make_machine()
+        self.assertEqual(one.apply(Add("milk"), ApplyContext(1, 0, 0)), 2)
+        assert isinstance(other, FunctionStateMachine)
+        self.assertEqual((other.state, initial), (Basket(["tea"]), Basket(["tea"])))

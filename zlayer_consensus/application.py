@@ -1,0 +1,106 @@
+"""``Application``, the description of what a cluster replicates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic, overload
+
+from typing_extensions import TypeForm
+
+from .storage import ApplyContext, FunctionStateMachine, IStateMachine, as_state_machine
+from .types import RaftTypes, Request, Response, State, declare_raft_types
+
+if TYPE_CHECKING:
+    from twisted.web.resource import IResource
+
+    from .node import ConsensusNode
+
+__all__ = ["Application"]
+
+
+class Application(Generic[Request, Response, State]):
+    """What a cluster replicates: a state machine, with its types, its web resource and its background work.
+
+    An application holds no state. Each node creates its own from it, so one ``Application`` serves any number of nodes.
+    Pass it to :func:`~zlayer_consensus.run`, or name it as ``application`` in a node's configuration file.
+
+    :param state: the initial state that ``apply`` changes. Without ``apply``: a class that implements
+        :class:`~zlayer_consensus.storage.IStateMachine`, or a function without arguments that returns a new instance.
+    :param apply: ``apply(state, command)`` or ``apply(state, command, context)``, with an
+        :class:`~zlayer_consensus.storage.ApplyContext`.
+    :param types: the types of commands and results, from :func:`~zlayer_consensus.declare_raft_types`; by default plain
+        values.
+    :param state_type: the initial state's type for conversion, for example ``dict[str, Job]``.
+    :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception is then
+        returned to the proposer, and does not stop the node. See :doc:`/embedding`.
+    :param resource: a function that is called with the node, and returns the web resource to serve under ``/app``. If
+        the resource raises a :class:`~zlayer_consensus.ConsensusError`, the client gets the same response as from the
+        node's own interface.
+    :param main: the program's own work: a coroutine function that is called with the node, once the node is ready for
+        the first time. When the node stops, it is cancelled. If it raises an exception, the node stops, too.
+    :raises TypeError: if an argument has the wrong type.
+    """
+
+    @overload
+    def __init__(
+        self,
+        state: State,
+        apply: Callable[[State, Request], Response] | Callable[[State, Request, ApplyContext], Response],
+        *,
+        types: RaftTypes[Request, Response] | None = None,
+        state_type: TypeForm[State] | None = None,
+        exceptions_are_results: bool = False,
+        resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
+        main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self,
+        state: Callable[[], State],
+        *,
+        types: RaftTypes[Request, Response] | None = None,
+        resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
+        main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
+    ) -> None: ...
+
+    def __init__(
+        self,
+        state: Any,
+        apply: Callable[..., Response] | None = None,
+        *,
+        types: RaftTypes[Request, Response] | None = None,
+        state_type: TypeForm[State] | None = None,
+        exceptions_are_results: bool = False,
+        resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
+        main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
+    ) -> None:
+        if types is not None and not isinstance(types, RaftTypes):
+            raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
+        for name, function in (("resource", resource), ("main", main)):
+            if function is not None and not callable(function):
+                raise TypeError(f"{name} must be a function of the node, not {function!r}")
+        if IStateMachine.providedBy(state):
+            raise TypeError(f"each node needs a state machine of its own: pass the class {type(state).__qualname__}")
+        self._make: Callable[[], object]
+        if apply is not None:
+            first = FunctionStateMachine(
+                state, apply, state_type=state_type, exceptions_are_results=exceptions_are_results
+            )
+            self._make = first.fresh
+        elif not callable(state):
+            raise TypeError("an initial state needs an apply function")
+        elif state_type is not None or exceptions_are_results:
+            raise TypeError("state_type and exceptions_are_results belong to an initial state and an apply function")
+        else:
+            self._make = state
+        self.types: RaftTypes[Request, Response] = types or declare_raft_types()
+        self.resource = resource
+        self.main = main
+
+    def make_machine(self) -> IStateMachine:
+        """Return a new state machine in the initial state.
+
+        :raises TypeError: if the application's class does not provide ``IStateMachine``.
+        """
+        return as_state_machine(self._make())
