@@ -72,6 +72,7 @@ class Lifecycle:
         self._leaving: Deferred[None] | None = None
         self._last_call: IDelayedCall | None = None
         self._tasks: set[Deferred[Any]] = set()
+        self._tasks_cancelled = False
         self.background_tasks = BackgroundTasks(clock, log)
 
     @property
@@ -105,7 +106,12 @@ class Lifecycle:
     # Work that ends with the node.
 
     def sleep(self, seconds: float) -> Deferred[None]:
-        """Return a Deferred that fires after ``seconds``, in another turn of the reactor."""
+        """Return a Deferred that fires after ``seconds``, in another turn of the reactor.
+
+        :raises NodeStopped: once the tasks are cancelled. A task that was running at that moment ends here.
+        """
+        if self._tasks_cancelled:
+            raise NodeStopped(self.cause)
         return deferLater(self._clock, seconds, lambda: None)
 
     def task(self, coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
@@ -151,6 +157,7 @@ class Lifecycle:
 
     def cancel_tasks(self) -> None:
         """Cancel all tasks."""
+        self._tasks_cancelled = True
         self.background_tasks.stop()
         tasks, self._tasks = self._tasks, set()
         for task in tasks:
