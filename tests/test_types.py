@@ -9,8 +9,11 @@ import math
 import uuid
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
-from typing import Any, cast
+from pathlib import PurePosixPath
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar, cast
+from unittest import mock
 
 import attrs
 import cattrs
@@ -327,7 +330,11 @@ class ClassTests(SynchronousTestCase):
             ({"Put": {}, "Delete": {}}, "request"),
             ({"Put": 5}, "request"),
             ({"Delete": {"key": b"", "color": "green"}}, "request.color"),
-            ({"Put": {"key": b"", "value": b"", "by_id": [[1, "a"], [1, "b"]]}}, "request.by_id"),
+            ({"Put": {"key": b"", "value": b"", "by_id": {b"d": [1, "a", 1, "b"]}}}, "request.by_id"),
+            ({"Put": {"key": b"", "value": b"", "by_id": {b"d": [1]}}}, "request.by_id"),
+            ({"Put": {"key": b"", "value": b"", "tags": ["a"]}}, "request.tags"),
+            ({"Delete": {"key": b"", "level": True}}, "request.level"),
+            ({"Delete": {"key": b"", "extra": [math.inf]}}, "request.extra"),
             (["Put"], "request"),
             (None, "request"),
         ):
@@ -346,6 +353,13 @@ class ClassTests(SynchronousTestCase):
         for kind, place in (
             (Outer, "Outer.inner.what: Ours has no conversion: use an attrs class or a dataclass"),
             (object, "object"),
+            (OrderedDict[str, int], "OrderedDict"),
+            (TypedDict("Row", {"id": int}), "Row has no conversion"),  # type: ignore[operator]
+            (Literal[Color.RED, "r"], "the same encoding"),
+            (
+                attrs.make_class("Shared", {"items": attrs.field(type=list[int], default=[])}),
+                "Shared.items: the default",
+            ),
             (list[int] | int, "list[int]"),
             (Put | list[Delete], "list["),
             (dict[str, Strange], "what"),
@@ -396,6 +410,266 @@ class ClassTests(SynchronousTestCase):
         self.assertRaises(ConversionError, types.encode_request, Stamped(datetime.datetime(2024, 1, 1, tzinfo=zone)))
 
 
+T = TypeVar("T")
+UserId = NewType("UserId", int)
+
+
+class Right(enum.IntFlag):
+    READ = 1
+    WRITE = 2
+
+
+class Mode(enum.StrEnum):
+    FAST = "fast"
+
+
+class Point(NamedTuple):
+    x: int
+    y: int = 0
+
+
+@dataclasses.dataclass
+class Box(Generic[T]):
+    items: list[T]
+
+
+@dataclasses.dataclass
+class DoneBox(Box[Done]):
+    pass
+
+
+@attrs.define
+class Private:
+    _secret: int
+    flag: bool = attrs.field(default=False, kw_only=True)
+
+
+def holder(kind: Any, **field: Any) -> Any:
+    """Return a dataclass with the one field ``x``."""
+    return dataclasses.make_dataclass("Holder", [("x", kind, dataclasses.field(**field))])
+
+
+def come_back(kind: Any, value: Any) -> Any:
+    types = declare_raft_types(response=kind)
+    return types.decode_response(types.encode_response(value))
+
+
+KINDS_AND_VALUES: list[tuple[Any, Any]] = [
+    (int, 1 << 70),
+    (bool, True),
+    (float, -0.0),
+    (float, math.nan),
+    (str | None, None),
+    (Decimal | str, Decimal("1.0")),
+    (Literal[1, "one"], "one"),
+    (Literal[Color.BLUE], Color.BLUE),
+    (Level, Level.LOW),
+    (Mode, Mode.FAST),
+    (Right, Right.READ | Right.WRITE),
+    (UserId | None, 5),
+    (Annotated[str, "a note"], "text"),
+    (Point, Point(1)),
+    (tuple[int, int], (1, 0)),
+    (tuple[()], ()),
+    (Sequence[int], (1, 2, 3)),
+    (Mapping[Mode, list[int]], {Mode.FAST: [1]}),
+    (dict[Literal["a b"], int], {"a b".upper().lower(): 1}),
+    (dict[bytes, int], {b"t": 1}),
+    (dict[str | None, int], {"z": 1, None: 2}),
+    (frozenset[Done], frozenset({Done(1)})),
+    (set[int], {1}),
+    (list, [(1,), "plain"]),
+    (deque[int], deque([1], 5)),
+    (Counter[str], Counter("aab")),
+    (Box[Done], Box([Done(1)])),
+    (DoneBox, DoneBox([Done(1)])),
+    (Private, Private(5, flag=True)),
+    (Put | Done | int, Done(1)),
+    (datetime.date, datetime.date(2024, 1, 1)),
+    (datetime.datetime, datetime.datetime(2024, 1, 1)),
+]
+
+
+class ExactTypeTests(SynchronousTestCase):
+    def test_each_kind_of_type_comes_back(self) -> None:
+        for kind, value in KINDS_AND_VALUES:
+            self.assertEqual(repr(come_back(kind, value)), repr(value))
+
+    def test_whatever_is_accepted_comes_back(self) -> None:
+        """Every value is tried with every type, in a field."""
+        for kind, _ in KINDS_AND_VALUES:
+            cls = holder(kind)
+            types = declare_raft_types(response=cls)
+            for _, value in [*KINDS_AND_VALUES, (Any, Right(8)), (Any, 1.0), (Any, "fast"), (Any, [1, 2, 3])]:
+                try:
+                    data = types.encode_response(cls(value))
+                except ConversionError as error:
+                    self.assertIn("response.x", str(error))
+                else:
+                    self.assertEqual(repr(types.decode_response(data).x), repr(value), kind)
+
+    def test_any_data_is_decoded_or_refused(self) -> None:
+        encoded = [declare_raft_types(holder(kind)) for kind, _ in KINDS_AND_VALUES]
+        data = [
+            each.encode_request(cast(Any, each.request)(value))
+            for each, (_, value) in zip(encoded, KINDS_AND_VALUES, strict=True)
+        ]
+        for types in encoded:
+            for each in data:
+                try:
+                    value = types.decode_request(each)
+                except ConversionError as error:
+                    self.assertIn("request.x", str(error))
+                else:
+                    types.encode_request(value)
+
+    def test_a_value_in_itself_is_refused(self) -> None:
+        value = Delete(b"")
+        value.more.append(value)
+        self.assertIn("in itself", str(self.assertRaises(ConversionError, typed().encode_request, value)))
+
+    def test_the_deepest_value_comes_back(self) -> None:
+        chain = Chain(1 << 70)
+        for _ in range(MAX_DEPTH - 1):
+            chain = Chain(0, chain)
+        self.assertEqual(come_back(Chain, chain), chain)
+        self.assertRaises(ConversionError, come_back, Chain, Chain(0, chain))
+
+    def test_ordinary_classes_are_not_decoded_when_they_are_encoded(self) -> None:
+        for kind, value in ((Put, Put(b"", b"")), (Delete, Delete(b"")), (Point, Point(1)), (Private, Private(1))):
+            types = declare_raft_types(kind)
+            with mock.patch.object(_cbor, "loads", side_effect=AssertionError):
+                types.encode_request(value)
+
+
+class ConstructorTests(SynchronousTestCase):
+    """A constructor that does more than to store its arguments runs again at every node."""
+
+    def assert_checked(self, kind: Any, good: Any, bad: Any, place: str = "response.x") -> None:
+        self.assertEqual(come_back(kind, good), good)
+        self.assertIn(place, str(self.assertRaises(ConversionError, come_back, kind, bad)))
+        self.assertRaises(ConversionError, declare_raft_types(response=kind).own_response, bad)
+
+    def test_post_init(self) -> None:
+        @dataclasses.dataclass
+        class Doubled:
+            x: int
+
+            def __post_init__(self) -> None:
+                self.x *= 2
+
+        self.assert_checked(Doubled, Doubled(0), Doubled(1))
+        self.assert_checked(dict[str, Doubled], {}, {"a": Doubled(1)}, "response['a'].x")
+
+    def test_own_init(self) -> None:
+        @dataclasses.dataclass
+        class Doubled:
+            x: int
+
+            def __init__(self, x: int) -> None:
+                self.x = 2 * x
+
+        self.assert_checked(Doubled, Doubled(0), Doubled(1))
+
+    def test_own_setattr(self) -> None:
+        @dataclasses.dataclass
+        class Doubled:
+            x: int
+
+            def __setattr__(self, name: str, value: int) -> None:
+                object.__setattr__(self, name, 2 * value)
+
+        self.assert_checked(Doubled, Doubled(0), Doubled(1))
+
+    def test_converter(self) -> None:
+        kind: Any = attrs.make_class("Doubled", {"x": attrs.field(type=int, default=0, converter=lambda x: 2 * x)})
+        self.assert_checked(kind, kind(), kind(1))
+
+    def test_default_that_is_converted(self) -> None:
+        kind: Any = attrs.make_class("Count", {"x": attrs.field(type=int, default="3", converter=int)})
+        self.assertEqual(come_back(kind, kind()).x, 3)
+
+    def test_validator(self) -> None:
+        kind: Any = attrs.make_class("Positive", {"x": attrs.field(type=int, validator=attrs.validators.gt(0))})
+        changed = kind(1)
+        changed.x = -1
+        self.assert_checked(kind, kind(1), changed, "'x' must be > 0")
+
+    def test_field_that_the_constructor_does_not_take(self) -> None:
+        kind = holder(int, init=False, default=0)
+        changed = kind()
+        changed.x = 1
+        self.assert_checked(kind, kind(), changed)
+
+    def test_argument_that_is_no_field(self) -> None:
+        kind = holder(dataclasses.InitVar[int])
+        self.assertIn("'x'", str(self.assertRaises(ConversionError, come_back, kind, kind(1))))
+
+    def test_hooks_can_use_the_converter(self) -> None:
+        def configure(converter: cattrs.Converter) -> None:
+            converter.register_unstructure_hook(PurePosixPath, lambda path: converter.unstructure(Done(1, str(path))))
+            converter.register_structure_hook(
+                PurePosixPath, lambda plain, _: PurePosixPath(converter.structure(plain, Done).key or "")
+            )
+
+        types = declare_raft_types(dict[PurePosixPath, PurePosixPath | None], configure=configure)
+        value = {PurePosixPath("a"): PurePosixPath("b"), PurePosixPath("c"): None}
+        self.assertEqual(types.decode_request(types.encode_request(value)), value)
+
+
+class DefaultTests(SynchronousTestCase):
+    def written(self, kind: Any, value: Any) -> bool:
+        """Return whether the field of a :func:`holder` is encoded; it must come back in either case."""
+        types = declare_raft_types(kind)
+        data = types.encode_request(kind(value))
+        self.assertEqual(repr(types.decode_request(data).x), repr(value))
+        return "x" in _cbor.loads(data)["Holder"]
+
+    def test_only_exactly_the_default_is_left_out(self) -> None:
+        values = [0, False, 0.0, -0.0, None, "", b"", (), (0,), (False,), Decimal("0"), Decimal("0.0"), math.nan]
+        for default in values:
+            kind = holder(Any, default=default)
+            for value in values:
+                self.assertEqual(self.written(kind, come_back(Any, value)), value is not default, (default, value))
+
+    def test_empty_containers_from_a_factory_are_left_out(self) -> None:
+        for kind, factory, other in (
+            (list[int], list, [0]),
+            (dict[int, int] | None, dict, None),
+            (Any, set, frozenset()),
+            (Counter[str], Counter, Counter(a=0)),
+            (deque[int], lambda: deque(maxlen=3), deque()),
+        ):
+            cls = holder(kind, default_factory=factory)
+            self.assertEqual((self.written(cls, factory()), self.written(cls, other)), (False, True))
+            self.assertIsNot(come_back(cls, cls()).x, come_back(cls, cls()).x)
+
+    def test_other_factories_are_neither_called_nor_relied_on(self) -> None:
+        kind = holder(int, default_factory=mock.Mock(side_effect=AssertionError))
+        self.assertTrue(self.written(kind, 0))
+        missing = _cbor.dumps({"Holder": {}})
+        self.assertIn(
+            "'x' is missing", str(self.assertRaises(ConversionError, declare_raft_types(kind).decode_request, missing))
+        )
+        self.assertTrue(self.written(holder(list[int], default_factory=lambda: [1]), [1]))
+
+    def test_a_factory_that_was_empty_only_at_first(self) -> None:
+        registry: list[int] = []
+        kind = holder(list[int], default_factory=lambda: list(registry))
+        types = declare_raft_types(kind)
+        registry.append(1)
+        self.assertEqual(types.decode_request(types.encode_request(kind([]))).x, [])
+
+    def test_a_default_of_the_wrong_type_is_refused_when_it_is_used(self) -> None:
+        kind = holder(int, default=None)
+        self.assertTrue(self.written(kind, 1))
+        self.assertIn("response.x", str(self.assertRaises(ConversionError, come_back, kind, kind())))
+
+    def test_an_instance_as_default(self) -> None:
+        kind = holder(Done, default=Done(1))
+        self.assertEqual((self.written(kind, Done(1)), self.written(kind, Done(1, "k"))), (False, True))
+
+
 class OwnTests(SynchronousTestCase):
     """What a caller is handed is what decoding the encoded value gives."""
 
@@ -405,7 +679,7 @@ class OwnTests(SynchronousTestCase):
             (dict[str, list[int]], {"z": [1], "a": []}),
             (Delete, Delete(b"k", extra={"any": [1]})),
             (tuple[list[int], ...], ([1], [2])),
-            (Chain, Chain(1, Chain(2))),
+            (Put, Put(b"", b"")),
         ):
             types = declare_raft_types(response=kind)
             own = types.own_response(value)
@@ -418,7 +692,14 @@ class OwnTests(SynchronousTestCase):
 
     def test_what_nobody_can_change_is_handed_over_as_it_is(self) -> None:
         kind: Any
-        for kind, value in ((Any, "text"), (bytes, b"x"), (int, 5), (Done, Done(7, "k")), (Done | None, Done(7))):
+        for kind, value in (
+            (Any, "text"),
+            (bytes, b"x"),
+            (int, 5),
+            (Done, Done(7, "k")),
+            (Done | None, Done(7)),
+            (Chain, Chain(1, Chain(2))),
+        ):
             self.assertIs(declare_raft_types(response=kind).own_response(value), value)
 
     def test_wrong_values_are_refused_as_they_are_when_encoded(self) -> None:

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 
 import cbor2
 
-__all__ = ["FEW_ITEMS", "MANY_ITEMS", "CborError", "check_count", "dumps", "loads"]
+__all__ = ["FEW_ITEMS", "MANY_ITEMS", "CborError", "check", "check_count", "dumps", "loads"]
 
 MAX_DEPTH = 16
 FEW_ITEMS = 1 << 14
@@ -101,7 +101,7 @@ def loads(data: bytes, *, max_depth: int = MAX_DEPTH, max_items: int | None = No
     if end != _SECRET:
         raise CborError("bytes follow the CBOR item")
     if not schema:
-        _check(value)
+        check(value)
     return value
 
 
@@ -150,7 +150,7 @@ def check_count(data: bytes, limit: int) -> None:
 _HARMLESS = frozenset((bytes, str, bool, type(None)))
 
 
-def _check(value: Any) -> None:
+def check(value: Any) -> None:
     """Refuse values that the decoder accepts and this project does not. Decoded values have no cycles."""
     pending = [value]
     for each in pending:  # the list grows while it is walked; recursion would be slower

@@ -26,12 +26,16 @@ class RaftTypes(Generic[Request, Response]):
 
     A request is encoded once, by the node to which it is proposed. The same bytes go to every log, and each node
     decodes them once, when it applies the entry. A request that cannot be decoded there would stop every node. So
-    encoding checks that decoding returns an equal value, and refuses the request otherwise.
+    encoding checks the exact type of every value, and refuses a request that would not come back as it is. If the
+    application's code takes part (hooks, ``__post_init__``, validators, converters), the request is also decoded and
+    compared, which takes about three times as long.
     """
 
     def __init__(self, request: object, response: object, request_codec: Codec, response_codec: Codec) -> None:
         self.request = request
         self.response = response
+        self.request_codec = request_codec
+        self.response_codec = response_codec
         self.encode_request: Callable[[Request], bytes] = request_codec.encode
         self.decode_request: Callable[[bytes], Request] = request_codec.decode
         self.encode_response: Callable[[Response], bytes] = response_codec.encode
@@ -53,14 +57,17 @@ def declare_raft_types(
       list, tuple, dict, set, frozenset, ``Counter``, ``deque``, ``Decimal``, ``UUID``, ``date``, ``timedelta``, and
       ``datetime`` and ``time`` without a zone or with a fixed offset from UTC.
     - ``bytes``: passed through unchanged, without CBOR. This is the fastest.
-    - an attrs class or a dataclass, with fields of these types, of enums, and of ``list``, ``tuple``, ``dict``,
-      ``set``, ``deque`` and ``X | None`` of them; a union of classes, encoded with the name of the class.
+    - an attrs class, a dataclass or a named tuple, with fields of these types, of enums and ``Literal``, and of the
+      containers above and ``X | None`` of them.
+    - a union of such classes and of scalar types, such as ``Put | Delete | None``.
 
     Decoding returns the same types that were encoded. So a subclass is not accepted for its base, nor ``defaultdict``
     for a dict.
 
-    The names of classes and fields are part of the log's format, and entries in the log must stay readable. So do not
-    rename them. To add a field, give it a default, and update every node before one uses it.
+    The names of fields are part of the log's format. So is the name of a class in a union, and that of a class that is
+    the whole request or response: ``Put`` can later become ``Put | Delete``. A field that has its *constant default* is
+    not encoded, so adding such a field changes no encoding until it is used. A default is constant if it is a plain
+    value, or an empty container from a factory. Each factory of a container is called once here, to find that out.
 
     A request or response other than ``bytes`` contains at most 65,536 values, keys included.
 
@@ -69,7 +76,8 @@ def declare_raft_types(
 
     :param request: the type of the commands that are proposed.
     :param response: the type of the results that ``apply`` returns.
-    :param configure: called with each ``cattrs.Converter``, to register hooks for further types.
+    :param configure: called with each ``cattrs.Converter``, to register hooks that convert further types to plain
+        values and back. Changes of such a type or of its hooks are not detected.
     :raises TypeError: if a type cannot be converted; the text names the field.
     """
     return RaftTypes(

@@ -14,7 +14,7 @@ from zope.interface import implementer
 from zope.interface.exceptions import Invalid
 from zope.interface.verify import verifyObject
 
-from .._codec import Codec, codec_for, fields_of, is_class_type, is_frozen
+from .._codec import Codec, codec_for, field_names, is_class_type, is_mutable
 from .._plain import shown
 from ..errors import ConversionError
 from .interfaces import ApplyContext, IStateMachine, IStateMachineFiles
@@ -70,6 +70,8 @@ class FunctionStateMachine:
         self._arguments = (copy.deepcopy(initial_state), apply)
         self._named = {"state_type": state_type, "exceptions_are_results": exceptions_are_results}
         self._codec = _state_codec(initial_state, state_type)
+        self.state_shape = self._codec.shape
+        """The description of the state's type, as plain data."""
         self._codec.encode(initial_state)
         _check_unshared(initial_state)
         self.state: Any = copy.deepcopy(initial_state)
@@ -104,7 +106,7 @@ class FunctionStateMachine:
 def _state_codec(initial_state: Any, state_type: Any) -> Codec:
     if state_type is None and is_class_type(type(initial_state)):
         state_type = type(initial_state)
-    return codec_for(Any if state_type is None else state_type, "state", keep_order=True)
+    return codec_for(Any if state_type is None else state_type, "state", tagged=False, keep_order=True)
 
 
 def _check_unshared(state: Any) -> None:
@@ -129,7 +131,7 @@ def _check_unshared(state: Any) -> None:
 
 
 def _is_changeable(kind: Any) -> bool:
-    return kind in (dict, list, set, deque, Counter) or (is_class_type(kind) and not is_frozen(kind))
+    return kind in (dict, list, set, deque, Counter) or (is_class_type(kind) and is_mutable(kind))
 
 
 _can_change: Callable[[Any], bool] = functools.cache(_is_changeable)
@@ -142,7 +144,7 @@ def _contents(value: Any) -> Iterable[Any]:
         return value.values()  # type: ignore[no-any-return]
     if kind in _SEQUENCES:
         return value  # type: ignore[no-any-return]
-    return [getattr(value, name) for name in fields_of(kind)] if is_class_type(kind) else ()
+    return [getattr(value, name) for name in field_names(kind)] if is_class_type(kind) else ()
 
 
 def _places(value: Any, wanted: Any, path: str) -> Iterator[str]:
@@ -151,7 +153,7 @@ def _places(value: Any, wanted: Any, path: str) -> Iterator[str]:
         yield path
         return
     kind = type(value)
-    keys: Iterable[Any] = value if kind is dict else fields_of(kind) if is_class_type(kind) else count()
+    keys: Iterable[Any] = value if kind is dict else field_names(kind) if is_class_type(kind) else count()
     for key, item in zip(keys, _contents(value), strict=False):
         yield from _places(item, wanted, path + (f".{key}" if is_class_type(kind) else f"[{shown(key)}]"))
 

@@ -1,0 +1,72 @@
+"""Compares a value with what it has come back as, where code of the application takes part in the conversion."""
+
+from __future__ import annotations
+
+import functools
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from .._plain import MAPPINGS, SCALARS, Problem, shown
+from ._declared import field_names, is_class_type
+from ._forms import type_name
+
+__all__ = ["compare", "contents"]
+
+_EXACT = frozenset((type(None), bool, int, str, bytes))
+"""Types whose equal values cannot be told apart."""
+
+
+def compare(before: Any, after: Any, *, ordered: bool) -> Iterator[None]:
+    """Compare two values, types included. Yields after each step, so that the caller can do it in slices.
+
+    :param ordered: whether the order of a dict's keys matters.
+    :raises Problem: at the first difference.
+    """
+    return _compare(before, after, ordered, set())
+
+
+def _compare(before: Any, after: Any, ordered: bool, active: set[int]) -> Iterator[None]:
+    yield
+    kind = type(before)
+    if kind is not type(after):
+        raise Problem(f"{type_name(kind)} would come back as {type_name(type(after))}")
+    if kind in (list, tuple, deque, set, frozenset, *MAPPINGS) and len(before) != len(after):
+        raise Problem(f"{len(before)} items would come back as {len(after)}")
+    if kind is deque and before.maxlen != after.maxlen:
+        raise Problem(f"its maximum length would come back as {after.maxlen}")
+    if kind in (set, frozenset, *MAPPINGS):
+        for key, other in zip(before, after, strict=True):
+            if key not in after or (ordered and kind in MAPPINGS and key != other):
+                raise Problem(f"{shown(key)} would not come back" + (" in its place" if key in after else ""))
+            yield
+    if _fields(kind) is not None or kind in (list, tuple, deque, *MAPPINGS):
+        if id(before) in active:  # a constructor has set a reference to an object's parent
+            return
+        active.add(id(before))
+        others = map(after.__getitem__, before) if kind in MAPPINGS else (item for _, item in contents(after))
+        for (step, item), other in zip(contents(before), others, strict=True):
+            try:
+                yield from _compare(item, other, ordered, active)
+            except Problem as problem:
+                raise problem.inside(f".{step}" if _fields(kind) is not None else f"[{shown(step)}]") from None
+        active.remove(id(before))
+    # Times in different zones may compare equal, and NaN never does.
+    elif kind not in (set, frozenset) and not (repr(before) == repr(after) if kind in _INEXACT else before == after):
+        raise Problem(f"{shown(before)} would come back as {shown(after)}")
+
+
+_INEXACT = frozenset(SCALARS) - _EXACT
+
+
+def contents(value: Any) -> Iterator[tuple[Any, Any]]:
+    """Return the items of a sequence or a mapping, or the fields of an instance, each after its index, key or name."""
+    kind = type(value)
+    if (names := _fields(kind)) is not None:
+        return ((name, getattr(value, name, None)) for name in names)
+    return iter(value.items()) if kind in MAPPINGS else enumerate(value if kind in (list, tuple, deque) else ())
+
+
+_fields: Callable[[Any], list[str] | None] = functools.cache(
+    lambda kind: field_names(kind) if is_class_type(kind) else None
+)

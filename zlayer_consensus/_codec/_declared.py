@@ -1,0 +1,374 @@
+"""Makes the form of a declared type from its annotations, and refuses types that cannot be converted."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import inspect
+import types
+import typing
+from collections import Counter, abc, defaultdict
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import attrs
+import cattrs
+
+from .._plain import CONTAINERS, MAPPINGS, MAX_DEPTH, SCALARS, Problem, TooLarge, Walk, unwrap, wrap
+from ._forms import ANY, Choice, Container, Custom, Default, Field, FixedTuple, Flags, Form, Optional, Record, Union
+
+__all__ = ["Configure", "declared_name", "field_names", "form_of", "is_class_type", "is_mutable"]
+
+Configure = Callable[[cattrs.Converter], None]
+"""Registers hooks for types that the toolkit does not convert."""
+
+_CONCRETE: dict[Any, type] = {
+    abc.Sequence: tuple,
+    abc.MutableSequence: list,
+    abc.Set: frozenset,
+    abc.MutableSet: set,
+    abc.Mapping: dict,
+    abc.MutableMapping: dict,
+    **{kind: kind for kind in CONTAINERS},
+}
+"""The type that values must have for each annotation of a container. For the abstract ones, this is cattrs' choice."""
+_MISSING = dataclasses.MISSING
+_LARGEST_DEFAULT = 1000
+"""A default with more values does not count as constant: comparing with it could not be done in one slice."""
+_MEMBER_DEPTH = 4
+"""How deep the value of an enum's member may be nested."""
+_FROZEN_SETATTR: Any = attrs.make_class("_Frozen", [], frozen=True).__setattr__
+"""The ``__setattr__`` that all frozen attrs classes share."""
+
+
+def form_of(kind: Any, *, tagged: bool, configure: Configure | None) -> Form:
+    """Return the form of a declared type.
+
+    :param tagged: whether a single class is written with its tag, so that the type can grow into a union.
+    :raises TypeError: if the type, or one that it contains, cannot be converted; the text names the field.
+    """
+    builder = _Builder(configure)
+    form = builder.form(kind, declared_name(kind), tagged=tagged)
+    builder.find_defaults()
+    return form
+
+
+class _UndeclarableError(TypeError):
+    """A declared type has no conversion."""
+
+
+class _Declared(NamedTuple):
+    """A field as its class declares it. ``default`` and ``factory`` may be ``dataclasses.MISSING``."""
+
+    name: str
+    argument: str
+    kind: Any
+    default: Any
+    factory: Any
+    init: bool
+
+
+class _Builder:
+    """Makes forms. The application's hooks come first; their converter knows all other types by their forms."""
+
+    def __init__(self, configure: Configure | None) -> None:
+        self._records: dict[Any, Record] = {}
+        self._unfinished: list[tuple[Record, list[_Declared], str]] = []
+        converter = self._converter = cattrs.Converter(forbid_extra_keys=True)
+        converter.register_structure_hook_factory(lambda _: True, lambda kind: _OwnHook(self, kind))
+        converter.register_unstructure_hook_factory(lambda _: True, lambda kind: _OwnHook(self, kind))
+        for scalar in (int, float, str, bytes):  # cattrs looks these up first, and would coerce them
+            converter.register_structure_hook(scalar, _OwnHook(self, None))
+            converter.register_unstructure_hook(scalar, _OwnHook(self, None))
+        if configure is not None:
+            configure(converter)
+
+    def form(self, kind: Any, path: str, *, tagged: bool = False, hooks: bool = True) -> Form:
+        """Return the form of a type whose place is ``path``; with ``hooks`` false, the form that it has without any."""
+        try:
+            custom = self._custom(kind) if hooks else None
+            if tagged and is_class_type(_class_of(kind)):
+                return self._union([kind], path, tagged=True)
+            return custom or self._own_form(kind, path, tagged)
+        except _UndeclarableError:
+            raise
+        except Exception as error:  # annotations that cannot be resolved, and what hook factories raise
+            raise _UndeclarableError(f"{path}: {_full_name(kind)} has no conversion: {error}") from error
+
+    def _custom(self, kind: Any) -> Form | None:
+        structure = self._converter.get_structure_hook(kind)
+        unstructure = self._converter.get_unstructure_hook(kind)
+        if isinstance(structure, _OwnHook) and isinstance(unstructure, _OwnHook):
+            return None
+        return Custom(declared_name(kind), unstructure, lambda value: structure(value, kind))
+
+    def _own_form(self, kind: Any, path: str, tagged: bool) -> Form:
+        origin, arguments = _class_of(kind), typing.get_args(kind)
+        if (meant := _meant(kind)) is not kind:
+            return self.form(meant, path, tagged=tagged)
+        if kind is Any:
+            return ANY
+        if kind in SCALARS:
+            return Union([kind])
+        if origin in (typing.Union, types.UnionType):
+            return self._union(_members(kind), path, tagged)
+        if origin is typing.Literal:
+            return Choice("literal", {_literal_name(each): (each, _member_wire(each)) for each in arguments})
+        if origin in _CONCRETE:
+            return self._container(kind, path)
+        if is_class_type(origin):
+            return self._records.get(kind) or self._record(kind, path)
+        if isinstance(kind, type) and issubclass(kind, enum.Flag):
+            return Flags(kind, {name: each.value for name, each in kind.__members__.items()})
+        if isinstance(kind, type) and issubclass(kind, enum.Enum):
+            return Choice("enum", {name: (each, _member_wire(each)) for name, each in kind.__members__.items()})
+        if origin is defaultdict:
+            raise TypeError("its factory would be lost; use a dict and its setdefault")
+        raise TypeError("use an attrs class or a dataclass")
+
+    def _union(self, members: list[Any], path: str, tagged: bool) -> Form:
+        others = [each for each in members if each is not type(None)]
+        if len(others) == 1 and not (tagged and is_class_type(_class_of(_bare(others[0])))):
+            form = self.form(others[0], path)
+            if form is ANY:
+                return form
+            if not isinstance(form, Union):
+                return Optional(form)
+        scalars = [_bare(each) for each in members if _bare(each) in SCALARS]
+        classes = [each for each in members if _bare(each) not in SCALARS]
+        strange = [_full_name(each) for each in classes if not is_class_type(_class_of(_bare(each)))]
+        if strange:
+            raise TypeError(f"{', '.join(strange)} cannot be told apart in a union: wrap it in a class")
+        if len({_class_of(_bare(each)).__name__ for each in classes}) != len(classes):
+            raise TypeError("two classes of a union have the same name, which is their tag")
+        return Union(scalars, {_class_of(_bare(each)): self.form(each, path) for each in classes})
+
+    def _container(self, kind: Any, path: str) -> Form:
+        origin, arguments = _class_of(kind), typing.get_args(kind)
+        concrete = _CONCRETE[origin]
+        if origin is tuple and Ellipsis not in arguments and (arguments or kind == tuple[()]):
+            return FixedTuple([self.form(each, path) for each in arguments])
+        forms = [self.form(each, path) for each in arguments if each is not Ellipsis]
+        if not forms:
+            return Container(concrete, ANY)
+        if concrete is Counter:
+            return Container(Counter, Union([int]), forms[0])
+        return Container(concrete, forms[1], forms[0]) if concrete in MAPPINGS else Container(concrete, forms[0])
+
+    def _record(self, kind: Any, path: str) -> Form:
+        origin = _class_of(kind)
+        record = self._records[kind] = Record(origin, mutable=is_mutable(origin), unsure=not _only_stores(origin))
+        hints, variables = typing.get_type_hints(origin, include_extras=True), _variables(kind)
+        declared = [each for each in _declared_fields(origin) if each.init]
+        record.define(
+            Field(name, argument, self.form(_bound(hints.get(name, hint), variables), f"{path}.{name}"))
+            for name, argument, hint, *_ in declared
+        )
+        self._unfinished.append((record, declared, path))
+        return record
+
+    def find_defaults(self) -> None:
+        """Give the fields of all new classes their constant defaults."""
+        unfinished, self._unfinished = self._unfinished, []
+        # A default may be an instance of another class, whose encoding depends on that class's defaults.
+        for _ in range(len(unfinished) + 1):
+            before = [_default_wires(record) for record, *_ in unfinished]
+            for record, declared, path in unfinished:
+                fields = [(record.fields[each.name], each) for each in declared]
+                record.define([field._replace(default=_default(record, field, each, path)) for field, each in fields])
+            if before == [_default_wires(record) for record, *_ in unfinished]:
+                return
+
+
+class _OwnHook:
+    """The hook, for both directions, of a type for which the application has none: it uses the type's form.
+
+    :param kind: the type, or None to use the one that cattrs passes, or else that of the value.
+    """
+
+    def __init__(self, builder: _Builder, kind: Any) -> None:
+        self._builder = builder
+        self._kind = kind
+        self._forms: dict[Any, Form] = {}
+
+    def __call__(self, value: Any, *target: Any) -> Any:
+        kind = self._kind or (target[0] if target else type(value))
+        if kind not in self._forms:
+            self._forms[kind] = self._builder.form(kind, declared_name(kind), hooks=False)
+            self._builder.find_defaults()
+        form = self._forms[kind]
+        return form.read(wrap(value, 0, Walk())) if target else unwrap(form.write(value, 0, Walk()))
+
+
+# Defaults.
+
+
+def _default(record: Record, field: Field, declared: _Declared, path: str) -> Default | None:
+    """Return a field's default if it is constant: a plain one, or an empty container that a factory makes."""
+    form = field.form.other if isinstance(field.form, Optional) else field.form
+    value = declared.default
+    try:
+        # Other factories are not even called: they may count, or read a clock.
+        if declared.factory is not _MISSING and (form is ANY or isinstance(form, Container)):
+            made = declared.factory()
+            value = made if type(made) in CONTAINERS and not made else _MISSING
+        if value is _MISSING:
+            return None
+        walk = Walk(_LARGEST_DEFAULT)
+        wire = field.form.write(value, 1, walk)
+    except (Problem, TooLarge):  # such as None for an int; values that have it are refused when they are encoded
+        return None
+    if declared.factory is not _MISSING:
+        # A factory of the application's own may return something else the next time.
+        return Default(_MISSING, wire, implied=declared.factory is type(value) and not record.unsure)
+    if walk.mutable:
+        rule = "all instances would share it; use a factory"
+        raise _UndeclarableError(f"{path}.{field.name}: the default can be changed, and {rule}")
+    # What the application's code converts may have been changed since, and must be compared each time.
+    return Default(_MISSING if walk.unsure else value, wire, implied=not record.unsure and not walk.unsure)
+
+
+def _default_wires(record: Record) -> list[str]:
+    return [repr(field.default and [field.default.wire]) for field in record.fields.values()]
+
+
+# Annotations.
+
+
+def _class_of(kind: Any) -> Any:
+    return typing.get_origin(kind) or kind
+
+
+def _meant(kind: Any) -> Any:
+    """Return the type for which an annotation is another name, or the annotation itself."""
+    if kind is None:
+        return type(None)
+    if kind is typing.Final or isinstance(kind, typing.TypeVar):
+        return Any
+    if typing.get_origin(kind) in (typing.Annotated, typing.Final):
+        return typing.get_args(kind)[0]
+    if isinstance(kind, typing.NewType):
+        return kind.__supertype__
+    if type(_class_of(kind)).__name__ == "TypeAliasType":  # the type statement of Python 3.12
+        alias = _class_of(kind)
+        return _bound(alias.__value__, dict(zip(alias.__type_params__, typing.get_args(kind), strict=False)))
+    return kind
+
+
+def _bare(kind: Any) -> Any:
+    while (meant := _meant(kind)) is not kind:
+        kind = meant
+    return kind
+
+
+def _members(kind: Any) -> list[Any]:
+    if _class_of(_bare(kind)) not in (typing.Union, types.UnionType):
+        return [kind]
+    return list(dict.fromkeys(member for each in typing.get_args(_bare(kind)) for member in _members(each)))
+
+
+def _variables(kind: Any) -> dict[Any, Any]:
+    """Return what the type variables of a generic class, and of its bases, stand for."""
+    origin = _class_of(kind)
+    own = dict(zip(getattr(origin, "__parameters__", ()), typing.get_args(kind), strict=False))
+    inherited: dict[Any, Any] = {}
+    for base in getattr(origin, "__orig_bases__", ()):
+        if is_class_type(_class_of(base)):
+            inherited |= _variables(_bound(base, own))
+    return inherited | own
+
+
+def _bound(hint: Any, variables: dict[Any, Any]) -> Any:
+    """Return an annotation with its type variables replaced."""
+    if isinstance(hint, typing.TypeVar):
+        return variables.get(hint, Any)
+    parameters = getattr(hint, "__parameters__", ()) if typing.get_origin(hint) else ()
+    return hint[tuple(variables.get(each, Any) for each in parameters)] if parameters else hint
+
+
+def _member_wire(member: Any) -> Any:
+    return wrap(member.value if isinstance(member, enum.Enum) else member, MAX_DEPTH - _MEMBER_DEPTH, Walk())
+
+
+def _literal_name(member: Any) -> str:
+    return member.name if isinstance(member, enum.Enum) else repr(member)
+
+
+def declared_name(kind: Any) -> str:
+    """Return the name of a type without modules, which depend on how a program is started."""
+    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if origin in (typing.Union, types.UnionType):
+        return " | ".join(map(declared_name, arguments))
+    if origin is typing.Annotated:
+        return declared_name(arguments[0])
+    if origin is not None:
+        return f"{declared_name(origin)}[{', '.join(map(declared_name, arguments))}]"
+    return "None" if kind is type(None) else "..." if kind is Ellipsis else getattr(kind, "__name__", repr(kind))
+
+
+def _full_name(kind: Any) -> str:
+    return kind.__qualname__ if isinstance(kind, type) else str(kind)
+
+
+# Classes.
+
+
+def is_class_type(kind: Any) -> bool:
+    """Return whether ``kind`` is an attrs class, a dataclass or a named tuple."""
+    return isinstance(kind, type) and (attrs.has(kind) or dataclasses.is_dataclass(kind) or _is_named_tuple(kind))
+
+
+def _is_named_tuple(kind: type) -> bool:
+    return issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
+def is_mutable(kind: Any) -> bool:
+    """Return whether instances of a class for which :func:`is_class_type` holds can be changed."""
+    if attrs.has(kind):
+        return bool(kind.__setattr__ is not _FROZEN_SETATTR)
+    return not _is_named_tuple(kind) and not kind.__dataclass_params__.frozen
+
+
+def field_names(kind: Any) -> list[str]:
+    """Return the names of all fields of a class, also of those that its constructor does not take."""
+    return [each.name for each in _declared_fields(kind)]
+
+
+def _declared_fields(kind: Any) -> list[_Declared]:
+    if attrs.has(kind):
+        return [_attrs_field(each) for each in attrs.fields(kind)]
+    if _is_named_tuple(kind):
+        defaults = kind._field_defaults
+        return [_Declared(name, name, Any, defaults.get(name, _MISSING), _MISSING, True) for name in kind._fields]
+    return [
+        _Declared(each.name, each.name, Any, each.default, each.default_factory, each.init)
+        for each in dataclasses.fields(kind)
+    ]
+
+
+def _attrs_field(field: Any) -> _Declared:
+    default, factory = _MISSING if field.default is attrs.NOTHING else field.default, _MISSING
+    if isinstance(default, attrs.Factory):  # type: ignore[arg-type]  # its stub declares a function
+        default, factory = _MISSING, _MISSING if field.default.takes_self else field.default.factory
+    return _Declared(field.name, field.alias, field.type or Any, default, factory, field.init)
+
+
+def _only_stores(kind: Any) -> bool:
+    """Return whether a class's constructor is certain to store its arguments unchanged, and to do nothing else."""
+    if _is_named_tuple(kind):
+        return bool(kind.__bases__ == (tuple,))
+    code = getattr(vars(kind).get("__init__"), "__code__", None)
+    # Neither library says whether it wrote __init__. If these signs change, values are checked needlessly.
+    if code is None or not (code.co_qualname.startswith("__create_fn__") or code.co_filename.startswith("<attrs gen")):
+        return False
+    fields = _declared_fields(kind)
+    stored = [inspect.getattr_static(kind, each.name, None) for each in fields]
+    return (
+        kind.__new__ is object.__new__
+        and type(kind).__call__ is type.__call__
+        and (kind.__setattr__ is object.__setattr__ or not is_mutable(kind))
+        and not any(hasattr(kind, name) for name in ("__post_init__", "__attrs_post_init__", "__attrs_pre_init__"))
+        and set(inspect.signature(kind).parameters) == {each.argument for each in fields}
+        and not any(inspect.isdatadescriptor(each) and not inspect.ismemberdescriptor(each) for each in stored)
+        and not (attrs.has(kind) and any(each.converter or each.validator for each in attrs.fields(kind)))
+    )

@@ -1,0 +1,550 @@
+"""Forms: the conversions of one declared type to wire form and back, made once for each type.
+
+A form checks exact types while it converts, in both directions. So what it has written can be read, and comes back as
+it was. Where code of the application takes part, it cannot know that, and says so in the :class:`~.Walk`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
+
+from .. import _cbor
+from .._plain import (
+    CBOR_DEPTH,
+    CONTAINERS,
+    INT_MAX,
+    INT_MIN,
+    LONG,
+    MAPPINGS,
+    SCALARS,
+    Problem,
+    Read,
+    Walk,
+    Write,
+    make_container,
+    open_container,
+    shown,
+    unwrap,
+    unwrap_items,
+    unwrap_pairs,
+    wrap,
+    wrap_container,
+)
+from .._shapes import Shape
+
+__all__ = [
+    "ANY",
+    "Choice",
+    "Container",
+    "Custom",
+    "Default",
+    "Field",
+    "FixedTuple",
+    "Flags",
+    "Form",
+    "Optional",
+    "Record",
+    "Union",
+    "Unknown",
+    "form_of_shape",
+    "shape_of",
+    "type_name",
+]
+
+_Position = Callable[["Form"], int]
+
+
+class Unknown(Problem):
+    """Wire form has a field or a member that the type lacks; a later version of the type may have it.
+
+    :param member: the name of the member; empty for a field, whose name ends the path.
+    """
+
+    def __init__(self, reason: str, member: str = "") -> None:
+        super().__init__(reason)
+        self.member = member
+
+
+class Form:
+    """The conversions of one type."""
+
+    write: Write
+    read: Read
+
+    def describe(self, position: _Position) -> list[Any]:
+        """Return this form's node of a shape; ``position`` returns where the node of another form is."""
+        raise NotImplementedError
+
+
+def type_name(kind: type) -> str:
+    """Return the name of a class as shapes and errors have it."""
+    return "None" if kind is type(None) else kind.__qualname__
+
+
+def _expected(name: str, kind: type) -> Problem:
+    return Problem(f"expected {name}, got {type_name(kind)}")
+
+
+class _Plain(Form):
+    """Plain values."""
+
+    def __init__(self) -> None:
+        self.write = wrap
+
+    def read(self, wire: Any) -> Any:
+        try:
+            _cbor.check(wire)
+        except _cbor.CborError as error:
+            raise Problem(str(error)) from None
+        return unwrap(wire)
+
+    def describe(self, position: _Position) -> list[Any]:
+        return ["any"]
+
+
+ANY: Form = _Plain()
+
+
+class Union(Form):
+    """Scalars, which are written as they are, and classes, each written as a map whose only key is its tag.
+
+    :param classes: the form of each class. Its name is its tag.
+    """
+
+    def __init__(self, scalars: Iterable[type], classes: dict[type, Form] | None = None) -> None:
+        classes = classes or {}
+        self._names = sorted({type_name(kind) for kind in scalars})
+        self._name = " | ".join([kind.__name__ for kind in classes] + self._names)
+        self._scalars = frozenset(kind for kind in SCALARS if type_name(kind) in self._names)
+        if float in self._scalars:  # as for type checkers; an int stays an int
+            self._scalars |= {int}
+        self.classes = {kind: (kind.__name__, form) for kind, form in classes.items()}
+        self.tags = dict(self.classes.values())
+
+    def write(self, value: Any, depth: int, walk: Walk) -> Any:
+        """See :data:`~.Write`."""
+        kind = type(value)
+        if kind in self._scalars:
+            # The most common values need no further call.
+            if kind is int:
+                if INT_MIN <= value <= INT_MAX:
+                    return value
+            elif kind is str and len(value) < LONG and value.isascii():
+                return value
+            return wrap(value, depth, walk)
+        if kind not in self.classes:
+            raise _expected(self._name, kind)
+        tag, form = self.classes[kind]
+        return {tag: form.write(value, depth, walk)}
+
+    def read(self, wire: Any) -> Any:
+        """See :data:`~.Read`."""
+        if type(wire) is dict and len(wire) == 1:
+            [(tag, content)] = wire.items()
+            if type(tag) is str:
+                return self.member(tag).read(content)
+            wire = ANY.read(wire)
+        if type(wire) not in self._scalars:
+            name = type_name(type(wire))
+            raise Unknown(f"expected {self._name}, got {name}", name)
+        return wire
+
+    def member(self, tag: str) -> Form:
+        """Return the form of the class with that tag."""
+        if tag not in self.tags:
+            raise Unknown(f"expected {self._name}, got {shown(tag)}", tag)
+        return self.tags[tag]
+
+    def describe(self, position: _Position) -> list[Any]:
+        """See :meth:`Form.describe`."""
+        return ["union", list(self._names), {tag: position(self.tags[tag]) for tag in sorted(self.tags)}]
+
+
+class Optional(Form):
+    """None, or a value of one other type, which needs no tag."""
+
+    def __init__(self, other: Form) -> None:
+        self.other = other
+
+    def write(self, value: Any, depth: int, walk: Walk) -> Any:
+        """See :data:`~.Write`."""
+        if value is None:
+            return None
+        wire = self.other.write(value, depth, walk)
+        if wire is None:
+            raise Problem(f"{shown(value)} would come back as None")
+        return wire
+
+    def read(self, wire: Any) -> Any:
+        """See :data:`~.Read`."""
+        return None if wire is None else self.other.read(wire)
+
+    def describe(self, position: _Position) -> list[Any]:
+        """See :meth:`Form.describe`."""
+        return ["optional", position(self.other)]
+
+
+class Choice(Form):
+    """One of a few values: an enum or a literal.
+
+    :param kind: ``enum`` or ``literal``.
+    :param members: the value and the wire form of each member, by its name.
+    """
+
+    def __init__(self, kind: str, members: dict[str, tuple[Any, Any]]) -> None:
+        self._kind = kind
+        self._members = members
+        self._wires = {id(value): wire for value, wire in members.values()}
+        self._values = {repr(wire): value for value, wire in members.values()}  # 1, 1.0 and True are different
+        if len(self._values) != len(self._wires):
+            raise TypeError("two of its members have the same encoding")
+
+    def write(self, value: Any, depth: int, walk: Walk) -> Any:
+        """See :data:`~.Write`."""
+        if id(value) in self._wires:
+            return self._wires[id(value)]
+        for member, wire in self._members.values():
+            if type(member) is type(value) and member == value:
+                return wire
+        raise Problem(f"expected one of {', '.join(self._members)}, got {shown(value)}")
+
+    def read(self, wire: Any) -> Any:
+        """See :data:`~.Read`."""
+        try:
+            return self._values[repr(wire)]
+        except KeyError:
+            raise Unknown(f"{shown(wire)} is not the value of any of {', '.join(self._members)}", shown(wire)) from None
+
+    def describe(self, position: _Position) -> list[Any]:
+        """See :meth:`Form.describe`."""
+        return [self._kind, {name: _cbor.dumps(self._members[name][1]) for name in sorted(self._members)}]
+
+
+class Flags(Form):
+    """Any combination of the members of an ``enum.Flag``.
+
+    :param members: the bits of each member, by its name.
+    """
+
+    def __init__(self, kind: Any, members: dict[str, int]) -> None:
+        self._kind = kind
+        self._members = members
+        self._known = 0
+        for bits in members.values():
+            self._known |= bits
+
+    def write(self, value: Any, depth: int, walk: Walk) -> Any:
+        """See :data:`~.Write`."""
+        if type(value) is not self._kind:
+            raise _expected(type_name(self._kind), type(value))
+        return wrap(self._checked(value.value), depth, walk)
+
+    def read(self, wire: Any) -> Any:
+        """See :data:`~.Read`."""
+        return self._kind(self._checked(ANY.read(wire)))
+
+    def _checked(self, bits: Any) -> Any:
+        if type(bits) is not int or bits & ~self._known:
+            raise Unknown(f"{shown(bits)} is no combination of {', '.join(self._members)}", shown(bits))
+        return bits
+
+    def describe(self, position: _Position) -> list[Any]:
+        """See :meth:`Form.describe`."""
+        return ["flag", {name: _cbor.dumps(wrap(self._members[name], 0, Walk())) for name in sorted(self._members)}]
+
+
+class Container(Form):
+    """A container with any number of items.
+
+    :param kind: one of :data:`~.CONTAINERS`.
+    :param key: the form of a mapping's keys.
+    """
+
+    def __init__(self, kind: type, item: Form, key: Form = ANY) -> None:
+        self.kind = kind
+        self.item = item
+        self.key = key
+
+    def write(self, value: Any, depth: int, walk: Walk) -> Any:
+        """See :data:`~.Write`."""
+        if type(value) is not self.kind:
+            raise _expected(self.kind.__name__, type(value))
+        return wrap_container(value, depth, walk, self.key.write, self.item.write)
+
+    def read(self, wire: Any) -> Any:
+        """See :data:`~.Read`."""
+        kind, items, maxlen = open_container(wire)
+        if kind is not self.kind:
+            raise _expected(self.kind.__name__, kind)
+        if kind in MAPPINGS:
+            return make_container(kind, unwrap_pairs(items, self.key.read, self.item.read))
+        return make_container(kind, unwrap_items(items, self.item.read), maxlen)
+
+    def describe(self, position: _Position) -> list[Any]:
+        """See :meth:`Form.describe`."""
+        return [self.kind.__name__, *map(position, [self.key, self.item] if self.kind in MAPPINGS else [self.item])]
+
+
+class FixedTuple(Form):
+    """A tuple whose items have a type each."""
+
+    def __init__(self, items: Sequence[Form]) -> None:
+        self.items = items
+
+    def write(self, value: Any, depth: int, walk: Walk) -> Any:
+        """See :data:`~.Write`."""
+        self.check(type(value), value)
+        forms = iter(self.items)
+        return wrap_container(value, depth, walk, wrap, lambda *item: next(forms).write(*item))
+
+    def read(self, wire: Any) -> Any:
+        """See :data:`~.Read`."""
+        kind, items, _ = open_container(wire)
+        self.check(kind, items)
+        forms = iter(self.items)
+        return tuple(unwrap_items(items, lambda item: next(forms).read(item)))
+
+    def check(self, kind: type, items: Any) -> None:
+        """Refuse anything but a tuple of the right length."""
+        if kind is not tuple:
+            raise _expected("tuple", kind)
+        if len(items) != len(self.items):
+            raise Problem(f"expected {len(self.items)} items, got {len(items)}")
+
+    def describe(self, position: _Position) -> list[Any]:
+        """See :meth:`Form.describe`."""
+        return ["fixed tuple", *map(position, self.items)]
+
+
+class Default(NamedTuple):
+    """A field's constant default.
+
+    :param value: the default itself, which is immutable; ``dataclasses.MISSING`` if a factory makes it.
+    :param wire: its wire form.
+    :param implied: whether the constructor can be relied on to supply it.
+    """
+
+    value: Any
+    wire: Any
+    implied: bool
+
+
+class Field(NamedTuple):
+    """A field of a class.
+
+    :param argument: its name among the constructor's arguments.
+    """
+
+    name: str
+    argument: str
+    form: Form
+    default: Default | None = None
+
+
+class Record(Form):
+    """An instance of a class, written as a map of the fields that do not have their constant default.
+
+    So a class that has gained such a field writes the same bytes as before, until the field is used.
+
+    :param mutable: whether instances can be changed.
+    :param unsure: whether the constructor may do anything but store its arguments.
+    """
+
+    def __init__(self, kind: type, *, mutable: bool, unsure: bool) -> None:
+        self.kind = kind
+        self.mutable = mutable
+        self.unsure = unsure
+        self.define(())
+
+    def define(self, fields: Iterable[Field]) -> None:
+        """Set the fields. This is a step of its own, because they may refer to this form."""
+        # Sorted, so that the order in which they are declared does not change the encoding.
+        self.fields = {field.name: field for field in sorted(fields, key=lambda field: field.name)}
+        self._writers = [
+            (name, form.write, *((default.value, default.wire, repr(default.wire)) if default else _NO_DEFAULT))
+            for name, _, form, default in self.fields.values()
+        ]
+        self._readers = {name: (argument, form.read) for name, argument, form, _ in self.fields.values()}
+        self._needed = [field for field in self.fields.values() if not (field.default and field.default.implied)]
+
+    def write(self, value: Any, depth: int, walk: Walk) -> Any:
+        """See :data:`~.Write`."""
+        if type(value) is not self.kind:
+            raise _expected(type_name(self.kind), type(value))
+        walk.add(len(self._writers), depth)
+        if self.mutable:
+            walk.mutable.append(id(value))
+        if self.unsure:
+            walk.unsure = True
+        fields = {}
+        depth += 1
+        name = ""
+        try:
+            for name, write, default, default_wire, default_text in self._writers:
+                item = getattr(value, name)
+                if item is not default:
+                    wire = write(item, depth, walk)
+                    # Equal is not enough: 0, 0.0, -0.0 and False are.
+                    if wire != default_wire or repr(wire) != default_text:
+                        fields[name] = wire
+        except Problem as problem:
+            problem.inside(f".{name}")
+            raise
+        except AttributeError as error:
+            raise Problem(str(error)).inside(f".{name}") from error
+        return fields
+
+    def read(self, wire: Any) -> Any:
+        """See :data:`~.Read`."""
+        if type(wire) is not dict:
+            raise Unknown(f"expected {type_name(self.kind)}, got {type_name(type(wire))}", type_name(type(wire)))
+        arguments = {}
+        readers = self._readers
+        for name, item in wire.items():
+            if name not in readers:
+                self.field(name)
+            argument, read = readers[name]
+            try:
+                arguments[argument] = read(item)
+            except Problem as problem:
+                problem.inside(f".{name}")
+                raise
+        return self.build(arguments)
+
+    def field(self, name: Any) -> Field:
+        """Return the field with that name."""
+        if type(name) is not str or not name.isidentifier() or len(name) > LONG:
+            raise Problem(f"unknown field {shown(name)}")
+        if name not in self.fields:
+            raise Unknown(f"unknown field {name!r}").inside(f".{name}")
+        return self.fields[name]
+
+    def build(self, arguments: dict[str, Any]) -> Any:
+        """Return an instance; ``arguments`` has the values of the fields that were written, and is changed."""
+        for name, argument, form, default in self._needed:
+            if argument not in arguments:
+                if default is None:
+                    raise Problem(f"the field {name!r} is missing")
+                arguments[argument] = form.read(default.wire)
+        try:
+            return self.kind(**arguments)
+        except Exception as error:  # validators and the like may raise anything
+            raise Problem(str(error) or type(error).__name__) from error
+
+    def describe(self, position: _Position) -> list[Any]:
+        """See :meth:`Form.describe`."""
+        return [
+            "class",
+            {
+                name: [position(form), _cbor.dumps(default.wire) if default else None]
+                for name, _, form, default in self.fields.values()
+            },
+        ]
+
+
+_NO_DEFAULT = (dataclasses.MISSING, dataclasses.MISSING, "")
+
+
+class Custom(Form):
+    """A type that hooks of the application convert to a plain value and back."""
+
+    def __init__(self, name: str, unstructure: Callable[[Any], Any], structure: Callable[[Any], Any]) -> None:
+        self._name = name
+        self._unstructure = unstructure
+        self._structure = structure
+
+    def write(self, value: Any, depth: int, walk: Walk) -> Any:
+        """See :data:`~.Write`."""
+        walk.unsure = True
+        inner = Walk()  # the containers that a hook returns need not be parts of the value
+        wire = wrap(_call(self._unstructure, value), depth, inner)
+        walk.add(inner.size)
+        return wire
+
+    def read(self, wire: Any) -> Any:
+        """See :data:`~.Read`."""
+        return _call(self._structure, ANY.read(wire))
+
+    def describe(self, position: _Position) -> list[Any]:
+        """See :meth:`Form.describe`."""
+        return ["custom", self._name]
+
+
+def _call(hook: Callable[[Any], Any], value: Any) -> Any:
+    try:
+        return hook(value)
+    except Problem:
+        raise
+    except Exception as error:  # a hook may raise anything
+        raise Problem(str(error) or type(error).__name__) from error
+
+
+# Shapes.
+
+
+def shape_of(form: Form) -> Shape:
+    """Return the shape of a form."""
+    nodes: Shape = []
+    records: dict[Form, int] = {}
+
+    def position(each: Form) -> int:
+        if each in records:
+            return records[each]
+        at = len(nodes)
+        nodes.append([])
+        if isinstance(each, Record):
+            records[each] = at
+        nodes[at] = each.describe(position)
+        return at
+
+    position(form)
+    return nodes
+
+
+class _Instance:
+    """Stands for an instance of a class of which only the shape is known."""
+
+    def __init__(self, /, **fields: Any) -> None:
+        pass
+
+
+def form_of_shape(shape: Shape) -> Form:
+    """Return a form that can read exactly what the type with this shape can. It cannot write."""
+    classes = [at for at, node in enumerate(shape) if node[0] == "class"]
+    records = {at: Record(_Instance, mutable=False, unsure=False) for at in classes}
+
+    def form(at: int) -> Form:
+        kind, *rest = shape[at]
+        if kind == "class":
+            return records[at]
+        if kind == "union":
+            scalars = [each for each in SCALARS if type_name(each) in rest[0]]
+            return Union(scalars, {type(tag, (), {}): form(node) for tag, node in rest[1].items()})
+        if kind == "optional":
+            return Optional(form(rest[0]))
+        if kind in ("enum", "literal"):
+            values = {data: name for name, data in rest[0].items()}  # without aliases
+            return Choice(kind, {name: (name, _wire(data)) for data, name in values.items()})
+        if kind == "flag":
+            return Flags(int, {name: unwrap(_wire(data)) for name, data in rest[0].items()})
+        if kind == "fixed tuple":
+            return FixedTuple([form(node) for node in rest])
+        if kind == "custom":
+            return Custom(rest[0], lambda _: None, lambda _: _Instance())
+        if kind == "any":
+            return ANY
+        [container] = [each for each in CONTAINERS if each.__name__ == kind]
+        return Container(container, *map(form, reversed(rest)))
+
+    for at, record in records.items():
+        record.define(
+            Field(name, name, form(node), None if default is None else Default(None, None, implied=True))
+            for name, (node, default) in shape[at][1].items()
+        )
+    return form(0)
+
+
+def _wire(data: bytes) -> Any:
+    return _cbor.loads(data, max_depth=CBOR_DEPTH)

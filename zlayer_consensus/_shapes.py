@@ -1,0 +1,162 @@
+"""Shapes: descriptions of declared types as plain data, and the differences between two of them.
+
+A shape has everything that decides how values are encoded, and nothing else. It is the same in every process, and
+equal after it has been through CBOR. It is a list of nodes, of which the first describes the whole type. A node is a
+list that begins with its kind, and refers to other nodes by their position; so classes can be recursive.
+
+``["any"]``
+    Plain values.
+``["raw"]``
+    Bytes that are passed through without CBOR.
+``["union", scalars, tags]``
+    The names of scalar types, and the node of each class by its tag. A single scalar type is a union, too.
+``["optional", node]``
+    None, or a value without a tag.
+``["class", fields]``
+    For each field's name, its node and its encoded constant default, or None if it has none.
+``["enum", members]``, ``["flag", members]``, ``["literal", members]``
+    The encoded value of each member by its name.
+``["list", node]``, ``["dict", key, value]`` and the other containers
+    ``tuple`` has any number of items. ``fixed tuple`` has one node for each item.
+``["custom", name]``
+    A type that the application's hooks convert. Only its name is known.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+__all__ = ["Change", "Shape", "changes"]
+
+Shape = list[list[Any]]
+
+_Member = tuple[str, str]
+"""One alternative of a type: ``scalar`` or ``tag`` and its name, or ``other`` and its :func:`_identity`."""
+_NONE = ("scalar", "None")
+
+
+class Change(NamedTuple):
+    """One difference between two shapes.
+
+    :param sentence: what has changed, beginning with the path of the field. It has no final period.
+    :param compatible: whether every value of the old type still has the same encoding and the same meaning.
+    """
+
+    sentence: str
+    compatible: bool
+
+
+def changes(old: Shape, new: Shape, path: str) -> list[Change]:
+    """Return how the type with the shape ``new`` differs from that with the shape ``old``.
+
+    The order of fields and members, and the name of a class that is not a tag, are no differences. A class that is
+    used in several places is reported at the first.
+
+    :param path: the name of the whole value, such as ``request`` or ``state``.
+    """
+    return list(_Comparison(old, new).types(0, 0, path))
+
+
+class _Comparison:
+    def __init__(self, old: Shape, new: Shape) -> None:
+        self._old = old
+        self._new = new
+        self._compared: set[tuple[int, int]] = set()
+
+    def types(self, old: int, new: int, path: str) -> Iterator[Change]:
+        before, after = _members(self._old, old), _members(self._new, new)
+        lost = before.keys() - after.keys()
+        if lost and (len(before) == 1 or any(kind == "other" for kind, _ in lost)):
+            yield Change(f"{path} has changed its type from {_text(self._old, old)} to {_text(self._new, new)}", False)
+            return
+        for member in sorted(before.keys() | after.keys()):
+            kind, name = member
+            if member not in after:
+                yield Change(f"{path} can no longer be {name}", False)
+            elif member not in before:
+                yield Change(f"{path} can now be {_text(self._new, after[member]) if kind == 'other' else name}", True)
+            elif kind != "scalar":
+                yield from self._nodes(before[member], after[member], f"{path}.{name}" if kind == "tag" else path)
+
+    def _nodes(self, old: int, new: int, path: str) -> Iterator[Change]:
+        if (old, new) in self._compared:
+            return
+        self._compared.add((old, new))
+        (kind, *before), (new_kind, *after) = self._old[old], self._new[new]
+        if _identity(self._old[old]) != _identity(self._new[new]):
+            yield Change(f"{path} has changed its type from {_text(self._old, old)} to {_text(self._new, new)}", False)
+        elif kind == "class":
+            yield from self._fields(before[0], after[0], path)
+        elif kind in ("enum", "flag", "literal"):
+            yield from _choices(before[0], after[0], path)
+        elif new_kind != "custom":
+            for position, pair in enumerate(zip(before, after, strict=True)):
+                is_key = kind in ("dict", "Counter") and position == 0
+                step = f"[{position}]" if kind == "fixed tuple" else "[key]" if is_key else "[...]"
+                yield from self.types(pair[0], pair[1], path + step)
+
+    def _fields(self, before: dict[str, Any], after: dict[str, Any], path: str) -> Iterator[Change]:
+        for name in sorted(before.keys() | after.keys()):
+            field = f"{path}.{name}"
+            if name not in after:
+                yield Change(f"{field} was removed", False)
+            elif name not in before:
+                constant = after[name][1] is not None
+                yield Change(f"{field} is new" + ("" if constant else ", and has no constant default"), constant)
+            else:
+                (old, old_default), (new, new_default) = before[name], after[name]
+                yield from self.types(old, new, field)
+                if old_default != new_default:
+                    how = "has lost its" if new_default is None else "has another" if old_default else "now has a"
+                    yield Change(f"{field} {how} constant default", False)
+
+
+def _choices(before: dict[str, bytes], after: dict[str, bytes], path: str) -> Iterator[Change]:
+    for name in sorted(before.keys() | after.keys()):
+        if name not in after:
+            yield Change(f"{path} can no longer be {name}", False)
+        elif name not in before:
+            yield Change(f"{path} can now be {name}", True)
+        elif before[name] != after[name]:
+            yield Change(f"{path} has another value for {name}", False)
+
+
+def _members(shape: Shape, position: int) -> dict[_Member, int]:
+    """Return the alternatives of a type, each with its node."""
+    node = shape[position]
+    if node[0] == "union":
+        return {("scalar", name): position for name in node[1]} | {("tag", tag): at for tag, at in node[2].items()}
+    if node[0] == "optional":
+        return {_NONE: position} | _members(shape, node[1])
+    return {("other", _identity(node)): position}
+
+
+def _identity(node: list[Any]) -> str:
+    """Return what two nodes must have in common for their contents to be comparable."""
+    return f"{node[0]} {node[1] if node[0] == 'custom' else len(node)}"
+
+
+def _text(shape: Shape, position: int) -> str:
+    """Return a type for people to read."""
+    kind, *rest = shape[position]
+    if kind == "union":
+        return " | ".join([*sorted(rest[1]), *rest[0]])
+    if kind == "optional":
+        return f"{_text(shape, rest[0])} | None"
+    if kind == "custom":
+        return f"{rest[0]} (converted by hooks)"
+    if kind in _NAMES:
+        return _NAMES[kind]
+    items = ", ".join(_text(shape, each) for each in rest)
+    return f"tuple[{items}, ...]" if kind == "tuple" else f"{kind.removeprefix('fixed ')}[{items}]"
+
+
+_NAMES = {
+    "any": "Any",
+    "raw": "raw bytes",
+    "class": "a class without a tag",
+    "enum": "an enum",
+    "flag": "a flag",
+    "literal": "a literal",
+}
