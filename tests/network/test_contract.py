@@ -11,7 +11,7 @@ from twisted.internet import reactor as _reactor
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory
 from twisted.internet.task import deferLater
-from twisted.trial.unittest import SynchronousTestCase, TestCase
+from twisted.trial.unittest import SkipTest, SynchronousTestCase, TestCase
 
 from zlayer_consensus.network import (
     Envelope,
@@ -95,7 +95,8 @@ class StreamNetworkTests(HttpNetworkTests):
 class TlsStreamNetworkTests(StreamNetworkTests):
     """The same with TLS."""
 
-    test_cluster = None  # type: ignore[assignment]  # each node needs a certificate; see tests/cluster/test_tls.py
+    def test_cluster(self) -> None:
+        raise SkipTest("each node needs a certificate; see tests/cluster/test_tls.py")
 
     def setUp(self) -> None:
         super().setUp()
