@@ -54,12 +54,12 @@ async def main(reactor):
 
     await first.bootstrap()  # a cluster with one member, unless the node belongs to one already
     print("keys:", await first.propose(Put("greeting", "hello")))
-    print("node 1 reads:", await first.read_state(lambda machine: machine.state["greeting"]))
+    print("node 1 reads:", await first.read_state(lambda state: state["greeting"]))
 
     if 2 not in first.voter_ids:
         await first.add_voter(2, second.address)
     print("voters:", sorted(first.voter_ids))
-    print("node 2 reads:", await second.read_state(lambda machine: machine.state["greeting"]))
+    print("node 2 reads:", await second.read_state(lambda state: state["greeting"]))
 
     await first.shutdown()
     await second.shutdown()
