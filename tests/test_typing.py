@@ -7,7 +7,17 @@ from typing import assert_type
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus import Application, Applied, ApplyContext, ConsensusNode, RaftTypes, declare_raft_types
+from zlayer_consensus import (
+    Application,
+    Applied,
+    ApplyContext,
+    Change,
+    CommandApplied,
+    ConsensusNode,
+    Leadership,
+    RaftTypes,
+    declare_raft_types,
+)
 from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.storage import FunctionStateMachine
 
@@ -46,6 +56,19 @@ async def use(node: ConsensusNode[Add | Clear, int, Basket]) -> None:
     await node.read_state(lambda basket: basket.state)  # type: ignore[attr-defined]
 
 
+async def lead(node: ConsensusNode[Add | Clear, int, Basket], leadership: Leadership[Add | Clear, int]) -> None:
+    """Checked by mypy."""
+
+    def changed(change: Change[Add | Clear, int]) -> None:
+        if isinstance(change, CommandApplied):
+            assert_type(change.command, Add | Clear)
+
+    node.on_state_change(changed)
+    assert_type(await node.wait_until(lambda basket: basket.items), list[str])
+    assert_type(await leadership.propose(Clear()), int)
+    await leadership.propose("nonsense")  # type: ignore[arg-type]
+
+
 async def use_another(node: ConsensusNode[str, int, Basket]) -> None:
     """A ``main`` for an application with other commands."""
 
@@ -55,6 +78,7 @@ def define() -> None:
     assert_type(TYPES, RaftTypes[Add | Clear, int])
     assert_type(Application(Basket(), change, types=TYPES, main=use), Application[Add | Clear, int, Basket])
     assert_type(Application(KeyValueMachine, types=TYPES), Application[Add | Clear, int, KeyValueMachine])
+    Application(Basket(), change, types=TYPES, while_leader=lead, next_timer=lambda basket: len(basket.items))
     Application(Basket(), change, types=TYPES, main=use_another)  # type: ignore[arg-type]
     Application(Basket(), change, types=declare_raft_types(request=str))  # type: ignore[arg-type]
 

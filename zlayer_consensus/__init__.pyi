@@ -63,10 +63,15 @@ from .network import (
 )
 from .node import (
     Applied as Applied,
+    Change as Change,
+    CommandApplied as CommandApplied,
     ConsensusNode as ConsensusNode,
     InitialMember as InitialMember,
+    Leadership as Leadership,
     Metrics as Metrics,
     PeerMetrics as PeerMetrics,
+    SnapshotRestored as SnapshotRestored,
+    TimerFired as TimerFired,
 )
 from .raft import (
     Member as Member,
@@ -80,6 +85,7 @@ from .storage import (
     IStateDigest as IStateDigest,
     IStateMachine as IStateMachine,
     IStateMachineStore as IStateMachineStore,
+    IStateTimers as IStateTimers,
     IVersionedCommands as IVersionedCommands,
     MemLogStore as MemLogStore,
     MemStateMachine as MemStateMachine,

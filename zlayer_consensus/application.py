@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, overload
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, overload
 
 from typing_extensions import TypeForm
 
@@ -13,7 +13,11 @@ from .types import RaftTypes, Request, Response, State, declare_raft_types
 if TYPE_CHECKING:
     from twisted.web.resource import IResource
 
-    from .node import ConsensusNode
+    from .node import ConsensusNode, Leadership
+
+    _LeaderWork: TypeAlias = Callable[
+        [ConsensusNode[Request, Response, State], Leadership[Request, Response]], Awaitable[object]
+    ]
 
 __all__ = ["Application"]
 
@@ -33,11 +37,16 @@ class Application(Generic[Request, Response, State]):
     :param state_type: the initial state's type for conversion, for example ``dict[str, Job]``.
     :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception is then
         returned to the proposer, and does not stop the node. See :doc:`/embedding`.
+    :param next_timer: ``next_timer(state)`` returns the cluster time in ms at which ``on_timer`` is to be called, or
+        None. A class implements :class:`~zlayer_consensus.storage.IStateTimers` instead. See :doc:`/reacting`.
+    :param on_timer: ``on_timer(state, context)`` executes the timers that are due.
     :param resource: a function that is called with the node, and returns the web resource to serve under ``/app``. If
         the resource raises a :class:`~zlayer_consensus.ConsensusError`, the client gets the same response as from the
         node's own interface.
     :param main: the program's own work: a coroutine function that is called with the node, once the node is ready for
         the first time. When the node stops, it is cancelled. If it raises an exception, the node stops, too.
+    :param while_leader: a coroutine function ``work(node, leadership)`` that runs only while the node leads; see
+        :meth:`ConsensusNode.while_leader <zlayer_consensus.node.ConsensusNode.while_leader>`.
     :raises TypeError: if an argument has the wrong type.
     """
 
@@ -50,8 +59,11 @@ class Application(Generic[Request, Response, State]):
         types: RaftTypes[Request, Response] | None = None,
         state_type: TypeForm[State] | None = None,
         exceptions_are_results: bool = False,
+        next_timer: Callable[[State], int | None] | None = None,
+        on_timer: Callable[[State, ApplyContext], object] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
         main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
+        while_leader: _LeaderWork[Request, Response, State] | None = None,
     ) -> None: ...
 
     @overload
@@ -62,6 +74,7 @@ class Application(Generic[Request, Response, State]):
         types: RaftTypes[Request, Response] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
         main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
+        while_leader: _LeaderWork[Request, Response, State] | None = None,
     ) -> None: ...
 
     def __init__(
@@ -72,12 +85,15 @@ class Application(Generic[Request, Response, State]):
         types: RaftTypes[Request, Response] | None = None,
         state_type: TypeForm[State] | None = None,
         exceptions_are_results: bool = False,
+        next_timer: Callable[[State], int | None] | None = None,
+        on_timer: Callable[[State, ApplyContext], object] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
         main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
+        while_leader: _LeaderWork[Request, Response, State] | None = None,
     ) -> None:
         if types is not None and not isinstance(types, RaftTypes):
             raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
-        for name, function in (("resource", resource), ("main", main)):
+        for name, function in (("resource", resource), ("main", main), ("while_leader", while_leader)):
             if function is not None and not callable(function):
                 raise TypeError(f"{name} must be a function of the node, not {function!r}")
         if IStateMachine.providedBy(state):
@@ -85,18 +101,26 @@ class Application(Generic[Request, Response, State]):
         self._make: Callable[[], object]
         if apply is not None:
             first = FunctionStateMachine(
-                state, apply, state_type=state_type, exceptions_are_results=exceptions_are_results
+                state,
+                apply,
+                state_type=state_type,
+                exceptions_are_results=exceptions_are_results,
+                next_timer=next_timer,
+                on_timer=on_timer,
             )
             self._make = first.fresh
         elif not callable(state):
             raise TypeError("an initial state needs an apply function")
         elif state_type is not None or exceptions_are_results:
             raise TypeError("state_type and exceptions_are_results belong to an initial state and an apply function")
+        elif next_timer is not None or on_timer is not None:
+            raise TypeError("next_timer and on_timer belong to an initial state; a class implements IStateTimers")
         else:
             self._make = state
         self.types: RaftTypes[Request, Response] = types or declare_raft_types()
         self.resource = resource
         self.main = main
+        self.while_leader = while_leader
 
     def make_machine(self) -> IStateMachine:
         """Return a new state machine in the initial state.

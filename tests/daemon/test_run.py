@@ -153,17 +153,42 @@ class FirstProgramTests(SynchronousTestCase):
 class MainTests(SynchronousTestCase):
     def test_a_node_whose_main_fails_ends_and_says_why(self) -> None:
         """A supervisor would else keep a process that does only half of its work."""
-        temporary, [peer, client] = tempfile.TemporaryDirectory(), free_ports(2)
-        self.addCleanup(temporary.cleanup)
-        program = (
-            "import zlayer_consensus as zc\n"
+        ended = self.run_program(
             "async def main(node):\n"
             "    print('proposed', await node.propose(2), flush=True)\n"
             "    raise LookupError('no such machine')\n"
-            f"members = [zc.InitialMember(1, '127.0.0.1:{peer}', '127.0.0.1:{client}')]\n"
-            "zc.run(1, members, 'data', zc.Application({}, lambda state, command: 2 * command, main=main))\n"
+            "application = zc.Application({}, lambda state, command: 2 * command, main=main)\n"
         )
-        ended = subprocess.run(
+        self.assertEqual(ended.returncode, 9, ended.stdout)
+        self.assertIn("proposed 4", ended.stdout)
+        self.assertIn("Traceback", ended.stdout)
+        self.assertIn("the application's main has failed: LookupError: no such machine", ended.stderr)
+
+    def test_timers_and_work_for_the_leader_run(self) -> None:
+        ended = self.run_program(
+            "import signal\n"
+            "async def lead(node, leadership):\n"
+            "    await leadership.propose(50)\n"
+            "    await node.wait_until(lambda timers: not timers)\n"
+            "    print('fired in term', leadership.term, flush=True)\n"
+            "    signal.raise_signal(signal.SIGTERM)\n"
+            "application = zc.Application(\n"
+            "    [], lambda timers, ms, context: timers.append(context.elapsed_ms + ms), while_leader=lead,\n"
+            "    next_timer=lambda timers: min(timers, default=None), on_timer=lambda timers, context: timers.pop())\n"
+        )
+        self.assertEqual(ended.returncode, 0, ended.stdout)
+        self.assertIn("fired in term 1", ended.stdout)
+
+    def run_program(self, definitions: str) -> subprocess.CompletedProcess[str]:
+        """Run a cluster of one node with the ``application`` that the text defines, until it ends."""
+        temporary, [peer, client] = tempfile.TemporaryDirectory(), free_ports(2)
+        self.addCleanup(temporary.cleanup)
+        program = (
+            f"import zlayer_consensus as zc\n{definitions}"
+            f"members = [zc.InitialMember(1, '127.0.0.1:{peer}', '127.0.0.1:{client}')]\n"
+            "zc.run(1, members, 'data', application)\n"
+        )
+        return subprocess.run(
             [sys.executable, "-c", program],
             cwd=temporary.name,
             env=child_environment(),
@@ -172,10 +197,6 @@ class MainTests(SynchronousTestCase):
             timeout=PATIENCE,
             check=False,
         )
-        self.assertEqual(ended.returncode, 9, ended.stdout)
-        self.assertIn("proposed 4", ended.stdout)
-        self.assertIn("Traceback", ended.stdout)
-        self.assertIn("the application's main has failed: LookupError: no such machine", ended.stderr)
 
 
 class WrongSettingsTests(SynchronousTestCase):

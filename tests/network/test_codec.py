@@ -479,7 +479,8 @@ class EntriesTests(SynchronousTestCase):
         self.assertEqual(decode_request(*encode_request(ENVELOPE, after, 1)).message, after)
 
     def test_kind_and_range(self) -> None:
-        self.assert_invalid(self.pack(Entry.make(11, 5, 4)), "kind 4")
+        unknown = max(EntryKind) + 1
+        self.assert_invalid(self.pack(Entry.make(11, 5, unknown)), f"kind {unknown}")
         self.assert_invalid(self.pack(Entry.make(MAX_INDEX + 1, 5, 1)), "too large", LogId(4, MAX_INDEX))
 
     def test_packing(self) -> None:

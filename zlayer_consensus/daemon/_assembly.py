@@ -84,7 +84,7 @@ def build_node(
     machine, check = stores[1].machine, None
     if isinstance(machine, KeyValueMachineBase):
         check = partial(machine.check_quota, limit=config.storage.quota_bytes)
-    return ConsensusNode(
+    node: ConsensusNode = ConsensusNode(
         node_id=config.node_id,
         address=config.peer_address,
         client_address=config.client_address,
@@ -101,6 +101,9 @@ def build_node(
         # Unlike the reactor's clock, this one stops while the machine is suspended, which is no delay of the loop.
         loop_work=loop_work,
     )
+    if application.while_leader is not None:
+        node.while_leader(application.while_leader)
+    return node
 
 
 def initial_members(config: NodeConfig) -> list[InitialMember]:

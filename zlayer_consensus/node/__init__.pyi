@@ -1,5 +1,11 @@
 """The public names. Each is loaded when it is first used."""
 
+from ._changes import (
+    Change as Change,
+    CommandApplied as CommandApplied,
+    SnapshotRestored as SnapshotRestored,
+    TimerFired as TimerFired,
+)
 from ._context import (
     PieceSizes as PieceSizes,
 )
@@ -7,6 +13,9 @@ from ._initial_members import (
     InitialMember as InitialMember,
     decode_members as decode_members,
     encode_members as encode_members,
+)
+from ._leader_work import (
+    Leadership as Leadership,
 )
 from ._metrics import (
     DigestMetrics as DigestMetrics,

@@ -14,12 +14,14 @@ from twisted.python.failure import Failure
 
 from ..errors import ApplyFailed, ConsensusError, DomainError, InvariantBroken, LogCompacted, NodeStopped
 from ..raft import Entry, EntryKind, RaftCore
-from ..storage.interfaces import ApplyContext, ILogStore, IStateMachineStore
+from ..storage.interfaces import ApplyContext, ILogStore, IStateMachineStore, IStateTimers
 from ..types import RaftTypes
 from ._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
+from ._changes import Change, CommandApplied, SnapshotRestored, TimerFired
 from ._context import NodeContext, Part
 from ._digests import DIGEST_EVERY, Digests
 from ._lifecycle import end_all
+from ._observers import Observers
 from ._proposals import Proposals
 from ._replies import KeptReply, Replies, describe, refusal_for
 
@@ -39,6 +41,7 @@ class Applier(Part):
 
     :param state: the applied state, as loaded from the newest snapshot. From now on, only the applier writes it.
     :param proposals: receives the result of each entry.
+    :param observers: receives each change of the state.
     """
 
     def __init__(
@@ -52,6 +55,7 @@ class Applier(Part):
         replies: Replies,
         proposals: Proposals,
         digests: Digests,
+        observers: Observers,
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -62,6 +66,9 @@ class Applier(Part):
         self._replies = replies
         self._proposals = proposals
         self._digests = digests
+        self._observers = observers
+        self._change: Change | None = None
+        """What the present entry has changed, if anybody has subscribed. It is published once the entry is applied."""
         self._pieces = node.pieces
         self._exceptions_are_results = getattr(state.machine, "exceptions_are_results", False)
         self._may_apply = core.commit
@@ -162,10 +169,13 @@ class Applier(Part):
             if index % DIGEST_EVERY == 0:
                 digests.note(index)
             state.bytes += len(raw)
+            if self._change is not None:
+                change, self._change = self._change, None
+                self._observers.publish(change)
             if proposals.waits:
                 proposals.settle(index, term, value, as_is)
-                if self._paused:
-                    return False
+            if self._paused:  # a callback has stopped the node
+                return False
             work += len(raw) + _ENTRY_WORK
             if work >= _LOOK_AT_CLOCK:
                 work = 0
@@ -182,7 +192,30 @@ class Applier(Part):
                 self._state.sessions.register(entry.index, self._state.elapsed_ms, payload)
             except ValueError as error:
                 raise InvariantBroken(f"entry {entry.index} cannot register a session: {error}") from error
+        elif entry.kind == EntryKind.TIMER:
+            self._run_timers(entry)
         return entry.index, True
+
+    def _run_timers(self, entry: Entry) -> None:
+        """Call ``on_timer`` if the machine has a timer that is due by this entry.
+
+        :raises ApplyFailed: if the machine raises anything, or has no timers: other members may have changed their
+            state at this entry.
+        """
+        state, machine = self._state, self._state.machine
+        if not IStateTimers.providedBy(machine):
+            raise ApplyFailed(entry.index, entry.term, "a timer", "it has no timers, unlike the leader that wrote this")
+        state.applying = True
+        try:
+            due_ms = machine.next_timer()
+            if due_ms is not None and due_ms <= state.elapsed_ms:
+                result = machine.on_timer(ApplyContext(entry.index, state.time_ms, state.elapsed_ms))
+                if self._observers.subscribers:
+                    self._change = TimerFired(entry.index, result)
+        except (Exception, SystemExit) as error:  # as in _execute
+            raise self._failed(entry, "a timer", error) from error
+        finally:
+            state.applying = False
 
     def _prepare(self, files: Any, entry: Entry) -> bool:
         """Return whether the machine can apply a command without waiting for its disk; if not, resume when it can."""
@@ -206,17 +239,26 @@ class Applier(Part):
         """Have the application apply a command; return the result, and whether it must not be converted."""
         state = self._state
         state.applying = True
+        command = None
         try:
             command = self._types.decode_request(payload)
             # ApplyContext(...) would take twice as long, because its constructor is written in Python.
             context = tuple.__new__(ApplyContext, (entry.index, state.time_ms, state.elapsed_ms))
-            return state.machine.apply(command, context), False
+            result = state.machine.apply(command, context)
         except DomainError as error:
-            return error, True  # a result like any other
+            return self._refused(entry, command, error)  # a result like any other
         except (Exception, SystemExit) as error:  # the reactor would only log an exit, and the node would stand still
-            return self._refusal(entry, payload, error), True
+            return self._refused(entry, command, self._refusal(entry, payload, error))
         finally:
             state.applying = False
+        if self._observers.subscribers:
+            self._change = CommandApplied(entry.index, command, result)
+        return result, False
+
+    def _refused(self, entry: Entry, command: Any, error: DomainError) -> tuple[DomainError, bool]:
+        if self._observers.subscribers:
+            self._change = CommandApplied(entry.index, command, None, error)
+        return error, True
 
     def _refusal(self, entry: Entry, payload: bytes, error: Exception | SystemExit) -> DomainError:
         """Return an exception as a domain error, if the application declares its exceptions to be results.
@@ -233,10 +275,14 @@ class Applier(Part):
             refusal = refusal_for(error, self._outer_exception) if self._exceptions_are_results else None
             if refusal is not None:
                 return refusal
+        raise self._failed(entry, command, error) from error
+
+    def _failed(self, entry: Entry, what: str, error: BaseException) -> ApplyFailed:
+        """Log the exception of the application that is being handled; return the error that stops the node."""
         self._log.failure(
             "The application of node {node} failed at entry {index}", node=self._me.node_id, index=entry.index
         )
-        raise ApplyFailed(entry.index, entry.term, command, describe(error)) from error
+        return ApplyFailed(entry.index, entry.term, what, describe(error))
 
     def _apply_once(self, entry: Entry, session: int, sequence: int, payload: bytes) -> tuple[Any, bool]:
         known = self._state.sessions.look_up(session, sequence, self._state.elapsed_ms, payload)
@@ -322,6 +368,7 @@ class Applier(Part):
 
     def restored(self) -> None:
         """Resume after :meth:`load`, and announce the new applied index."""
+        self._observers.publish(SnapshotRestored(self._state.index))
         self.committed(self._core.commit)
         self.resume()
         self._proposals.superseded(self._state.index)

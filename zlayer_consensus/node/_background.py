@@ -12,7 +12,16 @@ from twisted.python.failure import Failure
 
 from ._events import one_line
 
-__all__ = ["BackgroundTasks", "GuardedClock"]
+__all__ = ["BackgroundTasks", "GuardedClock", "name_of"]
+
+_SHOWN_SECONDS = 60.0
+"""How long a failure is shown if no success can end it."""
+
+
+def name_of(function: object) -> str:
+    """Return the name of an application's function, for the name of a task."""
+    function = getattr(function, "func", function)  # of a partial
+    return str(getattr(function, "__qualname__", type(function).__qualname__))
 
 
 class BackgroundTasks:
@@ -22,8 +31,17 @@ class BackgroundTasks:
         self._clock = clock
         self._log = log
         self._calls: list[LoopingCall] = []
-        self.problems: dict[str, str] = {}
+        self._problems: dict[str, str] = {}
+        self._shown_until: dict[str, float] = {}
+
+    @property
+    def problems(self) -> dict[str, str]:
         """By the name of a task: why its last attempt has failed."""
+        if self._shown_until:
+            now = self._clock.seconds()
+            for name in [name for name, until in self._shown_until.items() if until <= now]:
+                self.forget(name)
+        return self._problems
 
     def repeat(self, name: str, work: Callable[[], str | None], seconds: float) -> LoopingCall:
         """See :meth:`ConsensusNode.repeat`."""
@@ -35,7 +53,7 @@ class BackgroundTasks:
                 self.failed(name, Failure())
                 return
             if problem:
-                self.problems[name] = one_line(problem)
+                self.report(name, problem)
             else:
                 self.succeeded(name)
 
@@ -49,11 +67,26 @@ class BackgroundTasks:
         """Record an exception in a task that will be tried again. Only the first one of a series is logged."""
         if name not in self.problems:
             self._log.failure('The background task "{name}" failed, and will be tried again', failure, name=name)
-        self.problems[name] = one_line(f"{type(failure.value).__name__}: {failure.getErrorMessage()}")
+        self.report(name, f"{type(failure.value).__name__}: {failure.getErrorMessage()}")
+
+    def failed_once(self, name: str, failure: Failure) -> None:
+        """Like :meth:`failed`, for a task whose success proves nothing. The series ends after a minute without one."""
+        self.failed(name, failure)
+        self._shown_until[name] = self._clock.seconds() + _SHOWN_SECONDS
+
+    def report(self, name: str, problem: str) -> None:
+        """Show a problem of a task, without logging it."""
+        self._problems[name] = one_line(problem)
+        self._shown_until.pop(name, None)
+
+    def forget(self, name: str) -> None:
+        """Stop showing the problem of a task, without logging that it works."""
+        self._problems.pop(name, None)
+        self._shown_until.pop(name, None)
 
     def succeeded(self, name: str) -> None:
         """Record that a task has worked."""
-        if self.problems.pop(name, None):
+        if self._problems.pop(name, None):
             self._log.info('The background task "{name}" works again', name=name)
 
     def stop(self) -> None:

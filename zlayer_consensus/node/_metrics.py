@@ -128,7 +128,7 @@ class Metrics:
     :param snapshot_problem: why the last attempt to take a snapshot failed; empty if it did not. The node continues,
         but its log grows.
     :param failing_tasks: the background tasks whose last attempt has failed, by name, with the reason. They are tried
-        again.
+        again. A callback or leader's work of the application is listed for a minute after an exception.
     :param membership: the effective configuration (as appended).
     :param replication: the peers by node id, at the leader only.
     :param understands: the feature levels that this node understands. The cluster's are ``membership.levels``.

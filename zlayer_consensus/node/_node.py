@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from functools import partial
 from random import Random
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -25,12 +26,14 @@ from ..storage.interfaces import ILogStore, ISnapshotReader, IStateMachineStore
 from ..types import RaftTypes, Request, Response, State, declare_raft_types
 from ._admin import membership_of
 from ._applied import AppliedState, load_newest_snapshot
-from ._background import GuardedClock
+from ._background import GuardedClock, name_of
+from ._changes import Change
 from ._context import NodeContext, PieceSizes
 from ._deadlines import check_timeout
 from ._digests import digest_kind_of
 from ._events import EventLog
 from ._initial_members import InitialMember
+from ._leader_work import Leadership, LeaderWork
 from ._lifecycle import Lifecycle
 from ._lives import Lives
 from ._local_member import LocalMember
@@ -42,7 +45,7 @@ from ._proposals import Applied, Proposal, check_session
 from ._recovery import recover
 from ._sessions import SessionSettings
 from ._upgrades import levels_of
-from ._wait import Wait
+from ._wait import Wait, wait_at_most
 
 __all__ = ["ConsensusNode"]
 
@@ -163,6 +166,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         self._opened = False
         """Whether the stores have to be closed."""
         self._observers = Observers(self._node, self.metrics)
+        self._leader_work: list[LeaderWork] = []
         self._probe = LoopProbe(self._node.clock, loop_work, config.loop_probe_interval_ms / 1000)
         self.wait = Wait(self._observers, clock)
 
@@ -247,6 +251,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             lives=lives,
             applied=applied,
             observers=self._observers,
+            leader_work=self._leader_work,
         )
         self._observers.begin(core.role)
         self._life.started()
@@ -551,6 +556,81 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         except (ConsensusError, ValueError) as error:
             return fail(error)
 
+    # Reacting. These methods may also be called before the start.
+
+    def on_state_change(self, callback: Callable[[Change[Request, Response]], object]) -> Callable[[], None]:
+        """Call ``callback`` with each change of this node's state, in log order; return a function to unsubscribe.
+
+        A change is a :class:`CommandApplied`, a :class:`TimerFired` or a :class:`SnapshotRestored`. Other entries, and
+        repetitions of a session's command, change nothing and are not reported, so indexes have gaps. A callback that
+        is subscribed before the start also gets the snapshot and the entries from which the node rebuilds its state.
+
+        The callback runs right after its change: the state is still that of ``change.index``, and a command that was
+        proposed at this node, as the leader, has not received its result yet. Nothing is applied meanwhile, so it must
+        be fast. It may propose and read. If it raises an exception, it stays subscribed; the exception is logged, and
+        shown in :attr:`Metrics.failing_tasks` for a minute.
+
+        Commands and results are **not copied**, and may be parts of the state. The callback must not change them, or
+        this node would differ from the others. It has to copy what it keeps, because later commands may change them.
+
+        :raises TypeError: if ``callback`` is a coroutine function.
+        """
+        return self._observers.on_change(callback)
+
+    def wait_until(self, condition: Callable[[State], T], timeout: float | None = None) -> Deferred[T]:
+        """Wait until ``condition(state)`` returns a true value for this node's state; fires with that value.
+
+        The function is called like that of :meth:`read_state` with ``linearizable=False``: now, and after each batch of
+        applied entries and each restored snapshot. So the state may be old, and a condition that holds only between two
+        entries of a batch is missed. If the function raises an exception, the Deferred fails with it.
+
+        :param timeout: seconds, a day at most; by default there is no limit.
+        :raises DeadlineExceeded: the condition has not held in time.
+        :raises NodeStopped: the node has stopped.
+        """
+
+        def check() -> Any:
+            parts = self._parts
+            if parts is None or not self._life.running or parts.applied.replacing:
+                return None
+            return parts.reads.call(condition)
+
+        what = "a condition on the state"
+        return wait_at_most(timeout, self._node.clock, what, lambda: self._observers.until_state(check))
+
+    def while_leader(
+        self,
+        work: Callable[[ConsensusNode[Request, Response, State], Leadership[Request, Response]], Awaitable[object]],
+    ) -> Callable[[], None]:
+        """Run ``work(node, leadership)`` in each term in which this node leads; return a function that ends this.
+
+        The work starts when this node leads and has applied all entries of earlier terms. When the node stops leading,
+        or stops altogether, the unfinished proposals of the :class:`Leadership` fail, and then the work is cancelled.
+        A deposed leader may not know it yet, so the work can run at two nodes for a moment. At one node, it starts
+        again only after the previous call has ended.
+
+        If the work returns, it is done for this term. If it raises an exception, it starts again after a second. The
+        exception is logged, and shown in :attr:`Metrics.failing_tasks` for a minute, unless it is a ``ConsensusError``
+        while leadership ends or is being transferred.
+
+        :param work: a coroutine function, or a function that returns a Deferred.
+        :raises NodeStopped: if the node has stopped.
+        """
+        if self._life.over:
+            raise NodeStopped(self._life.cause)
+        task = LeaderWork(self._node, f"running {name_of(work)} as the leader", partial(work, self), self.propose)
+        self._leader_work.append(task)
+        if self._parts is not None:
+            self._parts.attach(task)
+            task.update()
+
+        def end() -> None:
+            if task in self._leader_work:
+                self._leader_work.remove(task)
+                task.stop()
+
+        return end
+
     # The cluster. These operations work at every node: a follower forwards them to the leader, unless ``forward`` is
     # False (then ``NotLeader``). They fire with the new configuration once it is committed. If it is not possible, they
     # fail with ``MembershipRefused`` and a ``reason``. After ``OutcomeUnknown`` they can be tried again.
@@ -848,7 +928,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     def on_leader_change(self, callback: Callable[[int | None], object]) -> Callable[[], None]:
         """Call ``callback`` with each new leader's id, or None if there is none; return a function to unsubscribe.
 
-        Callbacks run in the order of the changes. Their exceptions are logged.
+        Callbacks run in the order of the changes. Their exceptions are handled as with :meth:`on_state_change`.
         """
         return self._observers.on_leader(callback)
 

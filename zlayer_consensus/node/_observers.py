@@ -1,15 +1,19 @@
-"""Subscriptions to changes of leader and role, and waits for conditions on the metrics."""
+"""Subscriptions to changes of leader, role and state, and waits for conditions on the metrics or the state."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from inspect import isawaitable, iscoroutinefunction
+from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ..errors import NodeStopped
 from ..raft import Role, StateChange
+from ._background import name_of
+from ._changes import Change
 from ._context import NodeContext, Part
 from ._lifecycle import end_all
 from ._metrics import Metrics
@@ -21,6 +25,11 @@ _HUGE_JUMP = 1_000_000
 
 LeaderCallback = Callable[[int | None], object]
 RoleCallback = Callable[[str], object]
+_T = TypeVar("_T")
+_Callbacks = dict[object, Callable[[_T], object]]
+"""Callbacks in the order of their subscriptions, each under a key of its own."""
+_Waits = dict[Deferred[Any], Callable[[_T], object]]
+"""Each Deferred fires with the first true value that its function returns."""
 
 
 class Observers(Part):
@@ -29,10 +38,13 @@ class Observers(Part):
     def __init__(self, node: NodeContext, metrics: Callable[[], Metrics]) -> None:
         super().__init__(node)
         self.metrics = metrics
-        self._leader_callbacks: list[LeaderCallback] = []
-        self._role_callbacks: list[RoleCallback] = []
+        self._leader_callbacks: _Callbacks[int | None] = {}
+        self._role_callbacks: _Callbacks[str] = {}
+        self.subscribers: _Callbacks[Change] = {}
+        """Those who get the changes of the state. The applier creates no changes while this is empty."""
         self._changes: deque[StateChange] = deque()
-        self._waits: list[tuple[Callable[[Metrics], bool], Deferred[Metrics]]] = []
+        self._waits: _Waits[Metrics] = {}
+        self._state_waits: _Waits[None] = {}
         self._notifying = False
         self.leader_id: int | None = None
         self.role = ""
@@ -62,7 +74,7 @@ class Observers(Part):
             while self._changes:
                 self._tell(self._changes.popleft())
             if self._waits:
-                self._look()
+                _check_all(self._waits, self.metrics())
         finally:
             self._notifying = False
 
@@ -83,8 +95,7 @@ class Observers(Part):
                 self._log.debug(
                     "node {node} is {role} in term {term}", node=self._me.node_id, role=role, term=change.term
                 )
-            for on_role in list(self._role_callbacks):
-                self._call(on_role, role)
+            self._call_all(self._role_callbacks, role)
         if change.leader_id != self.leader_id:
             self.leader_id = change.leader_id
             if change.leader_id is not None:
@@ -96,46 +107,44 @@ class Observers(Part):
                     leader=change.leader_id,
                     term=change.term,
                 )
-            for on_leader in list(self._leader_callbacks):
-                self._call(on_leader, change.leader_id)
+            self._call_all(self._leader_callbacks, change.leader_id)
 
-    def _call(self, callback: Callable[..., object], value: object) -> None:
-        try:
-            callback(value)
-        except Exception:
-            self._log.failure("A callback raised")
+    def publish(self, change: Change) -> None:
+        """Pass a change of the state to the subscribers, before the state changes again."""
+        self._call_all(self.subscribers, change)
 
-    def _look(self) -> None:
-        metrics = self.metrics()
-        waits, self._waits = self._waits, []
-        for predicate, waiter in waits:
-            if waiter.called:
-                continue
+    def check_state(self) -> None:
+        """Check the conditions of the waits for the state. Call this after it has changed."""
+        if self._state_waits:
+            _check_all(self._state_waits, None)
+
+    def _call_all(self, callbacks: _Callbacks[_T], value: _T) -> None:
+        for key, callback in list(callbacks.items()):
+            if key not in callbacks:
+                continue  # an earlier callback has unsubscribed it
             try:
-                met = predicate(metrics)
-            except Exception:
-                waiter.errback()
-                continue
-            if met:
-                waiter.callback(metrics)
-            else:
-                self._waits.append((predicate, waiter))
+                callback(value)
+            except BaseException:  # as a Deferred does: even a SystemExit must not interrupt the node halfway
+                self._life.background_tasks.failed_once(f"calling {name_of(callback)}", Failure())
 
     def until(self, predicate: Callable[[Metrics], bool]) -> Deferred[Metrics]:
         """Return a Deferred that fires with the metrics as soon as ``predicate`` holds for them."""
-        waiter: Deferred[Metrics] = Deferred()
-        metrics = self.metrics()
-        try:
-            met = predicate(metrics)
-        except Exception:
-            waiter.errback()
-            return waiter
-        if met:
-            waiter.callback(metrics)
-        elif metrics.stopped:
+        return self._wait(self._waits, lambda metrics: predicate(metrics) and metrics, self.metrics())
+
+    def until_state(self, condition: Callable[[], _T]) -> Deferred[_T]:
+        """Return a Deferred that fires with the first true result of ``condition``, now or in :meth:`check_state`."""
+        return self._wait(self._state_waits, lambda _: condition(), None)
+
+    def _wait(self, waits: _Waits[_T], condition: Callable[[_T], object], value: _T) -> Deferred[Any]:
+        def cancel(waiter: Deferred[Any]) -> None:
+            del waits[waiter]
+
+        waiter: Deferred[Any] = Deferred(cancel)
+        waits[waiter] = condition
+        _check(waits, waiter, value)
+        if self._life.over and waiter in waits:
+            del waits[waiter]
             waiter.errback(NodeStopped(self._life.cause))
-        else:
-            self._waits.append((predicate, waiter))
         return waiter
 
     def on_leader(self, callback: LeaderCallback) -> Callable[[], None]:
@@ -146,22 +155,46 @@ class Observers(Part):
         """Call ``callback`` with each new role; return a function to unsubscribe."""
         return _subscribe(self._role_callbacks, callback)
 
+    def on_change(self, callback: Callable[[Change], object]) -> Callable[[], None]:
+        """Call ``callback`` with each change of the state; return a function to unsubscribe."""
+        return _subscribe(self.subscribers, callback)
+
     def stop(self) -> None:
         """Fail every wait with ``NodeStopped``."""
-        waits, self._waits = self._waits, []
         self._changes.clear()
-        end_all((waiter for _, waiter in waits), Failure(NodeStopped(self._life.cause)))
+        end_all([*self._waits, *self._state_waits], Failure(NodeStopped(self._life.cause)))
+        self._waits.clear()
+        self._state_waits.clear()
 
 
-def _subscribe(callbacks: list[Callable[..., object]], callback: Callable[..., object]) -> Callable[[], None]:
-    callbacks.append(callback)
+def _check_all(waits: _Waits[_T], value: _T) -> None:
+    for waiter in list(waits):
+        if waiter in waits:  # an earlier callback may have ended it
+            _check(waits, waiter, value)
 
-    subscribed = True
+
+def _check(waits: _Waits[_T], waiter: Deferred[Any], value: _T) -> None:
+    try:
+        outcome = waits[waiter](value)
+        if not outcome:
+            return
+        if isawaitable(outcome):
+            raise TypeError(f"a condition must return its result at once, not {outcome!r}")
+    except Exception:  # the caller's own function, and so the caller's own exception
+        outcome = Failure()
+    if waiter in waits:  # the condition itself may have ended the wait
+        del waits[waiter]
+        waiter.callback(outcome)
+
+
+def _subscribe(callbacks: _Callbacks[_T], callback: Callable[[_T], object]) -> Callable[[], None]:
+    function: object = callback  # an application without type checks may pass anything
+    if not callable(function) or iscoroutinefunction(function):
+        raise TypeError(f"a callback must be a plain function, because nothing waits for it, not {callback!r}")
+    key = object()
+    callbacks[key] = callback
 
     def unsubscribe() -> None:
-        nonlocal subscribed
-        if subscribed:  # a callback may be subscribed twice, and this function called twice
-            callbacks.remove(callback)
-            subscribed = False
+        callbacks.pop(key, None)
 
     return unsubscribe

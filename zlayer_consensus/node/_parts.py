@@ -15,13 +15,14 @@ from twisted.python.failure import Failure
 from ..errors import ConsensusError, NodeStopped, PeerUnreachable, TransferFailed
 from ..network import IdentifyRequest, INetwork
 from ..raft import RaftCore, RecoveredState, Role, StateChange
-from ..storage.interfaces import ILogStore, IStateMachineStore
+from ..storage.interfaces import ILogStore, IStateMachineStore, IStateTimers
 from ..types import RaftTypes
 from ._address_book import AddressBook
 from ._admin import Admin
 from ._applied import AppliedState
 from ._applier import Applier
 from ._bootstrap import Bootstrap
+from ._changes import SnapshotRestored
 from ._command_check import CommandCheck
 from ._context import NodeContext
 from ._deadlines import Deadlines
@@ -29,6 +30,7 @@ from ._digests import Digests
 from ._driver import Driver, Outlets
 from ._forward_client import ForwardClient
 from ._headlines import Headlines
+from ._leader_work import LeaderWork
 from ._lifecycle import end_all
 from ._lives import Lives
 from ._metrics import Metrics, PeerMetrics
@@ -45,6 +47,7 @@ from ._snapshot_transfer import SnapshotReceiver, SnapshotSenders
 from ._snapshots import SnapshotBuilder
 from ._space import Space
 from ._status import StatusReports
+from ._timers import Timers
 from ._upgrades import CommandLevels
 
 __all__ = ["Parts"]
@@ -57,6 +60,7 @@ class Parts:
     :param lives: the known lives of the members' data directories.
     :param applied: the state, as loaded from the newest snapshot.
     :param observers: subscriptions and waits, which may be older than the start.
+    :param leader_work: the application's work for the leader. The node adds and removes work at any time.
     """
 
     def __init__(
@@ -72,6 +76,7 @@ class Parts:
         lives: Lives,
         applied: AppliedState,
         observers: Observers,
+        leader_work: list[LeaderWork],
     ) -> None:
         self._node = node
         self._commit_at_start = core.commit
@@ -80,6 +85,7 @@ class Parts:
         self.store = store
         self.lives = lives
         self.observers = observers
+        self._leader_work = leader_work
 
         # The other members, and calls to them.
         self.driver = Driver(node, core, log_store)
@@ -117,7 +123,10 @@ class Parts:
         )
         self.forwards = ForwardClient(node, core, self.driver, types, self.book, self.peers, self.proposals)
         self.digests = Digests(node, core, self.peers, applied)
-        self.applier = Applier(node, core, log_store, store, types, applied, replies, self.proposals, self.digests)
+        self.applier = Applier(
+            node, core, log_store, store, types, applied, replies, self.proposals, self.digests, observers
+        )
+        self.timers = Timers(node, core, self.driver, applied) if IStateTimers.providedBy(applied.machine) else None
         self.reads = Reads(node, core, self.driver, applied, self.deadlines, self.book, self.space, self.applier)
 
         # Snapshots.
@@ -166,7 +175,7 @@ class Parts:
 
         # Subscriptions.
         applied_entries = self.snapshots.consider, self.space.entries_applied, self.proposals.entries_applied
-        for told in (observers.notify, *applied_entries):
+        for told in (observers.notify, *applied_entries, observers.check_state, self._update_leader_duties):
             self.applier.subscribe(told)
         self.driver.connect(
             Outlets(
@@ -200,12 +209,30 @@ class Parts:
         self.peers.members_changed()
         self.forwards.leader_changed()
         self.observers.changed(change)  # kept until the driver is idle
+        self._update_leader_duties()  # at once, so that no proposal of the leader's work gets into a later term
+
+    def _update_leader_duties(self) -> None:
+        if self.timers is not None:
+            self.timers.update()
+        for work in self._leader_work[:]:
+            work.update()
+
+    def attach(self, work: LeaderWork) -> None:
+        """Let work run whenever this node leads."""
+        work.attach(self.core, self.applied, self.book.not_leader)
 
     # Life.
 
     def begin(self) -> None:
         """Take part in the cluster, and start all regular checks."""
+        for work in self._leader_work:
+            self.attach(work)
+        if self.applied.index:
+            self.observers.publish(SnapshotRestored(self.applied.index))
+        self.observers.check_state()
         self.driver.begin()
+        if not self._node.life.running:  # an entry has failed, or a callback has stopped the node
+            return
         self.space.look()
         self.digests.start()
         self.scrubber.start()
@@ -265,6 +292,10 @@ class Parts:
     def stop(self) -> None:
         """Stop all parts, and fail all waiting calls."""
         # Begin nothing new.
+        for work in self._leader_work[:]:
+            work.stop()
+        if self.timers is not None:
+            self.timers.stop()
         self.readiness.stop()
         self.space.stop()
         self.digests.stop()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Iterable
 from enum import Enum
-from typing import Any
+from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.error import TimeoutError as DeferredTimeout
@@ -17,7 +17,27 @@ from ._deadlines import check_timeout
 from ._metrics import Metrics
 from ._observers import Observers
 
-__all__ = ["Metric", "Wait"]
+__all__ = ["Metric", "Wait", "wait_at_most"]
+
+_T = TypeVar("_T")
+
+
+def wait_at_most(timeout: float | None, clock: Any, what: str, begin: Callable[[], Deferred[_T]]) -> Deferred[_T]:
+    """Begin a wait, and fail it with ``DeadlineExceeded`` after ``timeout`` seconds, unless that is None."""
+    try:
+        check_timeout(timeout)
+    except ValueError as error:
+        return fail(error)
+    waiting = begin()
+    if timeout is None:
+        return waiting
+
+    def over(result: Any, seconds: float) -> Any:
+        if isinstance(result, Failure) and not result.check(DeferredTimeout, ConsensusError):
+            return Failure(DeadlineExceeded(f"waiting for {what}", seconds))
+        return result
+
+    return waiting.addTimeout(timeout, clock, onTimeoutCancel=over)
 
 
 class Metric(Enum):
@@ -87,20 +107,7 @@ class Wait:
 
         :param what: names the condition in the error of a time-out.
         """
-        try:
-            check_timeout(timeout)
-        except ValueError as error:
-            return fail(error)
-        waiting = self._observers.until(predicate)
-        if timeout is None:
-            return waiting
-
-        def over(result: Any, seconds: float) -> Any:
-            if isinstance(result, Failure) and not result.check(DeferredTimeout, ConsensusError):
-                return Failure(DeadlineExceeded(f"waiting for {what}", seconds))
-            return result
-
-        return waiting.addTimeout(timeout, self._clock, onTimeoutCancel=over)
+        return wait_at_most(timeout, self._clock, what, lambda: self._observers.until(predicate))
 
     __call__ = metrics
 

@@ -14,6 +14,7 @@ from ..config import ConsensusConfig
 from ..errors import InvalidMessage, InvariantBroken, NodeStopped, OutOfSpace, TransferInProgress, VersionTooOld
 from . import _changes, _election, _follower, _leader, _reads, _replication, _strangers
 from ._effects import Effects, LogRead, Proposed, RecoveredState, Refused, SendSnapshot, SnapshotPoint, Token
+from ._elapsed import advance_time
 from ._membership import Member, Membership, MembershipChange
 from ._messages import (
     AppendReply,
@@ -386,6 +387,15 @@ class RaftCore:
                 s.out.proposed = Proposed(_replication.append_local(s, new_entries, time_ms), s.term)
 
         return self._step(now, run)
+
+    def advance_time(self, now: float) -> int:
+        """Return the cluster time in ms that an entry would have if this leader appended it now.
+
+        At other members, return the time of the last entry. The call has no effects.
+        """
+        s = self._s
+        s.now = max(s.now, now)
+        return s.elapsed_ms if s.leader is None else advance_time(s, s.leader)
 
     def forwarded(self, peer: int, now: float) -> None:
         """Record that a peer has forwarded proposals of its clients. For a while, it gets all entries at once."""

@@ -74,6 +74,8 @@ class EntryKind(enum.IntEnum):
     CONFIG = 2
     SESSION = 3
     """Registers a client session; the session's id is the entry's index."""
+    TIMER = 4
+    """Carries only the cluster time. Every replica runs the application's timers that are due by then."""
 
 
 class LogId(NamedTuple):
@@ -141,6 +143,7 @@ _INDEX_TERM = struct.Struct("<QQ")
 _COMMAND = struct.Struct("<16xQQQQ")
 _TIMES = struct.Struct("<QQ")
 _KIND_AT = _HEADER.size - 1
+_MAX_KIND = max(EntryKind)
 _U64 = struct.Struct("<Q")
 
 
@@ -183,7 +186,7 @@ class Entry(NamedTuple):
             raise ValueError(f"an entry of {len(raw)} bytes has no complete header")
         index, term = _INDEX_TERM.unpack_from(raw)
         kind = raw[_KIND_AT]
-        if kind > EntryKind.SESSION:
+        if kind > _MAX_KIND:
             raise ValueError(f"entry {index} has the unknown kind {kind}")
         return cls(index, term, kind, raw)
 

@@ -27,6 +27,7 @@ from .interfaces import (
     IStateMachine as IStateMachine,
     IStateMachineFiles as IStateMachineFiles,
     IStateMachineStore as IStateMachineStore,
+    IStateTimers as IStateTimers,
     IVersionedCommands as IVersionedCommands,
     Manifest as Manifest,
     ScrubStep as ScrubStep,

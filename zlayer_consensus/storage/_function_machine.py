@@ -10,14 +10,14 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from itertools import count
 from typing import Any
 
-from zope.interface import implementer
+from zope.interface import alsoProvides, implementer
 from zope.interface.exceptions import Invalid
 from zope.interface.verify import verifyObject
 
 from .._codec import Codec, codec_for, field_names, is_class_type, is_mutable
 from .._plain import shown
 from ..errors import ConversionError
-from .interfaces import ApplyContext, IStateMachine, IStateMachineFiles
+from .interfaces import ApplyContext, IStateMachine, IStateMachineFiles, IStateTimers
 
 __all__ = ["FunctionStateMachine", "as_state_machine"]
 
@@ -45,6 +45,9 @@ class FunctionStateMachine:
     :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception then becomes
         a :class:`~zlayer_consensus.errors.DomainError`, with its type as reason and its text as message. By default,
         an exception stops the node.
+    :param next_timer: ``next_timer(state)`` returns the cluster time of the earliest timer in ms, or None. With it, the
+        machine provides :class:`~zlayer_consensus.storage.IStateTimers`, which has the rules.
+    :param on_timer: ``on_timer(state, context)`` executes the timers that are due. Give both functions, or neither.
     :raises TypeError: if an argument is unsuitable.
     :raises ConversionError: if the initial state does not match its type.
     """
@@ -56,6 +59,8 @@ class FunctionStateMachine:
         *,
         state_type: Any = None,
         exceptions_are_results: bool = False,
+        next_timer: Callable[[Any], int | None] | None = None,
+        on_timer: Callable[[Any, ApplyContext], object] | None = None,
     ) -> None:
         if isinstance(initial_state, type):
             raise TypeError(f"the initial state is the class {initial_state.__qualname__}; give an instance")
@@ -69,6 +74,8 @@ class FunctionStateMachine:
         self.exceptions_are_results = exceptions_are_results
         self._arguments = (copy.deepcopy(initial_state), apply)
         self._named = {"state_type": state_type, "exceptions_are_results": exceptions_are_results}
+        if next_timer is not None or on_timer is not None:
+            self._add_timers(next_timer, on_timer)
         self._codec = _state_codec(initial_state, state_type)
         self.state_shape = self._codec.shape
         """The description of the state's type, as plain data."""
@@ -76,6 +83,14 @@ class FunctionStateMachine:
         _check_unshared(initial_state)
         self.state: Any = copy.deepcopy(initial_state)
         """The current state. Read it only; restoring a snapshot replaces the object."""
+
+    def _add_timers(self, next_timer: Any, on_timer: Any) -> None:
+        _check_timer_function("next_timer", next_timer, "state")
+        _check_timer_function("on_timer", on_timer, "state", "context")
+        self._named |= {"next_timer": next_timer, "on_timer": on_timer}
+        self.next_timer: Callable[[], int | None] = lambda: next_timer(self.state)
+        self.on_timer: Callable[[ApplyContext], Any] = lambda context: on_timer(self.state, context)
+        alsoProvides(self, IStateTimers)
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
         """See :meth:`IStateMachine.apply`."""
@@ -176,6 +191,19 @@ def _takes_context(apply: Any) -> bool:
     raise TypeError(f"apply{signature} must take (state, command) or (state, command, context)")
 
 
+def _check_timer_function(name: str, function: Any, *parameters: str) -> None:
+    """Refuse a function that would fail only when the first timer is due, and then stop every node."""
+    wanted = f"timers need a function {name}({', '.join(parameters)})"
+    if inspect.iscoroutinefunction(function):
+        raise TypeError(f"{wanted}, not a coroutine function: it runs to its end, without I/O")
+    try:
+        inspect.signature(function).bind(*parameters)
+    except ValueError:  # some builtins have no signature
+        return
+    except TypeError as error:
+        raise TypeError(f"{wanted}: {error}") from None
+
+
 def as_state_machine(
     machine: Any = None,
     apply: Any = None,
@@ -183,6 +211,8 @@ def as_state_machine(
     initial_state: Any = None,
     state_type: Any = None,
     exceptions_are_results: bool = False,
+    next_timer: Any = None,
+    on_timer: Any = None,
 ) -> IStateMachine:
     """Return the state machine that the arguments of a store describe.
 
@@ -200,8 +230,15 @@ def as_state_machine(
         if IStateMachine.providedBy(machine):
             raise TypeError(f"{type(machine).__qualname__} is a state machine; it has an apply already")
         return FunctionStateMachine(
-            machine, apply, state_type=state_type, exceptions_are_results=exceptions_are_results
+            machine,
+            apply,
+            state_type=state_type,
+            exceptions_are_results=exceptions_are_results,
+            next_timer=next_timer,
+            on_timer=on_timer,
         )
+    if next_timer is not None or on_timer is not None:
+        raise TypeError("next_timer and on_timer belong to an initial state; a class implements IStateTimers instead")
     if state_type is not None or exceptions_are_results:
         raise TypeError("state_type and exceptions_are_results belong to an initial state and an apply function")
     return _verified(machine)
@@ -220,5 +257,10 @@ def _verified(machine: Any) -> IStateMachine:
         verifyObject(contract, machine)
     except Invalid as error:
         raise TypeError(f"{type(machine).__qualname__} does not keep {contract.__name__}: {error}") from error
+    if IStateTimers.providedBy(machine):
+        _check_timer_function("next_timer", getattr(machine, "next_timer", None))
+        _check_timer_function("on_timer", getattr(machine, "on_timer", None), "context")
+    elif hasattr(machine, "next_timer") and hasattr(machine, "on_timer"):
+        raise TypeError(f"timers of {type(machine).__qualname__} would never fire: add IStateTimers to @implementer")
     verified: IStateMachine = machine
     return verified

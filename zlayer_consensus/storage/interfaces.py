@@ -27,6 +27,7 @@ __all__ = [
     "IStateMachine",
     "IStateMachineFiles",
     "IStateMachineStore",
+    "IStateTimers",
     "Identity",
     "Manifest",
     "ScrubStep",
@@ -350,6 +351,35 @@ class IStateDigest(Interface):
 
         Called after every 64th entry. It should take microseconds, so update the digest in ``apply``. If it raises, or
         returns anything else, this node stops comparing, and goes on otherwise.
+        """
+
+
+class IStateTimers(Interface):
+    """Lets a state machine act at a cluster time, even if nobody proposes a command.
+
+    Optional, provided in addition to :class:`IStateMachine`. Timers are part of the state: the machine keeps its own
+    deadlines, and includes them in its snapshots. The leader appends a timer entry when the earliest one is due. Timers
+    are never early, and may be late, so ``apply`` can meet a deadline that has passed.
+    """
+
+    def next_timer() -> int | None:
+        """Return the cluster time of the earliest timer in ms, comparable to ``context.elapsed_ms``; None for no timer.
+
+        It must depend on the state alone, and not change it. Every replica calls it at each timer entry, and the leader
+        up to a hundred times a second while entries are applied, so it should take microseconds.
+        """
+
+    def on_timer(context: ApplyContext) -> Any:
+        """Execute the timers that are due by ``context.elapsed_ms``, and remove or postpone them.
+
+        Called at most once per timer entry, and only if ``next_timer`` is due by that entry. The rules of ``apply``
+        hold, except that nobody can be refused: every exception stops the node. A machine with files is not asked to
+        ``prepare`` first.
+
+        It may do only a part of a large job. As long as ``next_timer`` is still due, further entries follow, at least
+        10 ms apart.
+
+        :return: any value, for the node's subscribers. It is neither encoded nor copied.
         """
 
 

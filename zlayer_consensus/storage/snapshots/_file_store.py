@@ -53,6 +53,8 @@ class FileStateMachine(SnapshotStore):
     :param state_type: the state's type for conversion, for example ``dict[str, Job]``.
     :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises; see
         :class:`FunctionStateMachine`.
+    :param next_timer: ``next_timer(state)``, for an application with timers; see :class:`FunctionStateMachine`.
+    :param on_timer: ``on_timer(state, context)``, together with ``next_timer``.
     :param reactor: provides a thread for the store, unless ``executor`` is given.
     :param executor: runs the blocking calls, strictly in order. The caller has to stop it.
     :param file_system: the file system to use; by default, the real one.
@@ -88,6 +90,8 @@ class FileStateMachine(SnapshotStore):
         *,
         state_type: Any = ...,
         exceptions_are_results: bool = ...,
+        next_timer: Callable[[_S], int | None] | None = ...,
+        on_timer: Callable[[_S, ApplyContext], object] | None = ...,
         reactor: Any = ...,
         executor: IExecutor | None = ...,
         file_system: IFileSystem | None = ...,

@@ -39,6 +39,8 @@ class MemStateMachine(SnapshotStore):
     :param state_type: the state's type for conversion, for example ``dict[str, Job]``.
     :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises; see
         :class:`FunctionStateMachine`.
+    :param next_timer: ``next_timer(state)``, for an application with timers; see :class:`FunctionStateMachine`.
+    :param on_timer: ``on_timer(state, context)``, together with ``next_timer``.
     :param keep: number of snapshots to keep. Snapshots with open readers are kept in addition.
     :raises TypeError: if the arguments match neither form, or the machine has files of its own.
     """
@@ -54,6 +56,8 @@ class MemStateMachine(SnapshotStore):
         *,
         state_type: Any = ...,
         exceptions_are_results: bool = ...,
+        next_timer: Callable[[_S], int | None] | None = ...,
+        on_timer: Callable[[_S, ApplyContext], object] | None = ...,
         keep: int = ...,
     ) -> None: ...
 

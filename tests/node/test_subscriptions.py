@@ -1,0 +1,239 @@
+"""Subscribers get every change of a node's state in order, and callers can wait for a condition on the state."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from twisted.internet.defer import Deferred
+
+from zlayer_consensus import (
+    Change,
+    CommandApplied,
+    ConsensusNode,
+    DeadlineExceeded,
+    DomainError,
+    MemStateMachine,
+    NodeStopped,
+    SnapshotRestored,
+)
+
+from ..kits.node_cluster import NodeCluster, NodeTestCase, Pieces, parts
+
+
+def changes_at(node: ConsensusNode) -> list[Change]:
+    changes: list[Change] = []
+    node.on_state_change(changes.append)
+    return changes
+
+
+class ReactingTestCase(NodeTestCase):
+    settings = {"max_in_snapshot_log_to_keep": 0}  # noqa: RUF012
+
+    def overtake(self, node: ConsensusNode) -> int:
+        """Set ``n`` to 3 while a node is cut off, so that it needs a snapshot; return the snapshot's index."""
+        self.cluster.isolate(node)
+        self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 3))
+        self.cluster.result(self.lead.trigger("snapshot"))
+        self.cluster.run(1.0)
+        self.cluster.network.heal()
+        return self.lead.metrics().applied
+
+    def restart(self, node: ConsensusNode, before_start: Any) -> ConsensusNode:
+        """Restart a node with its snapshots; call a function with the new node before it starts."""
+        store, start = parts(node).store, ConsensusNode.start
+        assert isinstance(store, MemStateMachine)
+        self.cluster.stop(node.node_id)
+        patch = self.patch(ConsensusNode, "start", lambda new: (before_start(new), start(new))[1])
+        new = self.cluster.make(node.node_id, machine=store.reopened())
+        patch.restore()
+        return new
+
+
+class SubscriptionTests(ReactingTestCase):
+    def test_every_node_reports_commands_in_order(self) -> None:
+        seen = [changes_at(node) for node in self.cluster.nodes.values()]
+        first = self.lead.metrics().last.index + 1
+        self.cluster.result(self.follower.propose_many([["add", "n", 2], ["fail", "no"], ["add", "n", 3]]))
+        self.cluster.settle()
+        for changes in seen:
+            refused = changes[1]
+            assert isinstance(refused, CommandApplied) and isinstance(refused.error, DomainError)
+            self.assertEqual(refused.error.reason, "no")
+            expected = [
+                CommandApplied(first, ["add", "n", 2], 2),
+                CommandApplied(first + 1, ["fail", "no"], None, refused.error),
+                CommandApplied(first + 2, ["add", "n", 3], 5),
+            ]
+            self.assertEqual(changes, expected)
+
+    def test_entries_that_change_nothing_are_not_reported(self) -> None:
+        changes = changes_at(self.lead)
+        session = self.cluster.result(self.lead.register_session())
+        for _ in range(2):
+            self.cluster.result(self.lead.propose(["add", "n", 1], session=session, sequence=1))
+        self.cluster.result(self.lead.check_writes())
+        self.assertEqual(changes, [CommandApplied(session + 1, ["add", "n", 1], 1)])
+
+    def test_the_state_is_that_of_the_change_and_the_proposer_comes_later(self) -> None:
+        order: list[Any] = []
+
+        def read(change: Change) -> None:
+            self.assertEqual(self.lead.metrics().applied, change.index)
+            order.append(self.successResultOf(self.lead.read_state(dict, linearizable=False)))
+
+        self.lead.on_state_change(read)
+        for _ in range(2):
+            _ = self.lead.propose(["add", "n", 1]).addCallback(order.append)
+        self.cluster.until(lambda: len(order) == 4)
+        self.assertEqual(order, [{"n": 1}, 1, {"n": 2}, 2])
+
+    def test_a_snapshot_is_reported_between_the_changes(self) -> None:
+        node = self.follower
+        changes, states = changes_at(node), list[Any]()
+        node.on_state_change(lambda _: states.append(self.successResultOf(node.read_state(dict, linearizable=False))))
+        index = self.overtake(node)
+        after, _ = self.cluster.result(self.lead.propose_with_index(["add", "n", 1]))
+        self.cluster.settle()
+        self.assertEqual(changes, [SnapshotRestored(index), CommandApplied(after, ["add", "n", 1], 4)])
+        self.assertEqual(states, [{"n": 3}, {"n": 4}])
+
+    def test_a_subscriber_from_before_the_start_gets_everything(self) -> None:
+        node, changes = self.follower, list[Change]()
+        index, _ = self.cluster.result(self.lead.propose_with_index(["add", "n", 1]))
+        self.cluster.settle()
+        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(self.lead.propose(["add", "n", 1]))
+        self.cluster.settle()
+        self.restart(node, lambda new: new.on_state_change(changes.append))
+        self.cluster.settle()
+        self.assertEqual(changes, [SnapshotRestored(index), CommandApplied(index + 1, ["add", "n", 1], 2)])
+
+    def test_a_subscriber_may_propose(self) -> None:
+        def count_on(change: Any) -> None:
+            if change.result < 5:
+                _ = node.propose(["add", "n", 1])
+
+        for node in (self.lead, self.follower):
+            self.cluster.result(node.propose(["set", "n", 0]))
+            self.cluster.settle()
+            unsubscribe = node.on_state_change(count_on)
+            self.cluster.result(node.propose(["add", "n", 1]))
+            self.cluster.run(1.0)
+            self.assertEqual(self.cluster.states(), [{"n": 5}] * 3)
+            unsubscribe()
+
+    def test_a_subscriber_that_raises_is_shown_and_harms_nobody(self) -> None:
+        def faulty(change: Any) -> None:
+            if change.result % 2:
+                sys.exit("odd")
+
+        self.lead.on_state_change(faulty)
+        changes = changes_at(self.lead)
+        self.assertEqual(self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 6)), [1, 2, 3, 4, 5, 6])
+        self.assertEqual(len(changes), 6)
+        self.assertEqual(len(self.flushLoggedErrors(SystemExit)), 1, "once, and not for each entry")
+        self.assertEqual(self.lead.metrics().failing_tasks, {f"calling {faulty.__qualname__}": "SystemExit: odd"})
+        self.cluster.run(61.0, step=0.1)
+        self.assertEqual(self.lead.metrics().failing_tasks, {})
+
+    def test_nobody_is_called_after_unsubscribing(self) -> None:
+        changes: list[Change] = []
+        self.lead.on_state_change(lambda _: unsubscribe())
+        unsubscribe = self.lead.on_state_change(changes.append)
+        self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 2))
+        self.assertEqual(changes, [])
+
+    def test_a_subscriber_stops_the_node(self) -> None:
+        cluster = NodeCluster(self)
+        node = cluster.begin(1)
+        changes = changes_at(node)
+        node.on_state_change(lambda _: node.shutdown())
+        cluster.result(node.propose_many([["add", "n", 1]] * 3))
+        self.assertEqual((len(changes), cluster.result(node.when_stopped())), (1, None))
+
+    def test_a_subscriber_stops_the_node_during_its_start(self) -> None:
+        """The cluster's cleanup checks that no timer is left."""
+        self.cluster = NodeCluster(self)
+        node = self.cluster.begin(1)
+        self.cluster.result(node.trigger("snapshot"))
+        node = self.restart(node, lambda new: new.on_state_change(lambda _: new.shutdown()))
+        self.assertIsNone(self.cluster.result(node.when_stopped()))
+
+    def test_a_coroutine_function_is_refused(self) -> None:
+        async def never_awaited(_change: Change) -> None:
+            pass
+
+        self.assertRaises(TypeError, self.lead.on_state_change, never_awaited)
+
+
+class WaitTests(ReactingTestCase):
+    def test_it_fires_with_a_copy_of_the_true_value(self) -> None:
+        node = self.follower
+        waiting = node.wait_until(lambda state: state.get("jobs"))
+        self.cluster.result(self.lead.propose(["set", "jobs", []]))
+        self.cluster.settle()
+        self.assertNoResult(waiting)
+        self.cluster.result(self.lead.propose(["set", "jobs", ["sweep"]]))
+        self.cluster.result(waiting).clear()
+        self.assertEqual(self.successResultOf(node.wait_until(lambda state: state["jobs"])), ["sweep"])
+
+    def test_it_is_checked_only_when_entries_were_applied(self) -> None:
+        self.cluster.settle()
+        calls: list[object] = []
+        waiting = self.lead.wait_until(calls.append, timeout=5.0)
+        self.cluster.error(waiting, DeadlineExceeded)
+        self.cluster.result(self.lead.propose(["add", "n", 1]))
+        self.assertEqual(len(calls), 1)
+
+    def test_a_snapshot_ends_it(self) -> None:
+        waiting = self.follower.wait_until(lambda state: state.get("n"))
+        self.overtake(self.follower)
+        self.assertEqual(self.cluster.result(waiting), 3)
+
+    def test_it_never_sees_a_state_that_is_being_replaced(self) -> None:
+        gate: Deferred[None] = Deferred()
+
+        class InPlace(Pieces):
+            restores_in_place = True
+
+            async def restore(self, chunks: Any) -> None:
+                self.state = {"n": "incomplete"}
+                await gate
+                await super().restore(chunks)
+
+        self.cluster = NodeCluster(self, **self.settings)
+        self.cluster.make_machine = lambda: MemStateMachine(InPlace())
+        self.lead = self.cluster.begin(1, 2, 3)
+        node = self.follower
+        self.overtake(node)
+        self.cluster.until(lambda: node.metrics().replacing)
+        waiting = node.wait_until(lambda machine: machine.state.get("n"))
+        gate.callback(None)
+        self.assertEqual(self.cluster.result(waiting), 3)
+
+    def test_before_the_start(self) -> None:
+        waits: list[Deferred[Any]] = []
+        self.cluster.result(self.lead.propose(["add", "n", 1]))
+        self.cluster.settle()
+        self.cluster.result(self.follower.trigger("snapshot"))
+        self.restart(self.follower, lambda new: waits.append(new.wait_until(lambda state: state["n"])))
+        self.assertEqual(self.successResultOf(waits[0]), 1)
+
+    def test_mistakes_fail_only_the_wait(self) -> None:
+        cluster = NodeCluster(self)
+        cluster.make_machine = lambda: MemStateMachine(Pieces())
+        node = cluster.begin(1)
+        raises = node.wait_until(lambda machine: machine.state and machine.state["other"])
+        waits = node.wait_until(lambda machine: machine.state and Deferred())
+        self.assertEqual(cluster.result(node.propose(["add", "n", 1])), 1)
+        self.failureResultOf(raises, KeyError)
+        self.failureResultOf(waits, TypeError)
+        self.failureResultOf(node.wait_until(bool, timeout=-1), ValueError)
+
+    def test_it_ends_with_the_node(self) -> None:
+        node = self.follower
+        waiting = node.wait_until(bool)
+        self.cluster.stop(node.node_id)
+        self.failureResultOf(waiting, NodeStopped)
+        self.failureResultOf(node.wait_until(lambda _: True), NodeStopped)

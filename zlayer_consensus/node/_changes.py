@@ -1,0 +1,53 @@
+"""The changes of a node's state, as its subscribers get them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Generic, TypeAlias
+
+from ..errors import DomainError
+from ..types import Request, Response
+
+__all__ = ["Change", "CommandApplied", "SnapshotRestored", "TimerFired"]
+
+
+# These are not frozen, because a frozen dataclass takes three times as long to create.
+@dataclass(slots=True)
+class CommandApplied(Generic[Request, Response]):
+    """``apply`` was called with a command.
+
+    :param index: the index of the command's entry in the log.
+    :param command: the object that ``apply`` received.
+    :param result: the object that ``apply`` returned; None if it refused the command.
+    :param error: the error with which ``apply`` refused the command, or None.
+    """
+
+    index: int
+    command: Request
+    result: Response | None
+    error: DomainError | None = None
+
+
+@dataclass(slots=True)
+class TimerFired:
+    """``on_timer`` was called.
+
+    :param index: the index of the timer entry in the log.
+    :param result: the object that ``on_timer`` returned.
+    """
+
+    index: int
+    result: Any
+
+
+@dataclass(slots=True)
+class SnapshotRestored:
+    """A snapshot has replaced the state. The changes that led to it are not reported, so read the state again.
+
+    :param index: the index of the last entry that the snapshot includes.
+    """
+
+    index: int
+
+
+Change: TypeAlias = CommandApplied[Request, Response] | TimerFired | SnapshotRestored
