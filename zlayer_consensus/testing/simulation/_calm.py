@@ -14,6 +14,9 @@ all by the slowest clock.
 
 The quorum is not at rest while messages from the first phase may still arrive: a leader may have asked a node to take
 over, and given the transfer up long ago.
+
+A cluster whose timers repeat would never be at rest. So leaders append no timer entries in this phase, except while it
+is checked that the next timer fires.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from twisted.python.failure import Failure
 from ...errors import ConsensusError, NotLeader, Overloaded
 from ...node import ConsensusNode, Metrics
 from ...raft import NO_LOG, Role
+from ...storage import IStateTimers
 from .._memory_network import MemoryNetwork
 from ._checker import Checker
 from ._cluster import Cluster
@@ -37,12 +41,15 @@ from ._evidence import quorum
 from ._host import LATENESS, Host, Process
 from ._quorums import Quorums
 from ._traffic import Traffic
+from ._working_time import WorkingTime
 from ._workload import Workload
 
 __all__ = ["Calm"]
 
 _ELECTIONS = 20
 _ENTRY_BYTES = 100
+_NEVER_MS = 10**12
+"""A timer that is further away than this, about 30 years, is not waited for."""
 
 
 def _ask(call: Callable[[ConsensusNode, float], Deferred[Any]], node: ConsensusNode, limit: float, to: Any) -> None:
@@ -65,6 +72,7 @@ class Calm:
         quorums: Quorums,
         checker: Checker,
         workload: Workload,
+        working: WorkingTime,
     ) -> None:
         self._context = context
         self._timeline = context.timeline
@@ -75,6 +83,7 @@ class Calm:
         self._quorums = quorums
         self._checker = checker
         self._workload = workload
+        self._working = working
         self._random = Random(f"{context.plan.seed} calm")
         self._slow = 1.0 / (1.0 - max(0.05, context.knobs.drift))
         self._latest = 0.0
@@ -134,6 +143,7 @@ class Calm:
     def _begin(self) -> None:
         """Heal the quorum, and break the rest for ever."""
         self._context.begin_calm()
+        self._context.timers_held = True
         self._traffic.disarm()
         link = self._network.default
         link.loss = link.duplicate = link.reply_loss = link.straggle = 0.0
@@ -241,7 +251,39 @@ class Calm:
             text = f"node {leader[0]} led term {leader[1]}, and without need {self._leader()} does"
             raise self._checker.violated("liveness", text)
         else:
+            self._await_timer()
             self._operate(end)
+
+    def _await_timer(self) -> None:
+        """Check that the application's next timer fires at every node, although nobody proposes anything.
+
+        :raises Violation: ``liveness``.
+        """
+        timeline, leader_id = self._timeline, self._leader()[0]
+        leader = next(p for p in self._processes() if p.host.node_id == leader_id)
+        if not IStateTimers.providedBy(leader.machine) or leader.inside.core is None:
+            return
+        due_ms, now_ms = leader.machine.inner.next_timer(), leader.inside.core.elapsed_ms
+        if due_ms is None or due_ms - now_ms > _NEVER_MS:
+            return
+        skipped = max(0.0, (due_ms - now_ms) / 1000 - 1)
+        self._working.skip(skipped)
+        leader.inside.age(skipped)
+        self._context.timers_held = False
+        leader.clock.enter(leader.inside.check_timers)
+
+        def waiting() -> list[int]:
+            members = {m.node_id for m in self._metrics()}
+            machines = {p.host.node_id: p.machine.inner for p in self._processes()}
+            timers = {node_id: machines[node_id].next_timer() for node_id in sorted(members)}
+            return [node_id for node_id, next_ms in timers.items() if next_ms is not None and next_ms <= due_ms]
+
+        limit = self._limit()
+        if not timeline.run(timeline.now + limit, lambda: not waiting(), self._config.election_timeout_max / 4):
+            text = f"the timer at {due_ms} ms is still due at nodes {waiting()} after {limit:.3f} s"
+            raise self._checker.violated("liveness", f"{text}: it has not fired, or on_timer has not removed it")
+        self._context.timers_held = True
+        self._context.count("calm: a timer")
 
     def _operate(self, end: float) -> None:
         """Check that administrators can transfer the leadership and change the members, and that clients are served.

@@ -14,7 +14,7 @@ from ...errors import DomainError
 from ...storage import ApplyContext, IStateDigest, IStateMachine, IStateMachineFiles, StateFile
 from ...types import RaftTypes
 from .._machine_contracts import restore_snapshot
-from ._with_files import ForwardsFiles, forward_levels
+from ._with_files import ForwardsFiles, forward_levels, forward_timers
 
 __all__ = ["ApplyBroken", "ChainMachine", "ChainTypes", "chained"]
 
@@ -50,14 +50,14 @@ class ChainMachine:
 
     :param inner: the application.
     :param types: the application's types; the hash covers the encoded requests and responses.
-    :param probe: called with ``(index, count, digest, restored)`` after each command and each restored snapshot.
+    :param probe: called with ``(index, count, digest, restored)`` after each command, timer and restored snapshot.
     """
 
     digest_kind = "chain"
     """See :class:`~zlayer_consensus.storage.IStateDigest`."""
 
     def __init__(self, inner: IStateMachine, types: RaftTypes, probe: Callable[[int, int, int, bool], object]) -> None:
-        self.inner = inner
+        self.inner: Any = inner
         self.index, self.count, self.digest = _NOTHING
         self.will_raise = self.has_raised = False
         """Whether the next ``apply`` raises, and whether one has."""
@@ -65,6 +65,7 @@ class ChainMachine:
         self._probe = probe
         self.restores_in_place = getattr(inner, "restores_in_place", False)
         forward_levels(self, inner)
+        forward_timers(self, inner, self._on_timer)
 
     def apply(self, command: Any, context: ApplyContext) -> list[Any]:
         """See :meth:`~zlayer_consensus.storage.IStateMachine.apply`."""
@@ -80,6 +81,12 @@ class ChainMachine:
             raise
         self._step(context.index, zlib.crc32(self._types.encode_response(result), digest))
         return [context.index, result]
+
+    def _on_timer(self, context: ApplyContext) -> Any:
+        result = self.inner.on_timer(context)
+        times = _CONTEXT.pack(context.index, context.time_ms, context.elapsed_ms)
+        self._step(context.index, zlib.crc32(times, self.digest))
+        return result
 
     def _step(self, index: int, digest: int) -> None:
         self.index, self.count, self.digest = index, self.count + 1, digest

@@ -35,6 +35,8 @@ class Context:
         """How many faults hit a process, a disk, a clock or a link."""
         self.calm = False
         """Whether the second phase has begun: no further faults, and no new operations of clients."""
+        self.timers_held = False
+        """Whether leaders are kept from appending timer entries."""
         self._recorder = recorder
         self._error: BaseException | None = None
 

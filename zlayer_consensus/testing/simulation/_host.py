@@ -15,7 +15,7 @@ from ...errors import VersionTooOld
 from ...kv._machine import KeyValueMachineBase
 from ...node import ConsensusNode, InitialMember, PieceSizes
 from ...node._upgrades import levels_of
-from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor
+from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor, IStateTimers
 from .._memory_network import MemoryNetwork
 from .._simfs import Interrupted, Keep, SimulatedFileSystem
 from ._application import Application
@@ -397,7 +397,15 @@ class Process:
         self.machine = chained(ledger.watched(machine, host.node_id), application.types, self._applied)
         self.node = self._make(ChainTypes(application.types))
         self.inside = Inside(self.node)
+        if IStateTimers.providedBy(self.machine):
+            self.machine.next_timer = self._next_timer  # type: ignore[method-assign]  # an attribute of the instance
         application.attach(machine, self.node)
+
+    def _next_timer(self) -> int | None:
+        """Return the next timer. While timers are held, hide it from the leader, but never from an entry."""
+        held = self._context.timers_held and not self.inside.applying
+        due_ms: int | None = None if held else self.machine.inner.next_timer()
+        return due_ms
 
     def _executor(self) -> IExecutor:
         if self._context.knobs.inline_disk:

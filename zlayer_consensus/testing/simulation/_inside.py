@@ -10,7 +10,7 @@ __all__ = ["Inside"]
 
 
 class Inside:
-    """A view of a running node. Only :meth:`age` changes it.
+    """A view of a running node. Only :meth:`age` and :meth:`check_timers` change it.
 
     :param node: the node to look into.
     """
@@ -32,6 +32,11 @@ class Inside:
     def applied(self) -> int:
         """The index of the last entry that the state machine has applied."""
         return 0 if self._node._parts is None else self._node._parts.applied.index
+
+    @property
+    def applying(self) -> bool:
+        """Whether the node is calling the state machine for an entry."""
+        return self._node._parts is not None and self._node._parts.applied.applying
 
     @property
     def installing(self) -> bool:
@@ -58,6 +63,11 @@ class Inside:
         """Let a leader count so many more seconds of cluster time, as if it had been idle for that long."""
         if self.core is not None and self.core._s.leader is not None:
             self.core._s.leader.counted += seconds
+
+    def check_timers(self) -> None:
+        """Let a leader ask its machine for the next timer, as it does after an entry."""
+        if self._node._parts is not None and self._node._parts.timers is not None:
+            self._node._parts.timers.update()
 
     def newest_snapshot(self) -> Manifest | None:
         """Return the manifest of the newest snapshot, if there is one."""

@@ -18,6 +18,7 @@ from ...storage import (
     ApplyContext,
     IStateMachine,
     IStateMachineFiles,
+    IStateTimers,
     IVersionedCommands,
     StateFile,
 )
@@ -26,7 +27,7 @@ from .._simfs import SimulatedFileSystem
 from ._actions import Propose, ask
 from ._application import Application
 from ._checker import Checker
-from ._with_files import ForwardsFiles, forward_levels
+from ._with_files import ForwardsFiles, forward_levels, forward_timers
 
 __all__ = ["Executed", "Ledger", "WatchedMachine"]
 
@@ -60,6 +61,10 @@ class Ledger:
     def __init__(self, application: Application, checker: Checker) -> None:
         self.entries: dict[int, Executed] = {}
         """By index."""
+        self.timers: dict[int, ApplyContext] = {}
+        """The entries at which a replica has called ``on_timer``, by index."""
+        self._next_timers: dict[int, tuple[int | None, int]] = {}
+        """By the index of a command or a timer: ``next_timer`` after it, and the first node that got there."""
         self.highest = 0
         """The highest index that any client was told of."""
         self.reads: list[tuple[int, Any, Any]] = []
@@ -96,6 +101,26 @@ class Ledger:
                 f"{self.show_outcome(outcome)}, node {known.node_id} had {self.show_outcome(known.outcome)}"
             )
             raise self._checker.violated("determinism", text)
+
+    def timer_fires(self, machine: WatchedMachine, context: ApplyContext) -> None:
+        """A replica is about to call ``on_timer``. The checks of the cluster time relate its context to real time."""
+        self._check_due(machine.inner, context, f"node {machine.node_id}", "timers")
+        self.timers[context.index] = context
+
+    def _check_due(self, machine: Any, context: ApplyContext, who: str, invariant: str) -> None:
+        due_ms = machine.next_timer()
+        if due_ms is None or due_ms > context.elapsed_ms:
+            text = f"timers fire at entry {context.index} at {context.elapsed_ms} ms, but the next timer of {who}"
+            raise self._checker.violated(invariant, f"{text} is {due_ms}")
+
+    def changed(self, machine: WatchedMachine, index: int) -> None:
+        """A replica has applied a command or a timer. Check that it has the same next timer as the others."""
+        if IStateTimers.providedBy(machine):
+            due_ms = machine.next_timer()
+            known, node_id = self._next_timers.setdefault(index, (due_ms, machine.node_id))
+            if due_ms != known:
+                text = f"after entry {index}, node {machine.node_id}{machine.restored} has the next timer {due_ms}"
+                raise self._checker.violated("determinism", f"{text}, node {node_id} had {known}")
 
     def understood(self, machine: WatchedMachine, command: Any, raw: bytes, index: int) -> None:
         """Check that a replica knows a command that it is about to apply, and that the cluster works at its level."""
@@ -232,16 +257,19 @@ class Ledger:
             last[process] = index, name
 
     def _replay(self) -> None:
-        """Apply all commands to a single machine, and compare all results and reads."""
+        """Apply all commands and timers to a single machine, and compare all results and reads."""
         files = SimulatedFileSystem()
-        machine = self._application.replica(files, "/one")
+        machine: Any = self._application.replica(files, "/one")
         reads = sorted(self.reads, key=lambda read: read[0])
         position = 0
-        for index in (*sorted(self.entries), None):
+        for index in (*sorted({*self.entries, *self.timers}), None):
             while position < len(reads) and (index is None or reads[position][0] < index):
                 self._compare_read(machine, *reads[position])
                 position += 1
-            if index is not None:
+            if index in self.timers:
+                self._check_due(machine, self.timers[index], "a new machine", "determinism")
+                machine.on_timer(self.timers[index])
+            elif index is not None:
                 entry = self.entries[index]
                 outcome = self._apply(machine, entry.raw, entry.context)
                 if outcome != entry.outcome:
@@ -313,17 +341,19 @@ class Ledger:
 
     def _further(self) -> Iterator[tuple[bytes, ApplyContext]]:
         """Yield commands that could come next, with their contexts."""
-        last = max(self.entries, default=0)
-        context = self.entries[last].context if last else ApplyContext(0, 0, 0)
+        contexts = [*(entry.context for entry in self.entries.values()), *self.timers.values()]
+        context = max(contexts, default=ApplyContext(0, 0, 0))
+        last = context.index
         random, actions = Random("round trip"), self._application.actions(2)
         for index in range(last + 1, last + 1 + _ROUND_TRIP):
             action = actions(random, 1)
             if isinstance(action, Propose):
                 yield self._types.encode_request(action.request), context._replace(index=index)
 
-    def _read(self, machine: IStateMachine) -> Any:
+    def _read(self, machine: Any) -> Any:
         read = self._application.read
-        return None if read is None else _seen(read, machine)
+        seen = None if read is None else _seen(read, machine)
+        return {"read": seen, "next_timer": machine.next_timer()} if IStateTimers.providedBy(machine) else seen
 
     def _compare_restored(self, expected: Any, found: Any, where: str) -> None:
         if _differ(expected, found):
@@ -348,6 +378,7 @@ class WatchedMachine:
         self._encode = ledger._types.encode_request
         self.restores_in_place = getattr(inner, "restores_in_place", False)
         forward_levels(self, inner)
+        forward_timers(self, inner, self._on_timer)
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
         """See :meth:`~zlayer_consensus.storage.IStateMachine.apply`."""
@@ -359,6 +390,14 @@ class WatchedMachine:
             self._ledger.executed(self, raw, context, self._ledger.outcome(error))
             raise
         self._ledger.executed(self, raw, context, self._ledger.outcome(result))
+        self._ledger.changed(self, context.index)
+        return result
+
+    def _on_timer(self, context: ApplyContext) -> Any:
+        self._ledger.timer_fires(self, context)
+        inner: Any = self.inner
+        result = inner.on_timer(context)
+        self._ledger.changed(self, context.index)
         return result
 
     def snapshot(self) -> Iterator[bytes]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
@@ -12,9 +12,9 @@ from twisted.internet.task import Clock
 from zope.interface import alsoProvides
 
 from ...errors import ConsensusError
-from ...storage import IExecutor, IFileSystem, InlineExecutor, IVersionedCommands, StateFile
+from ...storage import ApplyContext, IExecutor, IFileSystem, InlineExecutor, IStateTimers, IVersionedCommands, StateFile
 
-__all__ = ["Disk", "ForwardsFiles", "forward_levels"]
+__all__ = ["Disk", "ForwardsFiles", "forward_levels", "forward_timers"]
 
 
 @attrs.frozen(kw_only=True)
@@ -55,6 +55,13 @@ def forward_levels(wrapper: Any, inner: Any) -> None:
     if IVersionedCommands.providedBy(inner):
         wrapper.feature_level, wrapper.command_level = inner.feature_level, inner.command_level
         alsoProvides(wrapper, IVersionedCommands)
+
+
+def forward_timers(wrapper: Any, inner: Any, on_timer: Callable[[ApplyContext], object]) -> None:
+    """Let a wrapper provide :class:`~zlayer_consensus.storage.IStateTimers` if its inner machine does."""
+    if IStateTimers.providedBy(inner):
+        wrapper.next_timer, wrapper.on_timer = inner.next_timer, on_timer
+        alsoProvides(wrapper, IStateTimers)
 
 
 class ForwardsFiles:

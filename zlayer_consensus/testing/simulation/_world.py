@@ -88,7 +88,7 @@ class World:
         strangers = StrangerFaults(context, cluster, network, checker)
         around = ApplicationFaults(context, cluster, application, workload, working)
         self.faults = Faults(processes, links, disks, copies, members, changes, strangers, around)
-        self._calm = Calm(context, cluster, network, traffic, quorums, checker, workload)
+        self._calm = Calm(context, cluster, network, traffic, quorums, checker, workload, working)
 
         timeline.after = self._after
         checker.on_configuration = changes.configured
@@ -100,6 +100,7 @@ class World:
         self.context = context
         self.checker = checker
         self.workload = workload
+        self._ledger = ledger
         self._quorums = quorums
         self._working = working
         self._network = network
@@ -177,6 +178,8 @@ class World:
         counts["feature levels raised"] += checker.raised
         counts["snapshot taken"] += max(0, checker.snapshots - checker.received)
         counts["snapshot received"] += checker.received
+        if self._ledger.timers:
+            counts["timer fired"] += len(self._ledger.timers)
         self.recorder.cover(checker.committed, sorted(counts.items()))
         for host in self._cluster.hosts.values():
             machine = host.process.machine.digest if host.process is not None else None
