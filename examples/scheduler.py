@@ -51,6 +51,20 @@ class Cluster:
         if self.containers[name].stopping:
             del self.containers[name]
 
+    def next_expiry(self):
+        return min(self.leases.values(), default=None)
+
+    def expire(self, _context):
+        del self.leases[silent := min(self.leases, key=self.leases.get)]
+        for name in [name for name, each in self.containers.items() if each.machine == silent]:
+            self.release(name)
+
+    def placement(self):
+        """Return a container that waits and the machine that runs the fewest, if there are both."""
+        machines = [each.machine for each in self.containers.values()]
+        waiting = [name for name, each in self.containers.items() if not each.machine]
+        return waiting and self.leases and [waiting[0], min(self.leases, key=machines.count)]
+
 
 def change(cluster, command, context):
     containers, leases = cluster.containers, cluster.leases
@@ -71,29 +85,14 @@ def change(cluster, command, context):
                 cluster.release(name)
             mine = [each for each in containers.values() if each.machine == machine and not each.stopping]
             return {each.token: each.command for each in mine}
-        case ["survey"]:
-            silent = [machine for machine, until in leases.items() if until <= context.elapsed_ms]
-            for machine in silent:
-                del leases[machine]
-            for name, each in list(containers.items()):
-                if each.machine in silent:
-                    cluster.release(name)
-            machines = [each.machine for each in containers.values()]
-            waiting = [name for name, each in containers.items() if not each.machine]
-            return silent, waiting, {machine: machines.count(machine) for machine in leases}
         case ["assign", name, machine] if name in containers and not containers[name].machine and machine in leases:
             containers[name].machine, containers[name].token = machine, context.index
 
 
-async def assign(node):
+async def assign(node, leadership):
     """Find a machine for each container that has none."""
-    silent, waiting, load = await node.propose(["survey"], forward=False, timeout=3)
-    for machine in silent:
-        log.warn("machine {machine} is silent: its containers go to others", machine=machine)
-    for name in waiting if load else []:
-        machine = min(load, key=load.get)
-        load[machine] += 1
-        await node.propose(["assign", name, machine], forward=False, timeout=3)
+    while True:
+        await leadership.propose(["assign", *await node.wait_until(Cluster.placement)])
 
 
 async def work(node, machine, guards):
@@ -120,8 +119,6 @@ async def main(node):
     while True:
         try:
             await work(node, machine, guards)
-            if node.is_leader:
-                await assign(node)
         except zc.ConsensusError as error:
             log.warn("trying again: {error}", error=error)
         await deferLater(reactor, 1)
@@ -143,7 +140,8 @@ def pages(node):
     return app.resource()
 
 
+timers = {"next_timer": Cluster.next_expiry, "on_timer": Cluster.expire}
+application = zc.Application(Cluster(), change, resource=pages, main=main, while_leader=assign, **timers)
 if __name__ == "__main__":
     members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-    application = zc.Application(Cluster(), change, resource=pages, main=main)
     zc.run(int(sys.argv[1]), members, f"scheduler{sys.argv[1]}", application)

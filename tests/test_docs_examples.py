@@ -17,11 +17,12 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientTestCase
 from zlayer_consensus.errors import ConversionError, DomainError
-from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
+from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, MemStateMachine
 from zlayer_consensus.testing import restore_snapshot
 from zlayer_consensus.testing.simulation import Application, simulate
 
 from . import DOCS
+from .kits.node_cluster import NodeCluster
 
 EXAMPLES = DOCS / "examples"
 
@@ -71,27 +72,51 @@ class SimulationTests(SynchronousTestCase):
 
 class LeasesTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.take = runpy.run_path(str(EXAMPLES / "leases.py"))["take"]
+        self.leases = runpy.run_path(str(EXAMPLES / "leases.py"))["leases"]
 
     def test_a_lock_ends_by_the_time_that_passed_in_the_cluster(self) -> None:
-        machine = FunctionStateMachine({}, self.take)
+        cluster = NodeCluster(self)
+        cluster.make_machine = lambda: MemStateMachine(self.leases.make_machine())
+        node = cluster.begin(1, 2, 3)
 
-        def take(index: int, elapsed_ms: int, owner: str) -> object:
-            return machine.apply(["door", owner, 100], ApplyContext(index, 0, elapsed_ms))
+        def take(owner: str) -> Any:
+            return cluster.result(node.propose(["door", owner, 1000]))
 
-        self.assertEqual(take(1, 1000, "anna"), ["anna", 1])
-        self.assertEqual(take(2, 1099, "bert"), ["anna", 1])
-        self.assertEqual(take(3, 1099, "anna"), ["anna", 1], "it is renewed")
-        self.assertEqual(take(4, 1198, "bert"), ["anna", 1])
-        self.assertEqual(take(5, 1199, "bert"), ["bert", 5])
+        first = take("anna")
+        for _ in range(2):
+            cluster.run(0.9)
+            self.assertEqual(take("bert"), first)
+            self.assertEqual(take("anna"), first, "it is renewed")
+        cluster.run(1.2)
+        self.assertEqual(cluster.states(), [{}] * 3)
+        owner, token = take("bert")
+        self.assertEqual((owner, token > first[1]), ("bert", True))
 
     def test_it_passes_the_simulator(self) -> None:
         application = Application(
-            lambda: FunctionStateMachine({}, self.take),
+            self.leases.make_machine,
             commands=lambda random, client: [random.choice("abc"), client, 1000],
             read=lambda machine: len(machine.state),
         )
         self.assertGreater(simulate(application, seeds=range(10)).verdicts["passed"], 6)
+
+
+class RemindersTests(SynchronousTestCase):
+    def test_a_reminder_outlives_its_leader(self) -> None:
+        reminders = runpy.run_path(str(EXAMPLES / "reminders.py"))["reminders"]
+        cluster = NodeCluster(self)
+        cluster.make_machine = lambda: MemStateMachine(reminders.make_machine())
+        lead = cluster.begin(1, 2, 3)
+        for node in cluster.nodes.values():
+            node.while_leader(reminders.while_leader)
+            reminders.main(node)
+        with contextlib.redirect_stdout(io.StringIO()) as printed:
+            number, _ = cluster.result(lead.propose_with_index(["remind", "tea", 5000]))
+            cluster.crash(lead.node_id)
+            cluster.run(20.0)
+        sent = f"sending reminder {number} in term {cluster.leader().metrics().term}: tea"
+        self.assertEqual(sorted(printed.getvalue().splitlines()), ["due: tea", "due: tea", sent])
+        self.assertEqual(cluster.states(), [{"waiting": [], "outbox": {}}] * 2)
 
 
 class JobsTests(SynchronousTestCase):

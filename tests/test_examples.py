@@ -152,6 +152,7 @@ class Machine:
         program = load("scheduler")
         clock = SimpleNamespace(clock_gettime=lambda _: cluster.clock.seconds(), CLOCK_BOOTTIME=None)
         program.reactor, program.time = self, clock
+        node.while_leader(program.application.while_leader)
         self._main = Deferred.fromCoroutine(program.main(node))
         _ = self._main.addErrback(lambda _: None)
 
@@ -174,7 +175,7 @@ class SchedulerTests(SynchronousTestCase):
     def setUp(self) -> None:
         program = load("scheduler")
         self.cluster = NodeCluster(self)
-        self.cluster.make_machine = lambda: MemStateMachine(program.Cluster(), program.change)
+        self.cluster.make_machine = lambda: MemStateMachine(program.application.make_machine())
         self.machines: dict[int, Machine] = {}
         self.past: list[Machine] = []
         self.cluster.begin(1, 2, 3)
@@ -210,6 +211,7 @@ class SchedulerTests(SynchronousTestCase):
 
     def test_a_fail_over_moves_what_the_leader_ran_and_nothing_else(self) -> None:
         names = [f"c{n}" for n in range(6)]
+        self.cluster.result(self.cluster.leader().wait_until(lambda cluster: len(cluster.leases) == 3))
         for name in names:
             self.order("run", name, [name])
         self.cluster.until(lambda: self.running() == names)
