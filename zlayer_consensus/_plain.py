@@ -28,6 +28,7 @@ __all__ = [
     "INT_MIN",
     "LONG",
     "MAPPINGS",
+    "MARKERS",
     "MAX_DEPTH",
     "SCALARS",
     "PlainCodec",
@@ -36,6 +37,7 @@ __all__ = [
     "TooLarge",
     "Walk",
     "Write",
+    "dumps",
     "has_text_keys",
     "make_container",
     "open_container",
@@ -65,9 +67,9 @@ _ANY_MARKER = b"\xa1\x41"
 _MICROSECOND = dt.timedelta(microseconds=1)
 _SHOWN = 60
 _TEXT = frozenset((str,))
-_MARKERS: dict[type, bytes] = {tuple: b"t", set: b"s", frozenset: b"z", dict: b"d", Counter: b"c", deque: b"q"}
-_MARKED = {marker: kind for kind, marker in _MARKERS.items()}
-CONTAINERS = frozenset((list, *_MARKERS))
+MARKERS: dict[type, bytes] = {tuple: b"t", set: b"s", frozenset: b"z", dict: b"d", Counter: b"c", deque: b"q"}
+_MARKED = {marker: kind for kind, marker in MARKERS.items()}
+CONTAINERS = frozenset((list, *MARKERS))
 MAPPINGS = (dict, Counter)
 
 
@@ -225,6 +227,11 @@ def wrap(value: Any, depth: int, walk: Walk) -> Any:
     )
 
 
+def dumps(wire: Any) -> bytes:
+    """Encode wire form, with the keys of each map in their order. Members of sets are sorted by this."""
+    return _cbor.dumps(wire, canonical=False)
+
+
 def _encodable(text: str) -> str:
     try:
         text.encode()
@@ -241,7 +248,7 @@ def wrap_container(value: Any, depth: int, walk: Walk, write_key: Write, write_i
         walk.mutable.append(id(value))
     if kind is dict or kind is Counter:
         if kind is Counter or not has_text_keys(value):
-            return {_MARKERS[kind]: wrap_pairs(value.items(), depth, walk, write_key, write_item)}
+            return {MARKERS[kind]: wrap_pairs(value.items(), depth, walk, write_key, write_item)}
         wrapped = {}
         key = ""
         depth += 1
@@ -257,11 +264,11 @@ def wrap_container(value: Any, depth: int, walk: Walk, write_key: Write, write_i
         return wrapped
     if kind is set or kind is frozenset:
         # Sorted, so that equal sets have equal encodings on every replica (J-92).
-        return {_MARKERS[kind]: sorted([write_item(item, depth + 1, walk) for item in value], key=_cbor.dumps)}
+        return {MARKERS[kind]: sorted([write_item(item, depth + 1, walk) for item in value], key=dumps)}
     items = wrap_items(value, depth, walk, write_item)
     if kind is list:
         return items
-    return {_MARKERS[kind]: [value.maxlen, *items] if kind is deque else items}
+    return {MARKERS[kind]: [value.maxlen, *items] if kind is deque else items}
 
 
 def has_text_keys(mapping: dict[Any, Any]) -> bool:

@@ -1,7 +1,7 @@
 """``python -m tests.bench [PART ...]``: measure clusters of real nodes on this machine; ``make bench`` does it.
 
-The parts are requests of clients; proposals in the process of the leader; clusters of three, five and seven nodes;
-numbers of keys and of entries; idle nodes; and kills of the leader. Finally, it shows which goals are met.
+The parts are requests of clients; proposals in the process of the leader; declared types; clusters of three, five and
+seven nodes; numbers of keys and of entries; idle nodes; and kills of the leader. Finally, it shows which goals are met.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from ._propose import measure_proposals, missing_pysyncobj
 from ._report import GOALS, TABLES, Column, cells, save
 from ._requests import CONNECTIONS, KINDS, PLACES, cases, measure_requests
 from ._sizes import measure_entries, measure_keys, measure_nodes
+from ._types import measure_types
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -85,6 +86,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
                 yield from measure_requests(clusters, wanted, options.rounds, seconds)
         case "proposals":
             yield from measure_proposals(home, options.rounds, seconds, options.against)
+        case "types":
+            yield from measure_types(home, 10_000 if quick else 100_000, options.rounds, seconds)
         case "nodes":
             yield from measure_nodes(home, [3] if quick else [3, 5, 7], options.rounds, seconds)
         case "keys":

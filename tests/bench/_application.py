@@ -1,8 +1,10 @@
-"""The application whose commands are proposed in the process of its node, as a program does that embeds one."""
+"""The applications whose commands are proposed in the process of their node, as a program does that embeds one."""
 
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from twisted.web.iweb import IRequest
@@ -14,30 +16,84 @@ from zlayer_consensus import Application, declare_raft_types
 
 from ._outstanding import COMMAND, Outstanding
 
-__all__ = ["application"]
+__all__ = ["application", "limiter"]
 
 
 class _Run(Resource):
-    """POST ``[outstanding, seconds]`` proposes for this time, and answers with the summary."""
+    """POST ``[outstanding, seconds]`` proposes for this time, and answers with the summary.
+
+    POST ``[number]`` proposes that number as a ``Fill``.
+    """
 
     isLeaf = True
 
-    def __init__(self, node: Any) -> None:
+    def __init__(self, command: Any, node: Any) -> None:
         super().__init__()
+        self._command = command
         self._node = node
 
     def render_POST(self, request: IRequest) -> int:
-        count, seconds = json.load(request.content)
+        count, *seconds = json.load(request.content)
 
         def answer(summary: dict[str, float]) -> None:
             request.write(json.dumps(summary).encode())
             request.finish()
 
+        if not seconds:
+            self._node.propose(Fill(count)).addCallback(lambda _: answer({"count": count}))
+            return NOT_DONE_YET
         # A command that fails is never followed by another one, so the run does not end, and the caller notices.
         Outstanding(
-            lambda applied: self._node.propose(COMMAND).addCallback(lambda _: applied()), count, seconds, answer
+            lambda applied: self._node.propose(self._command).addCallback(lambda _: applied()),
+            count,
+            seconds[0],
+            answer,
         )
         return NOT_DONE_YET
 
 
-application = Application(Total, types=declare_raft_types(bytes, int), resource=_Run)
+@dataclass(frozen=True)
+class Hit:
+    key: str
+    cost: int = 1
+
+
+@dataclass(frozen=True)
+class Fill:
+    """Adds so many buckets."""
+
+    count: int
+
+
+@dataclass(frozen=True)
+class Verdict:
+    allowed: bool
+    left: float
+
+
+@dataclass
+class Bucket:
+    tokens: float
+    updated: int
+    hits: int = 0
+
+
+@dataclass
+class Limiter:
+    buckets: dict[str, Bucket] = field(default_factory=lambda: {"user": Bucket(1e9, 0)})
+
+
+def _limit(state: Limiter, command: Hit | Fill) -> Verdict:
+    bucket = state.buckets["user"]
+    if isinstance(command, Hit):
+        bucket.tokens -= command.cost
+    else:
+        first = len(state.buckets)
+        state.buckets |= {f"user-{n}": Bucket(n / 3, 1000 * n, n) for n in range(first, first + command.count)}
+    return Verdict(bucket.tokens > 0, bucket.tokens)
+
+
+application = Application(Total, types=declare_raft_types(bytes, int), resource=partial(_Run, COMMAND))
+limiter = Application(
+    Limiter(), _limit, types=declare_raft_types(Hit | Fill, Verdict), resource=partial(_Run, Hit("user", 2))
+)

@@ -35,6 +35,12 @@ def judge(results: Mapping[str, Sequence[Row]]) -> Iterator[Row]:
     for row, times in _beside(results.get("proposals", ()), "PySyncObj", "outstanding"):
         if goal := _PROPOSALS.get(row["outstanding"]):
             yield _verdict(f"propose, {row['outstanding']} outstanding", times, "at least", goal, "× PySyncObj")
+    if rows := results.get("types"):
+        raw, declared = rows
+        times = declared["leader_us"] / raw["leader_us"]
+        yield _verdict("command of dataclasses, leader's processor time", times, "at most", 2, "× bytes")
+        if declared["objects"] == 10**5:
+            yield _verdict("100,000 objects, snapshot", declared["snapshot_s"], "at most", 0.5, "s")
     for row in results.get("keys", ()):
         if row["keys"] == 10**6:
             yield _verdict("a million keys, longest stall of the loop", row["stall_ms"], "at most", 50, "ms")

@@ -17,16 +17,25 @@ from zlayer_consensus.demo._local_cluster import child_environment, free_ports
 from ._clusters import Cluster, ZLayer, ask, wait_for
 from ._measure import OURS, Meter, Row, by_turns
 
-__all__ = ["OUTSTANDING", "measure_proposals", "missing_pysyncobj"]
+__all__ = ["OUTSTANDING", "Embedded", "measure_outstanding", "measure_proposals", "missing_pysyncobj"]
 
 OUTSTANDING: Final = (1, 16, 64, 256, 1000)
 
 
-class _Embedded(ZLayer):
+class Embedded(ZLayer):
     """Nodes of this project whose application proposes."""
 
-    def __init__(self, directory: str, source: str | None = None) -> None:
-        super().__init__(directory, source=source, application="tests.bench._application:application")
+    def __init__(
+        self, directory: str, source: str | None = None, *, application: str = "application", nodes: int = 3
+    ) -> None:
+        super().__init__(directory, nodes, source=source, application=f"tests.bench._application:{application}")
+
+    def fill(self, objects: int) -> None:
+        """Put so many objects into the state of the application ``limiter``, in commands that are quick to apply."""
+        address = self.address(self.leader())
+        for _ in range(objects // 1000):
+            if not ask(address, "/app", [1000]):
+                raise ConnectionError("the leader has refused a command")
 
     def propose(self, leader: int, outstanding: int, seconds: float) -> Any:
         return ask(self.address(leader), "/app", [outstanding, seconds], timeout=seconds + 60)
@@ -85,21 +94,22 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
     :param directory: for the data of all clusters.
     :param against: another checkout, whose nodes are measured as well.
     """
-    clusters: dict[str, _Embedded | _PySyncObj] = {}
+    clusters: dict[str, Embedded | _PySyncObj] = {}
     with ExitStack() as stack:
-        clusters[OURS] = stack.enter_context(_Embedded(f"{directory}/here"))
+        clusters[OURS] = stack.enter_context(Embedded(f"{directory}/here"))
         clusters[OURS].leader()  # wait, or the next cluster may pick the same ports
         if against:
-            clusters["against"] = stack.enter_context(_Embedded(f"{directory}/against", against))
+            clusters["against"] = stack.enter_context(Embedded(f"{directory}/against", against))
             clusters["against"].leader()
         if not missing_pysyncobj():
             clusters["PySyncObj"] = stack.enter_context(_PySyncObj(f"{directory}/pysyncobj"))
         for count in OUTSTANDING:
-            for row in by_turns(clusters, rounds, partial(_measure, outstanding=count, seconds=seconds)):
+            for row in by_turns(clusters, rounds, partial(measure_outstanding, outstanding=count, seconds=seconds)):
                 yield {"outstanding": count, **row}
 
 
-def _measure(cluster: _Embedded | _PySyncObj, outstanding: int, seconds: float) -> dict[str, float]:
+def measure_outstanding(cluster: Embedded | _PySyncObj, outstanding: int, seconds: float) -> dict[str, float]:
+    """Measure one round, after a warm-up."""
     leader = cluster.leader()
     cluster.propose(leader, outstanding, seconds / 5)
     meter = Meter(cluster)

@@ -69,6 +69,7 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("refused", "refused"),
     ),
     "proposals": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES),
+    "types": (Column("commands", "cluster", 11), *_LATENCIES, Column("objects", "objects"), *_COSTS[2:]),
     "nodes": (Column("nodes", "nodes"), _CLUSTER, *_LATENCIES, *_COSTS),
     "keys": (Column("keys", "keys"), *_COSTS),
     "entries": (Column("entries", "entries"), *_COSTS),
@@ -138,6 +139,8 @@ def render(results: Mapping[str, Any]) -> dict[str, str]:
             ["measured", "machine", "load before", "disk", "versions", "day", "rounds"], _machines(results)
         )
     }
+    for part in TABLES.keys() - results.keys():  # a table needs a row, even before its first measurement
+        files[f"{part}.csv"] = _table(TABLES[part], [{}])
     for part, found in results.items():
         rows = found["rows"]
         groups: dict[str, list[Row]] = {}

@@ -16,7 +16,7 @@ from ._load import send
 from ._measure import ENCRYPTED, OURS, OVER_HTTP, Row, by_turns, memory
 from ._requests import Case, measure_case
 
-__all__ = ["measure_entries", "measure_keys", "measure_nodes"]
+__all__ = ["measure_entries", "measure_keys", "measure_nodes", "snapshot_and_stalls"]
 
 _BATCH = 100
 """Keys in one transaction while the store is filled, and transactions that are in memory at a time."""
@@ -42,7 +42,7 @@ def measure_nodes(directory: str, counts: Sequence[int], rounds: int, seconds: f
             for row in by_turns(clusters, rounds, partial(measure_case, case=Case("put", 64), seconds=seconds)):
                 cluster = clusters[row["cluster"]]
                 most = max(memory(cluster.pid(node)) for node in range(count))
-                more = _snapshot_and_stalls(cluster) if isinstance(cluster, ZLayer) else {}
+                more = snapshot_and_stalls(cluster) if isinstance(cluster, ZLayer) else {}
                 yield {"nodes": count, **row, "start_s": starts[row["cluster"]], "memory_mb": most, **more}
 
 
@@ -53,7 +53,7 @@ def measure_keys(directory: str, counts: Sequence[int]) -> Iterator[Row]:
             cluster.wait_ready()
             for first in range(0, count, _BATCH**2):
                 _put(cluster, range(first, min(first + _BATCH**2, count)))
-            row = {"keys": count, **_snapshot_and_stalls(cluster), "memory_mb": memory(cluster.pid(0))}
+            row = {"keys": count, **snapshot_and_stalls(cluster), "memory_mb": memory(cluster.pid(0))}
             _end(cluster)
             yield {**row, "start_s": _restart(cluster)}
 
@@ -67,11 +67,11 @@ def measure_entries(directory: str, counts: Sequence[int]) -> Iterator[Row]:
             _end(cluster)
             data = os.path.join(cluster.processes.nodes[1].directory, "data")
             fill_stopped(data, count, STORAGE["segment_bytes"])
-            row = {"entries": count, "start_s": _restart(cluster), **_snapshot_and_stalls(cluster)}
+            row = {"entries": count, "start_s": _restart(cluster), **snapshot_and_stalls(cluster)}
             yield {**row, "memory_mb": memory(cluster.pid(0), "VmHWM")}
 
 
-def _snapshot_and_stalls(cluster: ZLayer) -> Row:
+def snapshot_and_stalls(cluster: ZLayer) -> Row:
     """Return how long a snapshot of the leader takes, and the longest delay of its event loop since its start."""
     leader = cluster.leader()
     began = time.monotonic()

@@ -24,6 +24,10 @@ class GoalTests(SynchronousTestCase):
     def test_there_is_no_verdict_without_the_peer(self) -> None:
         self.assertEqual(verdicts(requests=[puts(OURS, 1, 80)]), [])
 
+    def test_dataclasses_are_compared_with_bytes(self) -> None:
+        rows: list[Row] = [{"leader_us": 10}, {"leader_us": 25, "objects": 10**5, "snapshot_s": 0.4}]
+        self.assertEqual(verdicts(types=rows), [("2.50", "no"), ("0.40", "yes")])
+
     def test_an_idle_cluster_counts_with_its_busiest_node(self) -> None:
         row = {"cluster": OURS, "leader_percent": 0.9, "follower_percent": 1.1, "memory_mb": 60}
         self.assertEqual(verdicts(idle=[row]), [("1.10", "no"), ("60.00", "yes")])

@@ -16,10 +16,11 @@ import uuid
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from hashlib import sha256
 from typing import Any
+from unittest import mock
 from zlib import crc32
 
 from twisted.internet.defer import Deferred, succeed
@@ -38,6 +39,7 @@ from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
 from tests.offline.test_backup import real_snapshot
+from zlayer_consensus._codec import _slices
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import make_sites
 from zlayer_consensus.daemon._config import ConfigFileError, load_config
@@ -85,7 +87,7 @@ from zlayer_consensus.node._initial_members import InitialMember, decode_members
 from zlayer_consensus.node._sessions import SessionLoader, SessionSettings, SessionTable
 from zlayer_consensus.offline.backup import BackupDamage, BackupFile
 from zlayer_consensus.raft import HardState, LogId, Membership
-from zlayer_consensus.storage import ApplyContext, Identity, Manifest
+from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, Identity, Manifest
 from zlayer_consensus.storage.log.identity import IDENTITY_NAME, read_identity, write_identity
 from zlayer_consensus.storage.log.lives import LIVES_NAME, make_lives, read_lives
 from zlayer_consensus.storage.log.record import (
@@ -433,6 +435,35 @@ def _states() -> list[bytes]:
     return [_joined(machine.snapshot())]
 
 
+@dataclass
+class _Board:
+    owner: tuple[str, int] | None = None
+    boards: dict[int, _Board] = field(default_factory=dict)
+    notes: Any = None
+
+
+def _function_machine() -> FunctionStateMachine:
+    return FunctionStateMachine(_Board(), lambda state, command: None)
+
+
+def _function_state(data: bytes) -> None:
+    machine = _function_machine()
+    try:
+        machine.start_from(data)
+    except ConversionError:
+        return
+    machine.start_from(b"".join(machine.snapshot()))
+
+
+def _function_states() -> list[bytes]:
+    machine, found = _function_machine(), []
+    machine.state = _Board(("me", 1), {1: _Board(notes={"a": {1, 2}}), 2: _Board()}, deque([Counter("ab"), [1.5]], 3))
+    for most in (1, 4, 100):
+        with mock.patch.object(_slices, "MOST_VALUES", most):
+            found.append(b"".join(machine.snapshot()))
+    return found
+
+
 def _sessions(data: bytes) -> None:
     loader = SessionLoader()
     with suppress(ValueError):
@@ -551,6 +582,7 @@ TARGETS = {
     "command": Target(_command, lambda: [encode(command) for command in _COMMANDS], 0),
     "config": Target(_config, _configs),
     "forwarded-error": Target(_forwarded_error, _forwarded_errors),
+    "function-state": Target(_function_state, _function_states),
     "identity": Target(lambda data: _small_file(IDENTITY_NAME, read_identity, data), _identities, _SMALL_FILE.size),
     "lives": Target(lambda data: _small_file(LIVES_NAME, read_lives, data), _lives, _SMALL_FILE.size),
     "log": Target(open_log, segment_seeds, runs=1000),

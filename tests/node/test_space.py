@@ -599,7 +599,7 @@ class GrowingLogTests(SynchronousTestCase):
             lowest = min(lowest, free)
             clock.advance(0.3)  # it looks every second
 
-        draining = SnapshotBuilder(node, core, driver, store, applied, space)._drain(
+        draining = SnapshotBuilder(node, core, driver, store, applied, space, cast(Any, None))._drain(
             cast(ISnapshotWriter, SimpleNamespace(write=write)), cast(_Joined, iter([bytes(1000)] * 40))
         )
         found: list[Failure] = []

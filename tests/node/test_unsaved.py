@@ -54,14 +54,14 @@ class UnsavedTests(SynchronousTestCase):
     def test_it_is_tried_again_after_twice_as_many_entries(self) -> None:
         tried: list[int] = []
         machine: Any = self.lead.machine
-        encode = machine.snapshot
+        encode = machine.snapshot_steps
 
         def snapshot() -> Iterator[bytes]:
             tried.append(self.lead.metrics().applied)
             pieces: Iterator[bytes] = encode()
             return pieces
 
-        self.patch(machine, "snapshot", snapshot)
+        self.patch(machine, "snapshot_steps", snapshot)
         for _ in range(16 * EVERY):
             self.write(1)
         gaps = [after - before for before, after in zip([0, *tried], tried, strict=False)]

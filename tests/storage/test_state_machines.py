@@ -256,7 +256,8 @@ class GivingAMachineTests(SynchronousTestCase):
             for store in (make({"a": 1}, put), make(initial_state={"a": 1}, apply=put), make({"a": 1}, apply=put)):
                 self.assertEqual(store.machine.state, {"a": 1})
             typed = make({}, put, state_type=dict[str, Job])
-            self.assertRaises(ConversionError, lambda store=typed: store.machine._codec.encode({"x": 1}))
+            typed.machine.state["x"] = 1
+            self.assertRaises(ConversionError, typed.machine.snapshot)
 
     def test_what_is_no_machine_is_refused_by_name(self) -> None:
         for make in self.makers:

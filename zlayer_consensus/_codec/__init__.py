@@ -2,8 +2,8 @@
 
 One replica encodes a value, and others decode it. So a codec returns exactly what was encoded, down to the type of
 every container, or refuses to encode it: an entry that cannot be decoded would stop every node that applies it, and a
-snapshot that cannot be loaded is lost data. There are three codecs: for raw bytes, for plain values, and for declared
-types.
+snapshot that cannot be loaded is lost data. Commands and results have three codecs: for raw bytes, for plain values,
+and for declared types. A state has :class:`StateCodec`, which works in slices.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from .._plain import CBOR_DEPTH, PlainCodec, Problem, Walk
 from .._shapes import Shape
 from ..errors import ConversionError
 from ._compare import compare
-from ._declared import Configure, declared_name, field_names, form_of, is_class_type, is_mutable
-from ._forms import ANY, Unknown, form_of_shape, shape_of, type_name
+from ._declared import Configure, declared_name, form_of, is_class_type
+from ._forms import ANY, form_of_shape, place_of, shape_of, type_name
+from ._state import StateCodec
 
-__all__ = ["Codec", "Configure", "codec_for", "field_names", "is_class_type", "is_mutable"]
+__all__ = ["Codec", "Configure", "StateCodec", "codec_for", "is_class_type"]
 
 _RAW: Shape = [["raw"]]
 _ITEMS_PER_VALUE = 16
@@ -101,8 +102,7 @@ class TypedCodec:
     """A declared type: attrs classes, dataclasses, unions of them, and annotated containers of these.
 
     :param kind: the type.
-    :param what: ``request``, ``response`` or ``state``, for errors.
-    :param tagged: whether a single class is encoded with its tag, like a member of a union.
+    :param what: ``request`` or ``response``, for errors.
     :param keep_order: whether the order of a dict's keys is part of the value.
     :param max_items: as for :class:`~zlayer_consensus._plain.PlainCodec`.
     :param configure: registers further hooks.
@@ -114,7 +114,6 @@ class TypedCodec:
         kind: Any,
         what: str,
         *,
-        tagged: bool,
         keep_order: bool,
         max_items: int | None,
         configure: Configure | None,
@@ -123,7 +122,7 @@ class TypedCodec:
         self._what = what
         self._keep_order = keep_order
         self._max_items = max_items
-        self._form = form_of(kind, tagged=tagged, configure=configure)
+        self._form = form_of(kind, tagged=True, configure=configure)
         self.shape = shape_of(self._form)
 
     def encode(self, value: Any) -> bytes:
@@ -194,7 +193,7 @@ def _misfit(data: bytes, old_shape: Shape, what: str) -> str:
     try:
         form_of_shape(old_shape).read(_cbor.loads(data, max_depth=CBOR_DEPTH))
     except Problem as problem:
-        return what + problem.path + (f" ({problem.member})" if isinstance(problem, Unknown) and problem.member else "")
+        return place_of(problem, what)
     return ""
 
 
@@ -202,7 +201,6 @@ def codec_for(
     kind: Any,
     what: str,
     *,
-    tagged: bool = True,
     keep_order: bool = False,
     max_items: int | None = None,
     configure: Configure | None = None,
@@ -212,4 +210,4 @@ def codec_for(
         return BytesCodec(what)
     if kind is Any:
         return UndeclaredCodec(what, keep_order=keep_order, max_items=max_items)
-    return TypedCodec(kind, what, tagged=tagged, keep_order=keep_order, max_items=max_items, configure=configure)
+    return TypedCodec(kind, what, keep_order=keep_order, max_items=max_items, configure=configure)

@@ -17,7 +17,7 @@ import cattrs
 from .._plain import CONTAINERS, MAPPINGS, MAX_DEPTH, SCALARS, Problem, TooLarge, Walk, unwrap, wrap
 from ._forms import ANY, Choice, Container, Custom, Default, Field, FixedTuple, Flags, Form, Optional, Record, Union
 
-__all__ = ["Configure", "declared_name", "field_names", "form_of", "is_class_type", "is_mutable"]
+__all__ = ["Configure", "declared_name", "field_names", "form_of", "is_class_type"]
 
 Configure = Callable[[cattrs.Converter], None]
 """Registers hooks for types that the toolkit does not convert."""
@@ -157,7 +157,7 @@ class _Builder:
 
     def _record(self, kind: Any, path: str) -> Form:
         origin = _class_of(kind)
-        record = self._records[kind] = Record(origin, mutable=is_mutable(origin), unsure=not _only_stores(origin))
+        record = self._records[kind] = Record(origin, mutable=_is_mutable(origin), unsure=not _only_stores(origin))
         hints, variables = typing.get_type_hints(origin, include_extras=True), _variables(kind)
         declared = [each for each in _declared_fields(origin) if each.init]
         record.define(
@@ -322,7 +322,7 @@ def _is_named_tuple(kind: type) -> bool:
     return issubclass(kind, tuple) and hasattr(kind, "_fields")
 
 
-def is_mutable(kind: Any) -> bool:
+def _is_mutable(kind: Any) -> bool:
     """Return whether instances of a class for which :func:`is_class_type` holds can be changed."""
     if attrs.has(kind):
         return bool(kind.__setattr__ is not _FROZEN_SETATTR)
@@ -366,7 +366,7 @@ def _only_stores(kind: Any) -> bool:
     return (
         kind.__new__ is object.__new__
         and type(kind).__call__ is type.__call__
-        and (kind.__setattr__ is object.__setattr__ or not is_mutable(kind))
+        and (kind.__setattr__ is object.__setattr__ or not _is_mutable(kind))
         and not any(hasattr(kind, name) for name in ("__post_init__", "__attrs_post_init__", "__attrs_pre_init__"))
         and set(inspect.signature(kind).parameters) == {each.argument for each in fields}
         and not any(inspect.isdatadescriptor(each) and not inspect.ismemberdescriptor(each) for each in stored)

@@ -47,8 +47,8 @@ __all__ = [
     "Optional",
     "Record",
     "Union",
-    "Unknown",
     "form_of_shape",
+    "place_of",
     "shape_of",
     "type_name",
 ]
@@ -65,6 +65,11 @@ class Unknown(Problem):
     def __init__(self, reason: str, member: str = "") -> None:
         super().__init__(reason)
         self.member = member
+
+
+def place_of(problem: Problem, root: str) -> str:
+    """Return the path of a problem, with the name of the member if that is unknown."""
+    return root + problem.path + (f" ({problem.member})" if isinstance(problem, Unknown) and problem.member else "")
 
 
 class Form:

@@ -35,6 +35,7 @@ class AppliedState:
         "bytes",
         "elapsed_ms",
         "files",
+        "holds",
         "index",
         "machine",
         "replacing",
@@ -57,6 +58,8 @@ class AppliedState:
         """The cluster's elapsed time at that entry, in milliseconds."""
         self.applying = False
         """Whether ``apply`` is running."""
+        self.holds = 0
+        """How many tasks need the state to stand still; see :class:`~._pauses.Pauses`. Nothing is applied meanwhile."""
         self.replacing = False
         """Whether the old state is gone and the new one is incomplete. Nobody may read the machine then."""
         self.bytes = 0

@@ -114,11 +114,16 @@ class Applier(Part):
         """
         if self._pumping or self._paused or self._reading or self._later or self._state.index >= self._may_apply:
             return
-        if self._preparing is not None:
+        if self._preparing is not None or self._state.holds:
             return
         if own_turn or self._proposals.waits or self._waiters or self._state.index + 1 < self._may_apply:
             self._run(self._slice)
         elif self._core.durable >= self._core.last.index:
+            self._later = self._clock.callLater(0, self._next_slice)
+
+    def pump_later(self) -> None:
+        """Call :meth:`pump` in a reactor turn of its own."""
+        if not self._paused and self._later is None:
             self._later = self._clock.callLater(0, self._next_slice)
 
     def _run(self, work: Callable[..., object], *args: object) -> None:
@@ -174,7 +179,7 @@ class Applier(Part):
                 self._observers.publish(change)
             if proposals.waits:
                 proposals.settle(index, term, value, as_is)
-            if self._paused:  # a callback has stopped the node
+            if self._paused or state.holds:  # a callback has stopped the node, or begun a snapshot
                 return False
             work += len(raw) + _ENTRY_WORK
             if work >= _LOOK_AT_CLOCK:
@@ -329,8 +334,7 @@ class Applier(Part):
     def _read(self, entries: Sequence[Entry]) -> None:
         self._reading = False
         self._fetched = entries
-        if not self._paused and self._later is None:
-            self._later = self._clock.callLater(0, self._next_slice)
+        self.pump_later()
 
     def _fetch_failed(self, failure: Failure) -> None:
         self._reading = False

@@ -35,6 +35,7 @@ from ._lifecycle import end_all
 from ._lives import Lives
 from ._metrics import Metrics, PeerMetrics
 from ._observers import Observers
+from ._pauses import Pauses
 from ._peer_requests import ForwardServer, PeerRequests
 from ._peers import Peers
 from ._proposals import Proposals
@@ -122,6 +123,7 @@ class Parts:
             forward=lambda proposal: self.forwards.proposal(proposal),
         )
         self.forwards = ForwardClient(node, core, self.driver, types, self.book, self.peers, self.proposals)
+        pauses = Pauses(node, applied, resume=lambda: self.applier.pump_later())
         self.digests = Digests(node, core, self.peers, applied)
         self.applier = Applier(
             node, core, log_store, store, types, applied, replies, self.proposals, self.digests, observers
@@ -130,7 +132,7 @@ class Parts:
         self.reads = Reads(node, core, self.driver, applied, self.deadlines, self.book, self.space, self.applier)
 
         # Snapshots.
-        self.snapshots = SnapshotBuilder(node, core, self.driver, store, applied, self.space)
+        self.snapshots = SnapshotBuilder(node, core, self.driver, store, applied, self.space, pauses)
         self.snapshot_senders = SnapshotSenders(node, core, self.driver, store, self.peers)
         self.snapshot_receiver = SnapshotReceiver(
             node, core, self.driver, store, applied, self.applier, self.snapshots, self.space

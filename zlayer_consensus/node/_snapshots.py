@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -19,14 +20,19 @@ from ..errors import (
     StorageFull,
 )
 from ..raft import RaftCore, SnapshotPoint
+from ..storage import FunctionStateMachine
 from ..storage.interfaces import ISnapshotWriter, IStateMachineFiles, IStateMachineStore, Manifest, StateFile
 from ._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
 from ._context import NodeContext, Part
 from ._driver import Driver
+from ._pauses import Pauses
 from ._replies import describe
 from ._space import Space
 
 __all__ = ["SnapshotBuilder"]
+
+_REST_FACTOR = 20
+"""After a snapshot has paused applying, the number of entries triggers none for this many times as long."""
 
 
 class SnapshotBuilder(Part):
@@ -46,6 +52,7 @@ class SnapshotBuilder(Part):
         store: IStateMachineStore,
         applied: AppliedState,
         space: Space,
+        pauses: Pauses,
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -53,6 +60,8 @@ class SnapshotBuilder(Part):
         self._store = store
         self._applied = applied
         self._space = space
+        self._pauses = pauses
+        self._rest_until = 0.0
         self._pieces = node.pieces
         self.count_anew()
         self._task: Deferred[int | None] | None = None
@@ -75,9 +84,10 @@ class SnapshotBuilder(Part):
         config, applied = self._config, self._applied
         if config.snapshot_policy == "never" or self._task is not None or self._stopped:
             return
-        if (
+        # The limit in bytes always holds, because it protects the disk.
+        if applied.bytes - self._begun_at_bytes >= self._back_off * self._space.log_due or (
             applied.index - self._begun_at >= self._back_off * config.snapshot_logs_since_last
-            or applied.bytes - self._begun_at_bytes >= self._back_off * self._space.log_due
+            and self._clock.seconds() >= self._rest_until
         ):
             self._back_off *= 2  # until one succeeds; requested snapshots do not count
             self._begin()
@@ -125,17 +135,30 @@ class SnapshotBuilder(Part):
             applied.last, self._core.membership_at(applied.index), applied.time_ms, applied.elapsed_ms
         )
         self.count_anew()
-        # The state is captured here, in one step. It is read later, in slices.
+        # The state is captured here: in one step, or while nothing is applied. It is read later, in slices.
         machine, sessions = applied.machine, applied.sessions.snapshot(self._pieces.session_bytes)
         try:
             with _saving(applied.index):
-                pieces = _Joined(sessions, machine.snapshot(), applied.index)
+                pieces = _Joined(sessions, self._capture(machine), applied.index)
                 files = _sealed(machine)
         except ConsensusError:
             self._ended(Failure())
             return
         task = self._task = Deferred.fromCoroutine(self._build(point, pieces, files, former))
         _ = task.addBoth(self._ended)
+
+    def _capture(self, machine: Any) -> Iterator[Any]:
+        """Return the pieces of the present state, as ``IStateMachine.snapshot`` does."""
+        if getattr(machine.snapshot, "__func__", None) is not FunctionStateMachine.snapshot:
+            pieces: Iterator[Any] = machine.snapshot()
+            return pieces
+        return _Encoded(Deferred.fromCoroutine(self._encode(machine)))
+
+    async def _encode(self, machine: FunctionStateMachine) -> list[bytes]:
+        """Encode the state into memory, so that applying does not have to wait for the disk."""
+        chunks, seconds = await self._pauses.run("a snapshot", machine.snapshot_steps())
+        self._rest_until = self._clock.seconds() + _REST_FACTOR * seconds
+        return chunks
 
     async def _build(
         self,
@@ -300,6 +323,24 @@ def _saving(index: int) -> Iterator[None]:
         raise
     except Exception as error:
         raise SnapshotFailed(index, describe(error)) from error
+
+
+class _Encoded(Iterator[Any]):
+    """The pieces of a state that is being encoded: a Deferred that fires when that is done, and then the chunks."""
+
+    def __init__(self, encoding: Deferred[list[bytes]]) -> None:
+        self._encoding = encoding
+        self._pieces: deque[Any] = deque([encoding])
+        _ = encoding.addCallback(self._pieces.extend)
+
+    def __next__(self) -> Any:
+        if not self._pieces:
+            raise StopIteration
+        return self._pieces.popleft()
+
+    def close(self) -> None:
+        _ = self._encoding.addErrback(lambda _: None)  # the snapshot has ended, with this error or another
+        self._encoding.cancel()
 
 
 class _Joined(Iterator[Any]):

@@ -3,38 +3,30 @@
 from __future__ import annotations
 
 import copy
-import functools
 import inspect
-from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from itertools import count
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 from zope.interface import alsoProvides, implementer
 from zope.interface.exceptions import Invalid
 from zope.interface.verify import verifyObject
 
-from .._codec import Codec, codec_for, field_names, is_class_type, is_mutable
-from .._plain import shown
-from ..errors import ConversionError
+from .._codec import StateCodec, is_class_type
+from .._shapes import Shape
 from .interfaces import ApplyContext, IStateMachine, IStateMachineFiles, IStateTimers
 
 __all__ = ["FunctionStateMachine", "as_state_machine"]
 
-_PIECE = 256 << 10
-_MAGIC = b"zstate\x00\x01"
-_LEAVES = (type(None), bool, int, float, str, bytes)
-_IMMUTABLE = (*_LEAVES, tuple, frozenset)
-_SEQUENCES = (list, tuple, deque)
+_IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
 
 
 @implementer(IStateMachine)
 class FunctionStateMachine:
     """A state machine that consists of a state and a function, which changes the state in place.
 
-    A snapshot encodes the whole state at once in the reactor thread, which takes 4 to 20 ms per MiB. For a state of
-    more than a few MiB, implement :class:`~zlayer_consensus.storage.IStateMachine` instead. A mutable object may appear
-    only once in the state: a snapshot would restore it as two objects, which could then diverge.
+    A node encodes the state in slices, and applies no commands meanwhile; see :ref:`large-state` for the cost. A
+    mutable object may appear only once in the state: a snapshot would restore it as two objects, which could then
+    diverge.
 
     :param initial_state: the initial state of every replica; it is copied. Without ``state_type``, it must be an
         instance of an attrs class or a dataclass, or plain (see :func:`~zlayer_consensus.declare_raft_types`).
@@ -79,8 +71,9 @@ class FunctionStateMachine:
         self._codec = _state_codec(initial_state, state_type)
         self.state_shape = self._codec.shape
         """The description of the state's type, as plain data."""
-        self._codec.encode(initial_state)
-        _check_unshared(initial_state)
+        self.cluster_shape: Shape | None = None
+        """The shape that the cluster has recorded, which every snapshot must fit; None for this machine's own."""
+        self._initial = b"".join(self._codec.chunks(initial_state))
         self.state: Any = copy.deepcopy(initial_state)
         """The current state. Read it only; restoring a snapshot replaces the object."""
 
@@ -102,75 +95,56 @@ class FunctionStateMachine:
         """Return a new machine in the initial state."""
         return FunctionStateMachine(*self._arguments, **self._named)
 
+    def encode_initial_state(self) -> bytes:
+        """Return the initial state in the form that :meth:`start_from` takes, whatever has been applied since."""
+        return self._initial
+
+    def start_from(self, data: bytes) -> None:
+        """Replace the state with an encoded initial state, which an older version of the type may have written.
+
+        :raises ConversionError: if ``data`` is not a state of this type. The state is unchanged then.
+        """
+        reader = self._codec.reader()
+        reader.feed(data)
+        self.state = reader.finish()
+
     def snapshot(self) -> Iterator[bytes]:
-        """See :meth:`IStateMachine.snapshot`. The state is encoded before the method returns."""
-        data = _MAGIC + self._codec.encode(self.state)
-        _check_unshared(self.state)
-        return (data[at : at + _PIECE] for at in range(0, len(data), _PIECE))
+        """See :meth:`IStateMachine.snapshot`. The whole state is encoded before the method returns.
+
+        A node calls :meth:`snapshot_steps` instead, unless a subclass overrides this method.
+        """
+        return iter([chunk for chunk in self.snapshot_steps() if chunk])
+
+    def snapshot_steps(self) -> Iterator[bytes]:
+        """Encode the state in short steps, each of which yields a chunk of the snapshot, or empty bytes.
+
+        Nothing may be applied until the last step.
+
+        :raises ConversionError: in a step, if the state cannot be saved, or does not fit :attr:`cluster_shape`.
+        """
+        return self._codec.chunks(self.state, self.cluster_shape)
+
+    def digest_steps(self) -> Iterator[bytes]:
+        """Hash the state in short steps. The last one yields the digest, all others empty bytes.
+
+        Nothing may be applied until the last step. Fields that have their constant default do not affect the digest.
+
+        :raises ConversionError: in a step, if the state cannot be encoded.
+        """
+        return self._codec.digest(self.state)
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
-        """See :meth:`IStateMachine.restore`. The state is decoded at once, after the last chunk."""
-        data = bytearray()
+        """See :meth:`IStateMachine.restore`. Each chunk is decoded when it arrives."""
+        reader = self._codec.reader()
         async for chunk in chunks:
-            data += chunk
-        if not data.startswith(_MAGIC):
-            raise ConversionError("state", "snapshot of a state", "it was written by another kind of state machine")
-        self.state = self._codec.decode(bytes(data[len(_MAGIC) :]))
+            reader.feed(chunk)
+        self.state = reader.finish()
 
 
-def _state_codec(initial_state: Any, state_type: Any) -> Codec:
+def _state_codec(initial_state: Any, state_type: Any) -> StateCodec:
     if state_type is None and is_class_type(type(initial_state)):
         state_type = type(initial_state)
-    return codec_for(Any if state_type is None else state_type, "state", tagged=False, keep_order=True)
-
-
-def _check_unshared(state: Any) -> None:
-    """Refuse a state that contains the same mutable object in two places.
-
-    A snapshot would restore two objects. A command that changes one of them would then have another effect on nodes
-    that have loaded the snapshot than on the others.
-
-    :raises ConversionError: naming both places.
-    """
-    seen: set[int] = set()
-    pending = [state]
-    while pending:
-        value = pending.pop()
-        if _can_change(type(value)):
-            if id(value) in seen:
-                first, second, *_ = _places(state, value, "state")
-                problem = f"{second} is the same object as {first}, and would come back as another one: keep it in one "
-                raise ConversionError("state", "state", problem + "of these places, and its key in the other")
-            seen.add(id(value))
-        pending += [item for item in _contents(value) if type(item) not in _LEAVES]
-
-
-def _is_changeable(kind: Any) -> bool:
-    return kind in (dict, list, set, deque, Counter) or (is_class_type(kind) and is_mutable(kind))
-
-
-_can_change: Callable[[Any], bool] = functools.cache(_is_changeable)
-
-
-def _contents(value: Any) -> Iterable[Any]:
-    """Return the items of a value that can be mutable: not the keys of dicts, nor the members of sets."""
-    kind = type(value)
-    if kind is dict:
-        return value.values()  # type: ignore[no-any-return]
-    if kind in _SEQUENCES:
-        return value  # type: ignore[no-any-return]
-    return [getattr(value, name) for name in field_names(kind)] if is_class_type(kind) else ()
-
-
-def _places(value: Any, wanted: Any, path: str) -> Iterator[str]:
-    """Find all places of the object ``wanted`` in ``value``, whose own place is ``path``."""
-    if value is wanted:
-        yield path
-        return
-    kind = type(value)
-    keys: Iterable[Any] = value if kind is dict else field_names(kind) if is_class_type(kind) else count()
-    for key, item in zip(keys, _contents(value), strict=False):
-        yield from _places(item, wanted, path + (f".{key}" if is_class_type(kind) else f"[{shown(key)}]"))
+    return StateCodec(Any if state_type is None else state_type)
 
 
 def _takes_context(apply: Any) -> bool:

@@ -1,0 +1,270 @@
+"""Snapshots, restores and digests of a state in short steps."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter, deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from hashlib import sha256
+from typing import Any
+from unittest import mock
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.storage.test_state_machines import describe, ignore, restored, states
+from tests.test_shapes import record
+from tests.test_types import KINDS_AND_VALUES, holder
+from zlayer_consensus import _cbor
+from zlayer_consensus._codec import _slices, codec_for
+from zlayer_consensus.errors import ConversionError
+from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
+
+MANY = 3 * _slices.MOST_VALUES
+
+
+@dataclasses.dataclass
+class Job:
+    name: str
+    tags: list[str] = dataclasses.field(default_factory=list)
+
+
+@dataclasses.dataclass
+class NewJob(Job):
+    tries: int = 0
+    cost: float = 1.0
+    notes: dict[str, str] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass
+class Team:
+    jobs: dict[int, Job] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass
+class Indexed:
+    """Its constructor makes an index, which is not saved."""
+
+    jobs: list[Job]
+    by_name: dict[str, Job] = dataclasses.field(init=False)
+
+    def __post_init__(self) -> None:
+        self.by_name = {job.name: job for job in self.jobs}
+
+
+def machine_with(state: Any, kind: Any = Any) -> FunctionStateMachine:
+    """Return a machine whose state is a list with this one item."""
+    machine = FunctionStateMachine([], ignore, state_type=None if kind is Any else list[kind])
+    machine.state = [state]
+    return machine
+
+
+def digest(machine: FunctionStateMachine) -> bytes:
+    *steps, last = machine.digest_steps()
+    assert not any(steps)
+    return last
+
+
+@contextmanager
+def steps_of(values: int) -> Iterator[None]:
+    with mock.patch.object(_slices, "MOST_VALUES", values):
+        yield
+
+
+def jobs(count: int = MANY, kind: type[Job] = Job) -> list[Job]:
+    return [kind(str(number)) for number in range(count)]
+
+
+class DividingTests(SynchronousTestCase):
+    """With very short steps, small values are divided in every possible place."""
+
+    def check(self, value: Any, kind: Any) -> None:
+        machine = machine_with(value, kind)
+        whole = codec_for(list[kind], "state", keep_order=True).encode(machine.state)
+        self.assertEqual(digest(machine), sha256(whole).digest()[:16])
+        again = restored(machine.fresh(), machine.snapshot())
+        shown = describe if kind is Any else repr
+        self.assertEqual(shown(again.state), shown([value]))
+        self.assertEqual(digest(again), digest(machine))
+
+    @settings(max_examples=50)
+    @given(states, st.integers(1, 12))
+    def test_plain_values(self, value: Any, most: int) -> None:
+        with steps_of(most):
+            self.check(value, Any)
+
+    def test_declared_types(self) -> None:
+        further = [
+            (Any, [deque([1, [2, 3]], 7), Counter("abca"), {("a", "b", "c"): [1, 2, 3]}, "x" * 1000]),
+            (Team | Job | None, Team({2: Job("b", ["x", "y"]), 1: Job("a")})),
+            (tuple[Team | None, str], (Team({1: Job("a")}), "x" * 1000)),
+            (Indexed, Indexed(jobs(3))),
+        ]
+        for most in (1, 2, 3, 5, 8):
+            for kind, value in KINDS_AND_VALUES + further:
+                with steps_of(most):
+                    self.check(value, kind)
+                    outer = holder(kind)
+                    self.check(outer(value), outer)
+
+    def test_floats_in_a_set(self) -> None:
+        """Canonical CBOR would shorten some of them."""
+        with steps_of(1):
+            self.check({None, 0.5, 0.1, 7}, Any)
+
+    def test_the_deepest_value(self) -> None:
+        deep: Any = (1, 2, 3)
+        for _ in range(62):
+            deep = (deep,)
+        with steps_of(1):
+            self.check(deep, Any)
+            self.assertRaises(ConversionError, machine_with((deep,)).snapshot)
+
+    def test_damage_is_refused_or_harmless(self) -> None:
+        """Checksums find damage before; but no input may raise anything else, or leave half a state."""
+        value = Team({1: Job("a", ["x", "y"]), 2: Job("b")})
+        for machine in (machine_with(value, Team | Job), machine_with({1: ({2, 3}, deque("ab", 2))})):
+            with steps_of(1):
+                good = b"".join(machine.snapshot())
+            for at in range(len(good)):
+                for damaged in (
+                    good[:at],
+                    *(good[:at] + bytes([byte]) + good[at + 1 :] for byte in b"\x00(*)\x81\xa0"),
+                ):
+                    other = machine.fresh()
+                    try:
+                        other.start_from(damaged)
+                    except ConversionError:
+                        self.assertEqual(other.state, [])
+                    else:
+                        self.assertEqual(len(damaged), len(good))
+                        other.snapshot()
+
+
+class LargeTests(SynchronousTestCase):
+    def test_no_step_handles_much_of_a_large_container(self) -> None:
+        """Wherever it is. Every value takes at least one byte, so the bytes that CBOR gets bound the work."""
+        numbers = list(range(10 * MANY))
+        for kind, value in (
+            (Any, {"a": [({"b": numbers},)]}),
+            (Any, {"a": set(numbers), "b": deque(numbers), "c": Counter(numbers)}),
+            (Any, [numbers[:3000] for _ in range(50)]),
+            (Any, [*numbers[:MANY], numbers[:], *numbers[:MANY]]),
+            (Any, [bytes(10_000)] * 500),
+            (tuple[int, Team | Job | None], (1, Team(dict(enumerate(jobs(2 * MANY)))))),
+            (Indexed, Indexed(jobs(2 * MANY))),
+        ):
+            machine = machine_with(value, kind)
+            chunks = self.in_steps(machine.snapshot_steps())
+            self.in_steps(machine.digest_steps())
+            reader = machine._codec.reader()
+            self.in_steps(reader.feed(chunk) for chunk in chunks)  # type: ignore[func-returns-value]
+            self.assertEqual(reader.finish(), [value])
+
+    def in_steps(self, steps: Iterator[Any]) -> list[Any]:
+        sizes, output = [0], []
+
+        def counting(function: Any, size: Any) -> Any:
+            def call(argument: Any, **named: Any) -> Any:
+                result = function(argument, **named)
+                sizes[-1] += size(argument, result)
+                return result
+
+            return call
+
+        with (
+            mock.patch.object(_cbor, "dumps", counting(_cbor.dumps, lambda _, data: len(data))),
+            mock.patch.object(_cbor, "loads", counting(_cbor.loads, lambda data, _: len(data))),
+        ):
+            for each in steps:
+                output.append(each)
+                sizes.append(0)
+        self.assertLess(max(sizes), sum(sizes) / 8)
+        return output
+
+    def refused(self, value: Any, kind: Any = Any) -> str:
+        return str(self.assertRaises(ConversionError, machine_with(value, kind).snapshot))
+
+    def test_a_wrong_value_is_named(self) -> None:
+        self.assertIn(
+            f"state[0]['a'][{MANY}][0]: a value of type object", self.refused({"a": [*range(MANY), [object()]]})
+        )
+        team = Team(dict(enumerate(jobs())))
+        team.jobs[MANY - 5].tags = [*map(str, range(MANY)), 5]  # type: ignore[list-item]
+        self.assertIn(f"state[0].jobs[{MANY - 5}].tags[{MANY}]: expected str, got int", self.refused(team, Team))
+
+    def test_an_object_in_two_distant_places_is_named(self) -> None:
+        team = Team(dict(enumerate(jobs())))
+        team.jobs[MANY - 1].tags = team.jobs[3].tags
+        problem = f"state[0].jobs[{MANY - 1}].tags is the same object as state[0].jobs[3].tags"
+        self.assertIn(problem, self.refused(team, Team))
+        large = list(range(MANY))
+        self.assertIn("state[0]['b'] is the same object as state[0]['a']", self.refused({"a": large, "b": large}))
+        large.append(large)  # type: ignore[arg-type]
+        self.assertIn(f"state[0][{MANY}] is the same object as state[0]", self.refused(large))
+
+    def test_immutable_values_may_be_shared(self) -> None:
+        large = tuple(range(MANY))
+        machine = machine_with([large, large])
+        self.assertEqual(restored(machine.fresh(), machine.snapshot()).state, machine.state)
+
+    def test_what_a_constructor_would_not_restore_is_named(self) -> None:
+        indexed = Indexed(jobs())
+        indexed.by_name["7"] = Job("other")
+        self.assertIn("state[0].by_name['7'].name: 'other' would come back as '7'", self.refused(indexed, Indexed))
+        many = [Indexed(jobs(1)) for _ in range(MANY // 4)]
+        many[-1].by_name.clear()
+        self.assertIn(f"state[0][{len(many) - 1}].by_name: 0 items", self.refused(many, list[Indexed]))
+
+
+class DigestTests(SynchronousTestCase):
+    def test_new_fields_with_their_defaults_do_not_change_it(self) -> None:
+        """They make the objects larger, so that the state is divided in other places."""
+        old, new = machine_with(jobs(), list[Job]), machine_with(jobs(kind=NewJob), list[NewJob])
+        self.assertNotEqual(list(old.snapshot()), list(new.snapshot()))
+        self.assertEqual(digest(old), digest(new))
+        new.state[0][MANY // 2].tries = 1
+        self.assertNotEqual(digest(old), digest(new))
+
+    def test_the_order_of_a_set_does_not_change_it(self) -> None:
+        for count in (10, MANY):
+            colliding = [number << 32 for number in range(count)]
+            one, other = set(colliding), set(colliding[::-1])  # noqa: C415
+            self.assertNotEqual(list(one), list(other))
+            self.assertEqual(digest(machine_with(one)), digest(machine_with(other)))
+
+    def test_whatever_apply_can_tell_apart_changes_it(self) -> None:
+        values = [1, 1.0, True, [1], (1,), {1}, {"a": 1, "b": 1}, {"b": 1, "a": 1}, deque(), deque(maxlen=1)]
+        self.assertEqual(len({digest(machine_with(value)) for value in values}), len(values))
+
+
+class VersionTests(SynchronousTestCase):
+    def test_a_snapshot_must_fit_the_shape_of_the_cluster(self) -> None:
+        for count in (3, MANY):
+            old, new = machine_with([], list[Job]), machine_with(jobs(count, NewJob), list[NewJob])
+            new.cluster_shape = old.state_shape
+            self.assertEqual(restored(old, new.snapshot()).state, [jobs(count)])
+            new.state[0][-1].cost = 2.0
+            problem = str(self.assertRaises(ConversionError, new.snapshot))
+            self.assertIn(f"state[0][{count - 1}].cost is too new", problem)
+            self.assertIn("apply has to guard it with context.version", problem)
+            for shape in (None, new.state_shape):
+                new.cluster_shape = shape
+                self.assertEqual(restored(new.fresh(), new.snapshot()).state, new.state)
+
+    def test_a_large_value_that_is_too_new(self) -> None:
+        other = record("Other")
+        machine = machine_with(Team(dict(enumerate(jobs()))), Team | Job | other)
+        machine.cluster_shape = machine_with(None, Job | other).state_shape
+        self.assertIn("state[0] (Team) is too new", str(self.assertRaises(ConversionError, machine.snapshot)))
+
+    def test_a_machine_starts_from_the_initial_state_of_another(self) -> None:
+        first = FunctionStateMachine(Job("first", ["a"]), lambda state, tag: state.tags.append(tag))
+        first.apply("b", ApplyContext(1, 0, 0))
+        second = FunctionStateMachine(NewJob("second", tries=3), ignore)
+        second.start_from(first.encode_initial_state())
+        self.assertEqual(second.state, NewJob("first", ["a"]))
+        self.assertRaises(ConversionError, first.start_from, second.encode_initial_state())
+        self.assertEqual(first.state, Job("first", ["a", "b"]))

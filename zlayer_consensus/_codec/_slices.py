@@ -1,0 +1,447 @@
+"""Encodes and decodes a value of any size in steps of a few milliseconds.
+
+The value is written as a sequence of records. A small value is a single run. A large container or instance is opened,
+its items follow in runs, and it is closed; an item that is large itself is opened in turn. ``docs/snapshot-format.rst``
+has the format.
+
+Where the records begin depends on the declared types. So each record comes with its part of the value's encoding as a
+single CBOR item, which does not: that is what a digest covers.
+
+Keys, members of sets, text and bytes are never divided.
+"""
+
+from __future__ import annotations
+
+import heapq
+import struct
+from collections import Counter, deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any, NamedTuple
+
+from .. import _cbor
+from .._plain import (
+    CBOR_DEPTH,
+    CONTAINERS,
+    MAPPINGS,
+    MARKERS,
+    MAX_DEPTH,
+    Problem,
+    TooLarge,
+    Walk,
+    dumps,
+    has_text_keys,
+    make_container,
+    open_container,
+    shown,
+    unwrap_items,
+    unwrap_pairs,
+    wrap_items,
+    wrap_pairs,
+)
+from ._compare import compare
+from ._forms import ANY, Container, FixedTuple, Form, Optional, Record, Union, type_name
+
+__all__ = ["Loader", "Shared", "Step", "Writer"]
+
+MOST_VALUES = 4000
+"""The most values that are converted in one step; see :attr:`~.Walk.size`. Runs aim at a quarter of this."""
+_OPEN, _RUN, _CLOSE = b"(", b"*", b")"
+_HEAD = struct.Struct("<cQ")
+"""A record's kind, and the length of its body."""
+_ARRAY, _MAP = 0x80, 0xA0
+_LARGE = object()
+"""Stands for the wire form of a value that has to be divided."""
+
+
+class Step(NamedTuple):
+    """The output of one step. Both parts are empty if it has none.
+
+    :param record: a record of the stream.
+    :param encoding: the same part of the value, as it would be encoded in one piece.
+    """
+
+    record: bytes = b""
+    encoding: bytes = b""
+
+
+class Shared(Exception):
+    """The value contains the same mutable object twice.
+
+    :param identity: the ``id`` of that object.
+    """
+
+    def __init__(self, identity: int) -> None:
+        self.identity = identity
+
+
+@contextmanager
+def _inside(step: str) -> Iterator[None]:
+    try:
+        yield
+    except Problem as problem:
+        problem.inside(step)
+        raise
+
+
+def _record(kind: bytes, body: bytes = b"") -> bytes:
+    return _HEAD.pack(kind, len(body)) + body
+
+
+def _head(major: int, count: int) -> bytes:
+    """Return the first bytes of a list or map of CBOR; they differ from those of an integer in three bits."""
+    number = dumps(count)
+    return bytes((major | number[0],)) + number[1:]
+
+
+def _run(items: list[Any]) -> Step:
+    body = dumps(items)
+    return Step(_record(_RUN, body), body[len(_head(_ARRAY, len(items))) :])
+
+
+def _opening(shell: Any, count: int) -> bytes:
+    """Return the encoding of a value up to its first item.
+
+    :param shell: its wire form without any items.
+    :param count: the number of its items, and of their keys or names.
+    """
+    if type(shell) is list:
+        return _head(_ARRAY, len(shell) + count) + b"".join(map(dumps, shell))
+    if not shell:
+        return _head(_MAP, count // 2)
+    [(marker, inner)] = shell.items()
+    return _head(_MAP, 1) + dumps(marker) + _opening(inner, count)
+
+
+def _divisible(form: Form, value: Any) -> tuple[str | None, Container | FixedTuple | Record] | None:
+    """Return the tag, if any, and the form with which a value can be divided; None if it cannot be."""
+    tag = None
+    if isinstance(form, Optional):
+        form = form.other
+    if isinstance(form, Union) and type(value) in form.classes:
+        tag, form = form.classes[type(value)]
+    if form is ANY and type(value) in CONTAINERS:
+        form = Container(type(value), ANY)
+    return (tag, form) if isinstance(form, Container | FixedTuple | Record) else None
+
+
+class Writer:
+    """Encodes one value, which must not change until the last step.
+
+    Its methods raise :class:`~.Problem`, and :class:`Shared`.
+
+    :param checks: whether to make sure that the value would come back as it is. A digest can do without.
+    """
+
+    def __init__(self, *, checks: bool) -> None:
+        self._checks = checks
+        self._mutable: set[int] = set()
+
+    def steps(self, form: Form, value: Any, depth: int = 0, key: Iterable[Any] = ()) -> Iterator[Step]:
+        """Encode a value; ``key`` holds the wire form of its key or name, if it has one."""
+        wire = yield from self._whole(form, value, depth)
+        yield from self._divided(form, value, depth, key) if wire is _LARGE else [_run([*key, wire])]
+
+    def _whole(self, form: Form, value: Any, depth: int, *, divide: bool = True) -> Generator[Step, None, Any]:
+        """Return the wire form of a value, or ``_LARGE``."""
+        walk = Walk(MOST_VALUES) if divide and _divisible(form, value) else Walk()
+        try:
+            wire = form.write(value, depth, walk)
+        except TooLarge:
+            wire = _LARGE
+        else:
+            yield from self._check(walk, lambda: (value, form.read(wire)))
+        yield Step()
+        return wire
+
+    def _check(self, walk: Walk, both: Callable[[], tuple[Any, Any]]) -> Iterator[Step]:
+        """Check what a walk has converted; ``both`` returns that, and what it comes back as."""
+        if not self._checks:
+            return
+        self._note(walk.mutable)
+        if walk.unsure:
+            yield from _compared(*both())
+
+    def _note(self, identities: list[int]) -> None:
+        new = set(identities)
+        if len(new) < len(identities):
+            raise Shared(Counter(identities).most_common(1)[0][0])
+        if not self._mutable.isdisjoint(new):
+            raise Shared(next(each for each in identities if each in self._mutable))
+        self._mutable |= new
+
+    def _divided(self, form: Form, value: Any, depth: int, key: Iterable[Any]) -> Iterator[Step]:
+        """Encode a large value. Its own type and depth were checked by the attempt to convert it whole."""
+        divisible = _divisible(form, value)
+        assert divisible is not None
+        tag, form = divisible
+        if self._checks and (form.mutable if isinstance(form, Record) else type(value) not in (tuple, frozenset)):
+            self._note([id(value)])
+        shell: Any
+        if isinstance(form, Record):
+            fields = yield from self._fields_to_write(form, value, depth)
+            shell, count, items = {}, 2 * len(fields), self._fields(form, value, depth, fields)
+        else:
+            shell, count = _shell(value), len(value) * (2 if type(value) in MAPPINGS else 1)
+            items = self._fixed(form, value, depth) if isinstance(form, FixedTuple) else self._items(form, value, depth)
+        if tag is not None:
+            shell = {tag: shell}
+        yield Step(_record(_OPEN, dumps([*key, shell])), b"".join(map(dumps, key)) + _opening(shell, count))
+        if self._checks and isinstance(form, Record) and form.unsure:
+            items = _come_back(form, value, items)
+        yield from items
+        yield Step(_record(_CLOSE))
+
+    def _fields_to_write(self, form: Record, value: Any, depth: int) -> Generator[Step, None, dict[str, Any]]:
+        """Return the wire form, or ``_LARGE``, of each field that does not have its default."""
+        fields = {}
+        for name, _, field_form, default in form.fields.values():
+            with _inside(f".{name}"):
+                wire = yield from self._whole(field_form, getattr(value, name), depth + 1)
+            if default is None or wire != default.wire or repr(wire) != repr(default.wire):
+                fields[name] = wire
+        return fields
+
+    def _fields(self, form: Record, value: Any, depth: int, fields: dict[str, Any]) -> Iterator[Step]:
+        for name, wire in fields.items():
+            if wire is _LARGE:
+                with _inside(f".{name}"):
+                    yield from self._divided(form.fields[name].form, getattr(value, name), depth + 1, [name])
+            else:
+                yield _run([name, wire])
+
+    def _fixed(self, form: FixedTuple, value: Any, depth: int) -> Iterator[Step]:
+        for position, (item_form, item) in enumerate(zip(form.items, value, strict=True)):
+            with _inside(f"[{position}]"):
+                yield from self.steps(item_form, item, depth + 1)
+
+    def _items(self, form: Container, value: Any, depth: int) -> Iterator[Step]:
+        """Encode the items of a container in runs, whose length follows the size of the items."""
+        is_mapping, is_set = form.kind in MAPPINGS, form.kind in (set, frozenset)
+        rest = iter(value.items() if is_mapping else value)
+        ahead: list[Any] = []
+        sorted_runs: list[list[bytes]] = []
+        position, length = 0, 1
+        while ahead := ahead + list(islice(rest, max(0, length - len(ahead)))):
+            batch = ahead[:length]
+            walk = Walk() if is_set and len(batch) == 1 else Walk(MOST_VALUES)
+            try:
+                wires = yield from self._batch(form, batch, depth, position, walk)
+            except TooLarge:
+                length = 1
+                yield Step()
+                if len(batch) > 1:
+                    continue
+                yield from self._large_item(form, batch[0], depth, position)
+            else:
+                if is_set:
+                    sorted_runs.append(sorted(map(dumps, wires)))
+                yield Step() if is_set else _run(wires)
+                length = max(1, min(4 * length, len(batch) * MOST_VALUES // 4 // walk.size))
+            position += len(batch)
+            del ahead[: len(batch)]
+        yield from _merged(sorted_runs)
+
+    def _batch(
+        self, form: Container, batch: list[Any], depth: int, position: int, walk: Walk
+    ) -> Generator[Step, None, list[Any]]:
+        """Return the wire form of some items of a container, the first of which is at ``position``."""
+        walk.add(len(batch))
+        key, item = form.key, form.item
+        if form.kind in MAPPINGS:
+            wires = wrap_pairs(batch, depth, walk, key.write, item.write)
+            yield from self._check(walk, lambda: (dict(batch), unwrap_pairs(wires, key.read, item.read)))
+        else:
+            wires = wrap_items(batch, depth, walk, item.write, position)
+            after = lambda: dict(enumerate(unwrap_items(wires, item.read, position), position))  # noqa: E731
+            yield from self._check(walk, lambda: (dict(enumerate(batch, position)), after()))
+        return wires
+
+    def _large_item(self, form: Container, item: Any, depth: int, position: int) -> Iterator[Step]:
+        key, item = item if form.kind in MAPPINGS else (position, item)
+        with _inside(f"[{shown(key)}]"):
+            keys = [(yield from self._whole(form.key, key, depth + 1, divide=False))] if form.kind in MAPPINGS else []
+            yield from self.steps(form.item, item, depth + 1, keys)
+
+
+def _shell(value: Any) -> Any:
+    """Return the wire form of a container without its items."""
+    kind = type(value)
+    if kind is list or (kind is dict and has_text_keys(value)):
+        return kind()
+    return {MARKERS[kind]: [value.maxlen] if kind is deque else []}
+
+
+def _merged(sorted_runs: list[list[bytes]]) -> Iterator[Step]:
+    """Yield the encoded members of a set in order."""
+    members: list[bytes] = []
+    size = 0
+    for member in heapq.merge(*sorted_runs):
+        members.append(member)
+        size += len(member)
+        if size >= MOST_VALUES:
+            yield _run_of_encoded(members)
+            members, size = [], 0
+    if members:
+        yield _run_of_encoded(members)
+
+
+def _run_of_encoded(items: list[bytes]) -> Step:
+    encoding = b"".join(items)
+    return Step(_record(_RUN, _head(_ARRAY, len(items)) + encoding), encoding)
+
+
+def _come_back(form: Record, value: Any, fields: Iterator[Step]) -> Iterator[Step]:
+    """Pass on the steps that encode the fields of an instance; build another one from them, and compare the two."""
+    loader = Loader(form)
+    loader.feed(_record(_OPEN, dumps([{}])))
+    for step in fields:
+        yield step
+        loader.feed(step.record)
+        yield Step()
+    loader.feed(_record(_CLOSE))
+    yield from _compared(value, loader.finish())
+
+
+def _compared(before: Any, after: Any) -> Iterator[Step]:
+    return (Step() for _ in islice(compare(before, after, ordered=True), 0, None, max(1, MOST_VALUES // 4)))
+
+
+class Loader:
+    """Builds a value from its records. Its methods raise :class:`~.Problem`."""
+
+    def __init__(self, form: Form) -> None:
+        self._data = bytearray()
+        self._open = [_Open(FixedTuple([form]), root=True)]
+
+    def feed(self, data: bytes) -> None:
+        """Decode the next bytes of the stream, as far as they complete records."""
+        self._data += data
+        while len(self._data) >= _HEAD.size:
+            kind, size = _HEAD.unpack_from(self._data)
+            end = _HEAD.size + size
+            if len(self._data) < end:
+                return
+            body = bytes(self._data[_HEAD.size : end])
+            del self._data[:end]
+            try:
+                self._take(kind, body)
+            except Problem as problem:
+                problem.inside("".join(each.step for each in self._open))
+                raise
+            except (ValueError, TypeError, IndexError) as error:  # CBOR, or a body of the wrong structure
+                raise Problem(f"a record is not valid: {error}") from error
+
+    def _take(self, kind: bytes, body: bytes) -> None:
+        innermost = self._open[-1]
+        if kind == _CLOSE and len(self._open) > 1 and not body:
+            value = innermost.close()
+            self._open.pop()
+            self._open[-1].put(innermost.slot, value)
+            return
+        items = _cbor.loads(body, max_depth=CBOR_DEPTH, schema=True)
+        if type(items) is not list or kind not in (_RUN, _OPEN) or len(self._open) > MAX_DEPTH + (kind == _RUN):
+            raise ValueError(f"{kind!r} does not belong here")
+        if kind == _RUN:
+            innermost.extend(items)
+            return
+        *key, shell = items
+        form, slot, step = innermost.next_item(*key)
+        with _inside(step):
+            self._open.append(_opened(form, shell))
+        self._open[-1].slot, self._open[-1].step = slot, step
+
+    def finish(self) -> Any:
+        """Return the value."""
+        if self._data or len(self._open) > 1 or not self._open[0].items:
+            raise Problem("the data is incomplete")
+        return self._open[0].items[0]
+
+
+def _opened(form: Form, shell: Any) -> _Open:
+    if isinstance(form, Optional):
+        form = form.other
+    if isinstance(form, Union) and type(shell) is dict and has_text_keys(shell) and len(shell) == 1:
+        [(tag, shell)] = shell.items()
+        form = form.member(tag)
+    if isinstance(form, Record) and shell == {}:
+        return _Open(form)
+    kind, items, maxlen = open_container(shell)
+    if form is ANY and kind in CONTAINERS:
+        form = Container(kind, ANY)
+    if items or kind is not (form.kind if isinstance(form, Container) else isinstance(form, FixedTuple) and tuple):
+        raise Problem(f"a {type_name(kind)} does not belong here")
+    assert isinstance(form, Container | FixedTuple)
+    return _Open(form, maxlen=maxlen)
+
+
+class _Open:
+    """A container or an instance whose items are being read.
+
+    :param root: whether its only item is the whole value, which has no step in a path.
+    """
+
+    def __init__(self, form: Container | FixedTuple | Record, *, maxlen: Any = None, root: bool = False) -> None:
+        self._form = form
+        self._maxlen = maxlen
+        self._root = root
+        kind = form.kind if isinstance(form, Container) else dict if isinstance(form, Record) else list
+        self.items: Any = kind() if kind in MAPPINGS else set() if kind in (set, frozenset) else []
+        self.slot: Any = None
+        """Its key or argument in the value that contains it."""
+        self.step = ""
+        """The same as a step of a path."""
+
+    def next_item(self, *key: Any) -> tuple[Form, Any, str]:
+        """Return form, slot and step of the next item; ``key`` is the wire form of its key or name, if it has one."""
+        form, position = self._form, len(self.items)
+        if isinstance(self.items, dict):
+            [wire] = key
+            if isinstance(form, Record):
+                field = form.field(wire)
+                return field.form, field.argument, f".{field.name}"
+            assert isinstance(form, Container)
+            return form.item, form.key.read(wire), f"[{shown(wire)}]"
+        if key or type(self.items) is set:
+            raise ValueError("it has a key, or divides the member of a set")
+        assert not isinstance(form, Record)
+        item = form.items[position] if isinstance(form, FixedTuple) else form.item
+        return item, None, "" if self._root else f"[{position}]"
+
+    def put(self, slot: Any, value: Any) -> None:
+        """Add one item."""
+        if isinstance(self.items, dict):
+            self._update({slot: value})
+        else:
+            self.items.append(value)
+
+    def extend(self, run: list[Any]) -> None:
+        """Add the items of a run."""
+        form = self._form
+        if not isinstance(form, Container):
+            *key, wire = run
+            item_form, slot, step = self.next_item(*key)
+            with _inside(step):
+                self.put(slot, item_form.read(wire))
+        elif form.kind in MAPPINGS:
+            self._update(unwrap_pairs(run, form.key.read, form.item.read))
+        else:
+            values = unwrap_items(run, form.item.read, len(self.items))
+            (self.items.update if type(self.items) is set else self.items.extend)(values)
+
+    def _update(self, more: dict[Any, Any]) -> None:
+        expected = len(self.items) + len(more)
+        dict.update(self.items, more)  # that of a Counter would add
+        if len(self.items) != expected:
+            raise Problem("a key is in the map twice")
+
+    def close(self) -> Any:
+        """Return the finished value."""
+        form = self._form
+        if isinstance(form, Record):
+            return form.build(self.items)
+        if isinstance(form, FixedTuple):
+            form.check(tuple, self.items)
+            return tuple(self.items)
+        return make_container(form.kind, self.items, self._maxlen)
