@@ -83,7 +83,7 @@ class ShapeTests(SynchronousTestCase):
         ):
             self.assertEqual(codec(old).shape, codec(new).shape)
         old, new = record(a=int, b=str), record(b=str, a=int)
-        one, other = (codec_for(kind, "state", keep_order=True).encode(kind(a=1, b="")) for kind in (old, new))
+        one, other = (codec(kind).encode(kind(a=1, b="")) for kind in (old, new))
         self.assertEqual(one, other)
 
     def test_a_state_has_one_without_a_tag(self) -> None:

@@ -282,6 +282,8 @@ class ClassTests(SynchronousTestCase):
         types = typed()
         again = types.decode_request(types.encode_request(Put(b"", b"", (), {3: "x", 1: "y", 2: "z"})))
         self.assertEqual(list(again.by_id), [3, 1, 2])
+        again = types.decode_request(types.encode_request(Delete(b"", extra={"z": 1, "a": 2})))
+        self.assertEqual(list(again.extra), ["z", "a"])
 
     def test_sets_have_one_encoding(self) -> None:
         """The encoding does not depend on the order in which a set grew (J-92)."""

@@ -82,7 +82,7 @@ class DividingTests(SynchronousTestCase):
 
     def check(self, value: Any, kind: Any) -> None:
         machine = machine_with(value, kind)
-        whole = codec_for(list[kind], "state", keep_order=True).encode(machine.state)
+        whole = codec_for(list[kind], "state").encode(machine.state)
         self.assertEqual(digest(machine), sha256(whole).digest()[:16])
         again = restored(machine.fresh(), machine.snapshot())
         shown = describe if kind is Any else repr

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from .. import _cbor
-from .._plain import CBOR_DEPTH, PlainCodec, Problem, Walk
+from .._plain import CBOR_DEPTH, PlainCodec, Problem, Walk, dumps
 from .._shapes import Shape
 from ..errors import ConversionError
 from ._compare import compare
@@ -103,24 +103,14 @@ class TypedCodec:
 
     :param kind: the type.
     :param what: ``request`` or ``response``, for errors.
-    :param keep_order: whether the order of a dict's keys is part of the value.
     :param max_items: as for :class:`~zlayer_consensus._plain.PlainCodec`.
     :param configure: registers further hooks.
     :raises TypeError: if the type, or one that it contains, cannot be converted.
     """
 
-    def __init__(
-        self,
-        kind: Any,
-        what: str,
-        *,
-        keep_order: bool,
-        max_items: int | None,
-        configure: Configure | None,
-    ) -> None:
+    def __init__(self, kind: Any, what: str, *, max_items: int | None, configure: Configure | None) -> None:
         self._name = declared_name(kind)
         self._what = what
-        self._keep_order = keep_order
         self._max_items = max_items
         self._form = form_of(kind, tagged=True, configure=configure)
         self.shape = shape_of(self._form)
@@ -163,7 +153,7 @@ class TypedCodec:
             raise self._error(problem.at(self._what)) from problem.__cause__
 
     def _dumps(self, wire: Any) -> bytes:
-        data = _cbor.dumps(wire, canonical=not self._keep_order)
+        data = dumps(wire)
         if self._max_items is not None and len(data) > self._max_items:
             try:
                 _cbor.check_count(data, self._max_items)
@@ -175,7 +165,7 @@ class TypedCodec:
         """Return what ``data`` decodes to, which must not differ from ``value``."""
         after = self.decode(data)
         try:
-            for _ in compare(value, after, ordered=self._keep_order):
+            for _ in compare(value, after):
                 pass
         except Problem as problem:
             raise self._error(problem.at(self._what)) from None
@@ -205,9 +195,12 @@ def codec_for(
     max_items: int | None = None,
     configure: Configure | None = None,
 ) -> Codec:
-    """Return the codec of a type: bytes, ``Any`` for plain values, or a declared one. See :class:`TypedCodec`."""
+    """Return the codec of a type: bytes, ``Any`` for plain values, or a declared one. See :class:`TypedCodec`.
+
+    :param keep_order: whether plain values keep the order of a dict's keys. Declared types always do.
+    """
     if kind is bytes:
         return BytesCodec(what)
     if kind is Any:
         return UndeclaredCodec(what, keep_order=keep_order, max_items=max_items)
-    return TypedCodec(kind, what, keep_order=keep_order, max_items=max_items, configure=configure)
+    return TypedCodec(kind, what, max_items=max_items, configure=configure)

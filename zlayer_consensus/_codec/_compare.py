@@ -17,16 +17,15 @@ _EXACT = frozenset((type(None), bool, int, str, bytes))
 """Types whose equal values cannot be told apart."""
 
 
-def compare(before: Any, after: Any, *, ordered: bool) -> Iterator[None]:
-    """Compare two values, types included. Yields after each step, so that the caller can do it in slices.
+def compare(before: Any, after: Any) -> Iterator[None]:
+    """Compare two values, with types and the order of keys. Yields after each step, so that it can be done in slices.
 
-    :param ordered: whether the order of a dict's keys matters.
     :raises Problem: at the first difference.
     """
-    return _compare(before, after, ordered, set())
+    return _compare(before, after, set())
 
 
-def _compare(before: Any, after: Any, ordered: bool, active: set[int]) -> Iterator[None]:
+def _compare(before: Any, after: Any, active: set[int]) -> Iterator[None]:
     yield
     kind = type(before)
     if kind is not type(after):
@@ -37,7 +36,7 @@ def _compare(before: Any, after: Any, ordered: bool, active: set[int]) -> Iterat
         raise Problem(f"its maximum length would come back as {after.maxlen}")
     if kind in (set, frozenset, *MAPPINGS):
         for key, other in zip(before, after, strict=True):
-            if key not in after or (ordered and kind in MAPPINGS and key != other):
+            if key not in after or (kind in MAPPINGS and key != other):
                 raise Problem(f"{shown(key)} would not come back" + (" in its place" if key in after else ""))
             yield
     if _fields(kind) is not None or kind in (list, tuple, deque, *MAPPINGS):
@@ -47,7 +46,7 @@ def _compare(before: Any, after: Any, ordered: bool, active: set[int]) -> Iterat
         others = map(after.__getitem__, before) if kind in MAPPINGS else (item for _, item in contents(after))
         for (step, item), other in zip(contents(before), others, strict=True):
             try:
-                yield from _compare(item, other, ordered, active)
+                yield from _compare(item, other, active)
             except Problem as problem:
                 raise problem.inside(f".{step}" if _fields(kind) is not None else f"[{shown(step)}]") from None
         active.remove(id(before))

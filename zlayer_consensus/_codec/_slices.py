@@ -305,7 +305,7 @@ def _come_back(form: Record, value: Any, fields: Iterator[Step]) -> Iterator[Ste
 
 
 def _compared(before: Any, after: Any) -> Iterator[Step]:
-    return (Step() for _ in islice(compare(before, after, ordered=True), 0, None, max(1, MOST_VALUES // 4)))
+    return (Step() for _ in islice(compare(before, after), 0, None, max(1, MOST_VALUES // 4)))
 
 
 class Loader:
