@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import os
 import socket
+import struct
 import tempfile
+from itertools import pairwise
 from typing import Any, cast
 from unittest import mock
 
-from twisted.internet.error import CannotListenError
-from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.error import CannotListenError, ConnectionDone
+from twisted.internet.interfaces import IHalfCloseableProtocol
+from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.internet.task import Clock, deferLater
 from twisted.internet.threads import deferToThread
+from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
+from zope.interface import implementer
 
+from zlayer_consensus.daemon import _listen
 from zlayer_consensus.daemon._listen import listen, remove_stale_pid_file
 from zlayer_consensus.storage import IFileLock, RealFileSystem
 
@@ -71,6 +78,69 @@ class ClosingTests(TestCase):
                 await port.stopListening()
                 for client in waiting:
                     self.assertEqual(await deferToThread(client.recv, 100), b"request")
+
+
+@implementer(IHalfCloseableProtocol)
+class LastWord(Protocol):
+    """Replies when the client has closed its side."""
+
+    factory: Any
+    transport: Any
+
+    def connectionMade(self) -> None:
+        self.factory.transports.append(self.transport)
+
+    def readConnectionLost(self) -> None:
+        self.factory.ended()
+        self.transport.write(b"bye")
+        self.transport.loseConnection()
+
+    def writeConnectionLost(self) -> None:
+        pass
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        if not reason.check(ConnectionDone):
+            self.factory.ended()
+        self.factory.transports.remove(self.transport)
+
+
+class MassCloseTests(TestCase):
+    timeout = 60
+
+    async def test_timers_run_while_many_connections_close(self) -> None:
+        """Each close takes 1 ms by the listener's clock. Half of the clients reset, the others wait for a reply."""
+        from twisted.internet import reactor
+
+        clock, progress = Clock(), [0]
+        ended: list[None] = []
+        source: Any = reactor
+        slow = mock.Mock(seconds=clock.seconds, callLater=source.callLater)
+        self.patch(_listen, "monotonic", lambda _: slow)
+
+        def end() -> None:
+            ended.append(None)
+            clock.advance(0.001)
+
+        factory: Any = Factory.forProtocol(LastWord)
+        factory.noisy, factory.transports, factory.ended = False, [], end
+        port: Any = await listen(reactor, "tcp:0:interface=127.0.0.1", factory)
+        self.addCleanup(port.stopListening)
+        clients = [socket.create_connection(port.socket.getsockname()) for _ in range(200)]
+        while len(factory.transports) < len(clients):
+            await deferLater(source, 0)
+        for client in clients[::2]:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            client.close()
+        for client in clients[1::2]:
+            self.addCleanup(client.close)
+            client.shutdown(socket.SHUT_WR)
+        while factory.transports:
+            await deferLater(source, 0)
+            progress.append(len(ended))
+        self.assertEqual(len(ended), len(clients))
+        self.assertLess(max(after - before for before, after in pairwise(progress)), 20)
+        self.assertEqual({client.recv(9) for client in clients[1::2]}, {b"bye"})
+        await deferLater(source, 0)  # the listener's last turn
 
 
 class UnixSocketTests(TestCase, Case):

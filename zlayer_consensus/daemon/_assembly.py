@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -56,7 +56,7 @@ def make_stores(config: NodeConfig, application: Application, reactor: Any) -> t
         reactor=reactor,
         segment_bytes=config.storage.segment_bytes,
         reserve_bytes=config.storage.reserve_bytes,
-        pin_thread=config.busy_poll,
+        block_reactor=True,
     )
     return log_store, FileStateMachine(config.data_dir, application.make_machine(), reactor=reactor)
 
@@ -74,12 +74,10 @@ def build_node(
     network: HttpNetwork,
     reactor: Any,
     turns: Turns,
-    loop_work: Callable[[], float],
 ) -> ConsensusNode:
     """Create a node. Nothing is opened yet.
 
     :param turns: divides the time of the event loop among everything that clients cause.
-    :param loop_work: returns the processor seconds for which the event loop has worked.
     """
     machine, check = stores[1].machine, None
     if isinstance(machine, KeyValueMachineBase):
@@ -98,8 +96,6 @@ def build_node(
         types=application.types,
         check_command=check,
         wall_clock=time.time,
-        # Unlike the reactor's clock, this one stops while the machine is suspended, which is no delay of the loop.
-        loop_work=loop_work,
     )
     if application.while_leader is not None:
         node.while_leader(application.while_leader)

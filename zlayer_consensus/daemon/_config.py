@@ -160,7 +160,6 @@ class NodeConfig:
     :param name: this node's name, or empty if the file has none.
     :param data_dir: absolute path of the data directory.
     :param application: ``kv`` or ``package.module:attribute``.
-    :param busy_poll: whether a busy event loop polls for a moment before it sleeps, and pins the log's thread.
     :param transport: how this node calls its peers; one of ``TRANSPORTS``.
     :param peer_endpoint, client_endpoint: Twisted endpoint descriptions to listen on.
     :param peer_address, client_address: ``host:port`` at which others reach this node.
@@ -184,7 +183,6 @@ class NodeConfig:
     name: str
     data_dir: str
     application: str
-    busy_poll: bool
     transport: str
     peer_endpoint: str
     client_endpoint: str
@@ -343,7 +341,6 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
     if application != "kv" and not _DOTTED.fullmatch(application):
         node.refuse("application", application, 'must be "kv" or "package.module:attribute"')
     cluster_name = node.text("cluster_name", ConsensusConfig().cluster_name)
-    busy_poll = node.flag("busy_poll", default=True)
     transport = node.text("transport", "stream")
     if transport not in TRANSPORTS:
         node.refuse("transport", transport, "must be " + " or ".join(f'"{each}"' for each in TRANSPORTS))
@@ -385,7 +382,6 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
         name=name,
         data_dir=data_dir,
         application=application,
-        busy_poll=busy_poll,
         transport=transport,
         peer_endpoint=endpoints["peer"],
         client_endpoint=endpoints["client"],
@@ -880,8 +876,6 @@ data_dir = "data"
 # cluster_name = "zlayer"
 # "kv", or "package.module:attribute" for an application of your own.
 # application = "kv"
-# A busy node polls for up to 1 ms before it sleeps. Set to false if its CPU quota is one core or less.
-# busy_poll = true
 # How this node calls the others: "stream", or "http" for one HTTP request per call, which takes more processor time.
 # transport = "stream"
 

@@ -14,16 +14,19 @@ import socket
 import stat
 from collections.abc import MutableMapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from twisted.internet import tcp, unix
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import serverFromString
-from twisted.internet.error import CannotListenError
+from twisted.internet.error import CannotListenError, ConnectionDone
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory
 from twisted.python.failure import Failure
 from zope.interface import directlyProvides, providedBy
 
+from .._clock import monotonic
+from ..admission import Turns
 from ..errors import StorageError
 from ..storage import RealFileSystem
 from ..storage.log.recovery import Layout
@@ -36,6 +39,8 @@ second and more. The kernel may have a lower limit."""
 _ACCEPTS = 64
 """How many connections are accepted in one turn of the event loop. With TLS, each takes about 0.2 ms. Twisted would
 raise the number for as long as connections wait."""
+_CLOSING_SECONDS = 0.005
+"""How long a listener may handle closed connections in one turn of the event loop."""
 _NAMES_A_MODE = re.compile(r"(?<!\\):(mode=)?[0-7]{3,4}(:|$)")
 
 
@@ -44,17 +49,44 @@ def listen(reactor: Any, description: str, factory: IProtocolFactory) -> Deferre
 
     A stale unix socket is replaced. The mode of the new one follows the umask, unless the description sets a mode.
     """
-    umask = 0 if _NAMES_A_MODE.search(description) else _umask()
-    listening: Deferred[IListeningPort] = serverFromString(_Sockets(reactor, umask), description).listen(factory)
-    return listening
+    sockets = _Sockets(reactor, use_umask=not _NAMES_A_MODE.search(description))
+    listening: Deferred[IListeningPort] = serverFromString(sockets, description).listen(factory)
+    return listening.addCallback(_pace_closing, Turns(monotonic(reactor), _CLOSING_SECONDS))
+
+
+def _pace_closing(port: Any, turns: Turns) -> IListeningPort:
+    """Spread the work for connections that their callers close over several turns of the event loop.
+
+    Closing one takes 0.15 ms with TLS. A client can close thousands at once, and the reactor handles all pending events
+    before it runs any timer.
+    """
+
+    class Connection(port.transport):  # type: ignore[misc]  # the base class differs for TCP and unix sockets
+        def doRead(self) -> Exception | None:
+            """Read data. At the end of the input, return the reason only if this turn has time left."""
+            reason: Exception | None = super().doRead()
+            if reason is None or turns.may_begin():
+                return reason
+            self.stopReading()
+            turns.later(partial(self._input_ended, reason))
+            return None
+
+        def _input_ended(self, reason: Exception) -> None:
+            if self.connected:
+                self.stopReading()
+                lost = self.readConnectionLost if isinstance(reason, ConnectionDone) else self.connectionLost
+                lost(Failure(reason))
+
+    port.transport = Connection
+    return IListeningPort(port)
 
 
 class _Sockets:
     """A reactor that replaces stale unix sockets, applies the umask to new ones, and gives listeners a long backlog."""
 
-    def __init__(self, reactor: Any, umask: int) -> None:
+    def __init__(self, reactor: Any, use_umask: bool) -> None:
         self._reactor = reactor
-        self._umask = umask
+        self._use_umask = use_umask
         directlyProvides(self, providedBy(reactor))
 
     def __getattr__(self, name: str) -> Any:
@@ -71,7 +103,9 @@ class _Sockets:
     ) -> Any:
         """Listen at a unix socket. ``wantPID`` is ignored: it would make Twisted create its lock file."""
         _remove_dead_socket(address)
-        listening = _UNIXPort(os.fsencode(address), factory, max(backlog, _BACKLOG), mode & ~self._umask, self._reactor)
+        if self._use_umask:
+            mode &= ~_umask()
+        listening = _UNIXPort(os.fsencode(address), factory, max(backlog, _BACKLOG), mode, self._reactor)
         listening.startListening()
         return listening
 

@@ -43,7 +43,6 @@ from ._exit import ProcessExit, explain, say
 from ._gc import CollectorStats, collect_periodically, tune_collector
 from ._listen import listen
 from ._log import observer_for, shows_on_stderr
-from ._polling import install_busy_polling
 from .api._surroundings import Surroundings
 
 __all__ = ["NodeService"]
@@ -174,8 +173,7 @@ class NodeService(Service):
             raise StorageFailed("making", config.data_dir, error.strerror or str(error)) from None
         stores = make_stores(config, self._application, self._reactor)
         network = make_network(config, self._reactor)
-        work = install_busy_polling(self._reactor) if config.busy_poll else time.thread_time
-        node = self._node = build_node(config, self._application, stores, network, self._reactor, self._turns, work)
+        node = self._node = build_node(config, self._application, stores, network, self._reactor, self._turns)
         _ = node.when_stopped().addBoth(self._node_stopped)
         for name, tls in config.certificates.items():
             tls.refresh()

@@ -31,7 +31,6 @@ def run(
     listen: Mapping[str, Any] | None = None,
     tls: Mapping[str, Mapping[str, Any]] | None = None,
     clients: Mapping[str, Mapping[str, Any]] | None = None,
-    busy_poll: bool = True,
     log_level: str | None = "info",
     log_format: str = "text",
 ) -> None:
@@ -56,7 +55,6 @@ def run(
         configuration file (:doc:`/security`). Only nodes that are all on one machine may do without.
     :param clients: the clients and their rights, as in the tables ``[clients.NAME]``. Without any, everybody may do
         anything; a listener that other machines can reach then needs ``allow_anonymous`` in ``listen``.
-    :param busy_poll: whether a busy reactor polls for a moment before it sleeps; see :ref:`busy-polling`.
     :param log_level: the lowest level that is logged. None leaves logging to the program.
     :param log_format: ``text``, or ``json`` for one JSON object per line.
     :raises TypeError: if ``application`` is not an :class:`~zlayer_consensus.Application`.
@@ -80,7 +78,7 @@ def run(
     except ConfigError as error:
         say(str(error))
         raise SystemExit(int(ExitCode.CONFIGURATION)) from None
-    settings = attrs.evolve(settings, consensus=config or settings.consensus, busy_poll=busy_poll)
+    settings = attrs.evolve(settings, consensus=config or settings.consensus)
     foreground = {"nodaemon": True}
     observer = None if log_level is None else observer_for(foreground, settings.log, reactor)
     if observer is not None:

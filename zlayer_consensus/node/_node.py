@@ -10,7 +10,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, DeferredList, fail, maybeDeferred
-from twisted.internet.interfaces import IReactorTime
+from twisted.internet.interfaces import IReactorThreads, IReactorTime
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from zope.interface import implementer
@@ -94,8 +94,6 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         not be exact.
     :param wall_clock: returns seconds since 1970, for the time in the entries.
     :param random: ``random()`` returns numbers in [0, 1), for election timeouts; by default a ``random.Random``.
-    :param loop_work: returns the processor seconds of the loop's thread, like ``time.thread_time``, to tell its own
-        work from delays by other threads and processes.
     :param pieces: how much work is done at a time; for tests.
     :param name: the node's name for people, unique in the cluster; by default ``node-ID``. A log store with another
         name is refused. It is also the service's name.
@@ -117,7 +115,6 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         check_command: Callable[[Request], None] | None = None,
         wall_clock: Callable[[], float] = time.time,
         random: _Random | None = None,
-        loop_work: Callable[[], float] | None = None,
         pieces: PieceSizes | None = None,
         name: str | None = None,
     ) -> None:
@@ -134,6 +131,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         levels_of(state_machine.machine)
         self.name = name
         config = config or ConsensusConfig()
+        # With the clock of a test or a simulation, the results must not depend on real processor time.
+        loop_work = time.thread_time if IReactorThreads.providedBy(clock) else None
         clock = monotonic(clock)
         events = EventLog()
         log = Logger(namespace="zlayer_consensus.node", observer=events)

@@ -11,8 +11,6 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.python.failure import Failure
 from zope.interface import Interface, implementer
 
-from ._affinity import affinity_of
-
 __all__ = ["IExecutor", "InlineExecutor", "ThreadExecutor"]
 
 _T = TypeVar("_T")
@@ -52,10 +50,9 @@ class ThreadExecutor:
 
     :param reactor: provides ``IReactorFromThreads``.
     :param name: the thread's name.
-    :param pin: whether :meth:`run_nearby` may set the thread's processor affinity, on Linux.
     """
 
-    def __init__(self, reactor: Any, name: str, *, pin: bool = False) -> None:
+    def __init__(self, reactor: Any, name: str) -> None:
         self._reactor = reactor
         self._calls: SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...], Deferred[Any]] | None] = SimpleQueue()
         self._ended: SimpleQueue[tuple[Deferred[Any], Any]] = SimpleQueue()
@@ -64,9 +61,6 @@ class ThreadExecutor:
         """Whether the reactor's thread waits for the next result, and need not be called."""
         # A daemon thread, so that neither a hanging disk nor a missing stop() keeps the process alive.
         self._thread = Thread(target=self._work, name=name, daemon=True)
-        self._affinity = affinity_of(self._thread) if pin else None
-        self._unfinished = 0
-        """The number of calls whose Deferreds have not fired."""
         self._stopped = False
 
     def run(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
@@ -74,27 +68,10 @@ class ThreadExecutor:
 
         :raises RuntimeError: after ``stop``.
         """
-        return self._hand_over(call, args, nearby=False)
-
-    def run_nearby(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
-        """Like :meth:`run`, for a call that :meth:`wait` will wait for.
-
-        With ``pin``, the thread moves to the reactor's present processor, unless it has other calls to run. It stays
-        there until :meth:`run` is called, or a wait ends without a result.
-        """
-        return self._hand_over(call, args, nearby=True)
-
-    def _hand_over(self, call: Callable[..., _T], args: tuple[Any, ...], nearby: bool) -> Deferred[_T]:
         if self._stopped:
             raise RuntimeError("the executor was stopped")
         if self._thread.ident is None:  # not before: a process that becomes a daemon would lose it
             self._thread.start()
-        if self._affinity is not None:
-            if nearby and not self._unfinished:
-                self._affinity.pin()
-            else:
-                self._affinity.release()
-        self._unfinished += 1
         done: Deferred[_T] = Deferred()
         self._calls.put((call, args, done))
         return done
@@ -110,20 +87,15 @@ class ThreadExecutor:
             done, result = self._ended.get(timeout=seconds)
         except Empty:
             self._awaited = False
-            if self._affinity is not None:
-                self._affinity.release()  # the reactor needs its processor again
         else:
             self._awaited = False
-            self._finish(done, result)
+            done.callback(result)
         self._fire()  # a call may have ended while the flag was still set
 
     def _fire(self) -> None:
         while not self._ended.empty():
-            self._finish(*self._ended.get())
-
-    def _finish(self, done: Deferred[Any], result: Any) -> None:
-        self._unfinished -= 1
-        done.callback(result)
+            done, result = self._ended.get()
+            done.callback(result)
 
     def _work(self) -> None:
         while (next_call := self._calls.get()) is not None:

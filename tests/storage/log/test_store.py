@@ -268,10 +268,14 @@ class QuickDiskTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.patch(_store, "_QUICK_SECONDS", 60.0)
         self.reactor = _Reactor()
-        self.log = FileLogStore(DIRECTORY, 1, reactor=self.reactor, file_system=SimulatedFileSystem())
-        self.fire(self.log.open())
-        self.fire(self.log.write(LogWrite(entries=(entry(1),))))
-        self.addCleanup(lambda: self.fire(self.log.close()))
+        self.log = self.opened(block_reactor=True)
+
+    def opened(self, **options: Any) -> FileLogStore:
+        log = FileLogStore(DIRECTORY, 1, reactor=self.reactor, file_system=SimulatedFileSystem(), **options)
+        self.fire(log.open())
+        self.fire(log.write(LogWrite(entries=(entry(1),))))
+        self.addCleanup(lambda: self.fire(log.close()))
+        return log
 
     def fire(self, waiting: Deferred[Any]) -> None:
         while not waiting.called:
@@ -281,6 +285,11 @@ class QuickDiskTests(SynchronousTestCase):
     def test_a_small_write_is_durable_when_the_call_returns(self) -> None:
         for index in range(2, 10):
             self.successResultOf(self.log.write(LogWrite(entries=(entry(index),))))
+
+    def test_by_default_the_reactor_never_waits(self) -> None:
+        write = self.opened().write(LogWrite(entries=(entry(2),)))
+        self.assertNoResult(write)
+        self.fire(write)
 
     def test_nobody_waits_for_a_large_write(self) -> None:
         write = self.log.write(LogWrite(entries=(entry(2), entry(3))))

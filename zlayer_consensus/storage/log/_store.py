@@ -57,8 +57,8 @@ class FileLogStore:
     :param tail_bytes: approximate size of the newest entries that ``open`` returns.
     :param idle_seconds: after this time without a write, the store writes an empty record. It proves to a later opening
         that damage before it is not an unfinished write. On a full disk, the time is 100 times as long.
-    :param pin_thread: whether the store's own thread moves to the reactor's processor to write a single entry, which
-        is quicker. This needs Linux, and the system call ``sched_setaffinity``.
+    :param block_reactor: whether the reactor's thread waits up to 2 ms for the write of a single entry, while the disk
+        is that quick. This shortens the latency of a single client. Set it only if nothing else uses the reactor.
     """
 
     log = Logger()
@@ -76,7 +76,7 @@ class FileLogStore:
         reserve_bytes: int = 4 << 20,
         tail_bytes: int = 4 << 20,
         idle_seconds: float = 0.1,
-        pin_thread: bool = False,
+        block_reactor: bool = False,
     ) -> None:
         if not _MIN_SEGMENT_BYTES <= segment_bytes <= _MAX_SEGMENT_BYTES:
             rule = f"must be between {_MIN_SEGMENT_BYTES} and {_MAX_SEGMENT_BYTES}"
@@ -98,7 +98,8 @@ class FileLogStore:
         self.place = os.path.abspath(self._directory)
         self._reactor = reactor
         self._idle_seconds = idle_seconds
-        self._owned = ThreadExecutor(reactor, f"log-{node_id}", pin=pin_thread) if executor is None else None
+        self._block_reactor = block_reactor
+        self._owned = ThreadExecutor(reactor, f"log-{node_id}") if executor is None else None
         self._executor: IExecutor = executor if self._owned is None else self._owned  # type: ignore[assignment]
         self._writer = LogWriter(
             files if file_system is None else file_system,
@@ -178,7 +179,7 @@ class FileLogStore:
     def write(self, write: LogWrite) -> Deferred[None]:
         """See :meth:`ILogStore.write`."""
         # A write of several entries means that more requests are arriving, and these need the reactor's thread.
-        return self._submit(write, wait=self._quick and len(write.entries) < 2)
+        return self._submit(write, wait=self._block_reactor and self._quick and len(write.entries) < 2)
 
     def purge(self, upto: LogId) -> Deferred[None]:
         """See :meth:`ILogStore.purge`. Space is freed in whole segments.
@@ -295,8 +296,7 @@ class FileLogStore:
         if self._reactor is not None:
             self._started_at = self._reactor.seconds()
         items = [item for item, _ in group]
-        run = self._executor.run if awaited is None else awaited.run_nearby
-        _ = maybeDeferred(run, self._writer.commit, items).addCallbacks(
+        _ = maybeDeferred(self._executor.run, self._writer.commit, items).addCallbacks(
             self._group_durable, self._group_failed, callbackArgs=(group,), errbackArgs=(group,)
         )
         if awaited is not None:
