@@ -13,6 +13,7 @@ from .errors import (
     ApplyFailed as ApplyFailed,
     BootstrapMismatch as BootstrapMismatch,
     ClusterMismatch as ClusterMismatch,
+    CommandTooNew as CommandTooNew,
     ConfigError as ConfigError,
     ConsensusError as ConsensusError,
     ConversionError as ConversionError,
@@ -49,6 +50,8 @@ from .errors import (
     TargetMismatch as TargetMismatch,
     TransferFailed as TransferFailed,
     TransferInProgress as TransferInProgress,
+    TypesChanged as TypesChanged,
+    VersionTooOld as VersionTooOld,
     WrongIdentity as WrongIdentity,
 )
 from .network import (
@@ -86,7 +89,6 @@ from .storage import (
     IStateMachine as IStateMachine,
     IStateMachineStore as IStateMachineStore,
     IStateTimers as IStateTimers,
-    IVersionedCommands as IVersionedCommands,
     MemLogStore as MemLogStore,
     MemStateMachine as MemStateMachine,
 )

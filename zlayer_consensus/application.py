@@ -40,6 +40,11 @@ class Application(Generic[Request, Response, State]):
     :param next_timer: ``next_timer(state)`` returns the cluster time in ms at which ``on_timer`` is to be called, or
         None. A class implements :class:`~zlayer_consensus.storage.IStateTimers` instead. See :doc:`/reacting`.
     :param on_timer: ``on_timer(state, context)`` executes the timers that are due.
+    :param version: the version of the application, from 1 on. Increase it whenever you change the declared types or
+        what ``apply`` does. See :doc:`/upgrades`.
+    :param command_version: ``command_version(command)`` returns the first version that knows a command, or raises an
+        exception if this one does not. A command is refused until the cluster works at that version. Only needed for
+        what the declared types do not show. It is called for every command, so it should take microseconds.
     :param resource: a function that is called with the node, and returns the web resource to serve under ``/app``. If
         the resource raises a :class:`~zlayer_consensus.ConsensusError`, the client gets the same response as from the
         node's own interface.
@@ -48,6 +53,7 @@ class Application(Generic[Request, Response, State]):
     :param while_leader: a coroutine function ``work(node, leadership)`` that runs only while the node leads; see
         :meth:`ConsensusNode.while_leader <zlayer_consensus.node.ConsensusNode.while_leader>`.
     :raises TypeError: if an argument has the wrong type.
+    :raises ValueError: if the version is not positive.
     """
 
     @overload
@@ -61,6 +67,8 @@ class Application(Generic[Request, Response, State]):
         exceptions_are_results: bool = False,
         next_timer: Callable[[State], int | None] | None = None,
         on_timer: Callable[[State, ApplyContext], object] | None = None,
+        version: int = 1,
+        command_version: Callable[[Request], int] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
         main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
         while_leader: _LeaderWork[Request, Response, State] | None = None,
@@ -72,6 +80,8 @@ class Application(Generic[Request, Response, State]):
         state: Callable[[], State],
         *,
         types: RaftTypes[Request, Response] | None = None,
+        version: int = 1,
+        command_version: Callable[[Request], int] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
         main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
         while_leader: _LeaderWork[Request, Response, State] | None = None,
@@ -87,12 +97,18 @@ class Application(Generic[Request, Response, State]):
         exceptions_are_results: bool = False,
         next_timer: Callable[[State], int | None] | None = None,
         on_timer: Callable[[State, ApplyContext], object] | None = None,
+        version: int = 1,
+        command_version: Callable[[Request], int] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
         main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
         while_leader: _LeaderWork[Request, Response, State] | None = None,
     ) -> None:
         if types is not None and not isinstance(types, RaftTypes):
             raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
+        if type(version) is not int or version < 1:
+            raise ValueError(f"version must be an integer from 1 on, not {version!r}")
+        if command_version is not None and not callable(command_version):
+            raise TypeError(f"command_version must be a function of a command, not {command_version!r}")
         for name, function in (("resource", resource), ("main", main), ("while_leader", while_leader)):
             if function is not None and not callable(function):
                 raise TypeError(f"{name} must be a function of the node, not {function!r}")
@@ -118,6 +134,8 @@ class Application(Generic[Request, Response, State]):
         else:
             self._make = state
         self.types: RaftTypes[Request, Response] = types or declare_raft_types()
+        self.version = version
+        self.command_version = command_version
         self.resource = resource
         self.main = main
         self.while_leader = while_leader

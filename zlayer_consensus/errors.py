@@ -49,7 +49,7 @@ class ExitCode(IntEnum):
     CRASHED = 12, "a simulated node raised an unexpected exception"
     INCONCLUSIVE = 13, "a simulation or a search ended without a verdict"
     UNAVAILABLE = 14, "a running node does not answer, or refuses the request"
-    OUTDATED = 15, "this version is too old for the cluster"
+    OUTDATED = 15, "this version does not fit the cluster"
     CANCELLED = 130, "interrupted, or the answer to a question was no"
     BROKEN_PIPE = 141, "the reader of the output stopped reading, as with | head"
 
@@ -490,11 +490,35 @@ class VersionTooOld(ConsensusError):
 
     def __init__(self, needed: str, understood: str) -> None:
         super().__init__(
-            f"the cluster works at feature level {needed}, and this version understands {understood} only; start the "
-            "version that the other members run"
+            f"the cluster works at feature levels {needed} (toolkit.application), and this node understands only "
+            f"{understood}; start the version that the other members run"
         )
         self.needed = needed
         self.understood = understood
+
+
+class TypesChanged(ConsensusError):
+    """The application's declared types differ from those that the cluster has recorded, in a way that is not allowed.
+
+    :param version: the version of the application for which the cluster has recorded its types.
+    :param changes: the differences, each with the path of its field.
+    :param remedy: what to do.
+    """
+
+    code = "types_changed"
+    http_status = 503
+    may_have_happened = False
+    travels = False
+    exit_code = ExitCode.OUTDATED
+
+    def __init__(self, version: int, changes: str, remedy: str) -> None:
+        super().__init__(
+            f"the application's types differ from those that the cluster has recorded for version {version}: "
+            f"{changes}. {remedy}. During development, delete the data directories of all members instead"
+        )
+        self.version = version
+        self.changes = changes
+        self.remedy = remedy
 
 
 class CommandTooNew(ConsensusError):
@@ -510,7 +534,7 @@ class CommandTooNew(ConsensusError):
     exit_code = ExitCode.UNAVAILABLE
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"the cluster cannot carry out this command yet: {reason}")
+        super().__init__(f"the cluster cannot execute this command yet: {reason}")
         self.reason = reason
 
 

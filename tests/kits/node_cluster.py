@@ -120,6 +120,8 @@ class NodeCluster:
         self.make_machine: Callable[[], Any] = lambda: MemStateMachine({}, apply)
         self.make_log: Callable[..., Any] = MemLogStore
         self.types = declare_raft_types()
+        self.version = 1
+        self.command_version: Callable[[Any], int] | None = None
         test.addCleanup(self.close)
 
     def address(self, node_id: int) -> str:
@@ -149,6 +151,8 @@ class NodeCluster:
             network=self.network.endpoint(self.address(node_id)),
             clock=self.clock,
             types=self.types,
+            version=self.version,
+            command_version=self.command_version,
             check_command=lambda command: self.check_command(node_id, command),
             wall_clock=lambda: START_OF_TIME + self.clock.seconds() + self.wall_error,
             random=self.random,

@@ -213,14 +213,6 @@ class MistakeTests(TimersTestCase):
         self.cluster.close()
         self.assertTrue(self.flushLoggedErrors(DomainError))
 
-    def test_a_member_without_timers_stops_instead_of_diverging(self) -> None:
-        self.begin()
-        node_id = self.cluster.followers()[0].node_id
-        self.cluster.stop(node_id)
-        old = self.cluster.make(node_id, machine=MemStateMachine(dict[str, int](), set_alarm))
-        self.set("a", 0)
-        self.assertIn("it has no timers", str(self.cluster.result(old.when_stopped())))
-
     def test_half_configured_timers_are_refused(self) -> None:
         @implementer_only(IStateMachine)
         class Undeclared(Alarms):

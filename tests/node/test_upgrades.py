@@ -2,39 +2,44 @@
 
 from __future__ import annotations
 
+import runpy
 from collections.abc import AsyncIterator, Iterator
+from copy import copy
+from dataclasses import field, make_dataclass
+from pathlib import Path
 from typing import Any
 
 from twisted.logger import capturedLogs, eventAsText
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from zlayer_consensus import ConsensusNode
-from zlayer_consensus.errors import CommandTooNew, MembershipRefused, VersionTooOld
+from zlayer_consensus import Application, ConsensusNode, declare_raft_types
+from zlayer_consensus.errors import CommandTooNew, MembershipRefused, TypesChanged, VersionTooOld
 from zlayer_consensus.raft import FeatureLevels
-from zlayer_consensus.storage import ApplyContext, IStateMachine, IVersionedCommands, MemStateMachine
+from zlayer_consensus.storage import ApplyContext, IStateMachine, MemStateMachine
 
-from ..kits.node_cluster import NodeCluster
+from ..kits.node_cluster import NodeCluster, log_lines
 
+EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 OPERATIONS = {"add": 1, "multiply": 2}
 
 
-@implementer(IStateMachine, IVersionedCommands)
+@implementer(IStateMachine)
 class Counter:
     """A counter. Its second release can also multiply."""
 
     def __init__(self, release: int) -> None:
-        self.feature_level = release
+        self.release = release
         self.state = 0
 
-    def command_level(self, command: list[Any]) -> int:
+    def command_version(self, command: list[Any]) -> int:
         level = OPERATIONS[command[0]]
-        if level > self.feature_level:
+        if level > self.release:
             raise KeyError(command[0])
         return level
 
     def apply(self, command: list[Any], context: ApplyContext) -> int:
-        self.command_level(command)
+        self.command_version(command)
         name, number = command
         self.state = self.state + number if name == "add" else self.state * number
         return self.state
@@ -46,28 +51,60 @@ class Counter:
         self.state = int(b"".join([chunk async for chunk in chunks]))
 
 
-class UpgradeTests(SynchronousTestCase):
+def counter(release: int) -> Application:
+    return Application(lambda: Counter(release), version=release, command_version=Counter(release).command_version)
+
+
+class UpgradeTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = NodeCluster(self)
-        self.cluster.make_machine = lambda: MemStateMachine(Counter(1))
-        self.cluster.begin(1, 2, 3)
 
-    def restart(self, node_id: int, release: int, **settings: Any) -> ConsensusNode:
-        """Stop a node in order, and start this release on its data."""
-        old = self.cluster.nodes[node_id]
-        self.cluster.result(old.shutdown())
-        self.cluster.crash(node_id)
+    def install(self, application: Application) -> None:
+        """Let the nodes that are created from now on run this application."""
+        cluster = self.cluster
+        cluster.make_machine = lambda: MemStateMachine(application.make_machine())
+        cluster.types, cluster.version = application.types, application.version
+        cluster.command_version = application.command_version
+
+    def replace(self, node_id: int, application: Application, **settings: Any) -> ConsensusNode:
+        """Stop a node in order, and start this application on its data."""
+        if node_id in self.cluster.nodes:
+            self.cluster.result(self.cluster.nodes[node_id].shutdown())
+            self.cluster.crash(node_id)
+        old: Any = next(node for node in reversed(self.cluster.dead) if node.node_id == node_id)
+        self.install(application)
         log = self.cluster.logs[node_id].reopened()
-        machine = old._store.reopened(Counter(release))  # type: ignore[attr-defined]
-        node = self.cluster.make(node_id, log, machine, **settings)
+        node = self.cluster.make(node_id, log, old._store.reopened(application.make_machine()), **settings)
         self.cluster.leader()
         return node
 
-    def propose(self, node_id: int, *command: object) -> Any:
-        return self.cluster.nodes[node_id].propose(list(command))
+    def refusal(self, node_id: int, application: Application, kind: type[Exception]) -> Any:
+        """Start an application, and return why it stops: at once, or when it learns what is committed."""
+        try:
+            node = self.replace(node_id, application)
+        except kind as error:
+            return error
+        cause = self.cluster.result(node.when_stopped())
+        self.assertIsInstance(cause, kind)
+        return cause
 
     def levels(self) -> set[str]:
         return {str(node.metrics().membership.levels) for node in self.cluster.nodes.values()}
+
+
+class UpgradeTests(UpgradeTestCase):
+    """A state machine class, whose commands have no declared type."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.install(counter(1))
+        self.cluster.begin(1, 2, 3)
+
+    def restart(self, node_id: int, release: int, **settings: Any) -> ConsensusNode:
+        return self.replace(node_id, counter(release), **settings)
+
+    def propose(self, node_id: int, *command: object) -> Any:
+        return self.cluster.nodes[node_id].propose(list(command))
 
     def test_a_new_command_waits_until_every_member_understands_it(self) -> None:
         self.assertEqual(self.cluster.result(self.propose(1, "add", 3)), 3)
@@ -81,7 +118,7 @@ class UpgradeTests(SynchronousTestCase):
             self.restart(3, 2)
             self.cluster.until(lambda: self.levels() == {"1.2"})
             self.cluster.settle()
-        said = [line for line in map(eventAsText, logs) if "works at feature level 1.2 now" in line]
+        said = [line for line in map(eventAsText, logs) if "works at application version 2 now" in line]
         self.assertEqual(len(said), 3, "every node says when there is no way back")
         for node_id in (1, 2, 3):
             self.cluster.result(self.propose(node_id, "multiply", 2))
@@ -119,23 +156,210 @@ class UpgradeTests(SynchronousTestCase):
         self.cluster.settle()
         self.cluster.result(self.propose(1, "multiply", 2))
         self.cluster.settle()
-        error = self.refusal(2)
+        error = self.refusal(2, counter(1), VersionTooOld)
         self.assertEqual((error.needed, error.understood), ("1.2", "1.1"))
         self.cluster.result(self.restart(3, 2).trigger("snapshot"))
-        self.refusal(3)
-
-    def refusal(self, node_id: int) -> Any:
-        """Start the old release, and return why it stops: at once, or when it learns what is committed."""
-        try:
-            old = self.restart(node_id, 1)
-        except VersionTooOld as error:
-            return error
-        return self.cluster.error(old.when_stopped(), VersionTooOld)
+        self.refusal(3, counter(1), VersionTooOld)
 
     def test_a_node_with_an_old_release_is_not_added(self) -> None:
         for node_id in (1, 2, 3):
             self.restart(node_id, 2)
         self.cluster.until(lambda: self.levels() == {"1.2"})
+        self.install(counter(1))
         self.cluster.make(4)
         error = self.cluster.error(self.cluster.leader().add_learner(4, self.cluster.address(4)), MembershipRefused)
         self.assertEqual(error.reason, "too_old")
+
+
+KEY, COUNT = ("key", str), ("count", int, field(default=0))
+COST = ("cost", int, field(default=1))
+
+
+def limiter(version: int, take: Any = (KEY,), state: Any = (COUNT,)) -> Application:
+    """Return a release of an application whose command and state have these fields."""
+
+    def apply(state: Any, command: Any, context: ApplyContext) -> list[int]:
+        state.count += getattr(command, "cost", 1)
+        return [state.count, context.version]
+
+    def declared(name: str, fields: Any) -> Any:
+        return make_dataclass(name, [(*each[:2], *map(copy, each[2:])) for each in fields])
+
+    types = declare_raft_types(declared("Take", take), list[int])
+    return Application(declared("Limits", state)(), apply, types=types, version=version)
+
+
+class DeclaredTypesTests(UpgradeTestCase):
+    def begin(self, application: Application) -> None:
+        self.install(application)
+        self.cluster.begin(1, 2, 3)
+
+    def take(self, node: ConsensusNode, *fields: Any) -> Any:
+        command: Any = node._types.request
+        return node.propose(command("key", *fields))
+
+    def upgrade_all(self, application: Application) -> None:
+        for node_id in (1, 2, 3):
+            self.replace(node_id, application)
+        self.cluster.until(lambda: self.levels() == {f"1.{application.version}"})
+        self.cluster.settle()
+
+    def test_a_new_field_can_be_used_once_all_members_know_it(self) -> None:
+        self.begin(limiter(1))
+        second = limiter(2, (KEY, COST))
+        new = self.replace(1, second)
+        for count, leader in enumerate((1, 2)):
+            self.cluster.settle()
+            self.cluster.result(new.transfer_leadership(leader))
+            self.assertEqual(self.cluster.result(self.take(new)), [2 * count + 1, 1])
+            self.assertEqual(self.cluster.result(self.take(self.cluster.nodes[3])), [2 * count + 2, 1])
+            self.assertIn("request.cost", str(self.cluster.error(self.take(new, 5), CommandTooNew)))
+        self.upgrade_all(second)
+        self.assertEqual(self.cluster.result(self.take(self.cluster.nodes[3], 5)), [9, 2])
+
+    def test_an_upgraded_member_can_go_back_with_its_snapshot(self) -> None:
+        self.begin(limiter(1))
+        new = self.replace(1, limiter(2, (KEY, COST), (COUNT, ("denied", list[str], field(default_factory=list)))))
+        self.cluster.result(self.take(new))
+        self.cluster.settle()
+        self.cluster.result(new.trigger("snapshot"))
+        self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [2, 1])
+
+    def test_replayed_entries_have_the_version_of_their_time(self) -> None:
+        seen: list[int] = []
+
+        def release(version: int) -> Application:
+            return Application({}, lambda state, command, context: seen.append(context.version), version=version)
+
+        self.begin(release(1))
+        self.cluster.result(self.cluster.leader().propose(None))
+        self.upgrade_all(release(3))
+        self.cluster.result(self.cluster.leader().propose(None))
+        self.cluster.settle()
+        seen.clear()
+        node = self.replace(1, release(3))
+        self.cluster.settle()
+        self.assertEqual(seen, [1, 3])
+        self.cluster.result(node.trigger("snapshot"))
+        node = self.replace(1, release(4))
+        seen.clear()
+        self.cluster.result(node.propose(None))
+        self.cluster.settle()
+        self.assertEqual(seen, [3, 3, 3])
+
+    def test_a_new_cluster_begins_at_the_version_of_its_application(self) -> None:
+        self.begin(limiter(7, (KEY, COST)))
+        self.assertEqual(self.cluster.result(self.take(self.cluster.leader(), 5)), [5, 7])
+
+    def test_the_first_timers_wait_for_the_upgrade(self) -> None:
+        """Members without timers would stop at a timer entry."""
+
+        def release(version: int, **timers: Any) -> Application:
+            return Application({"due": 0}, lambda state, command: None, version=version, **timers)
+
+        timers = {"next_timer": lambda state: state.get("due"), "on_timer": lambda state, context: state.clear()}
+        self.begin(release(1))
+        self.assertIn("timers are new", self.refusal(1, release(1, **timers), TypesChanged).changes)
+        new = self.replace(1, release(2, **timers))
+        self.cluster.settle()
+        self.cluster.result(new.transfer_leadership(1))
+        self.cluster.run(5.0)
+        self.assertEqual(self.cluster.states(), [{"due": 0}] * 3)
+        self.upgrade_all(release(2, **timers))
+        self.cluster.until(lambda: self.cluster.states() == [{}] * 3)
+        self.assertIn("timers were removed", self.refusal(1, release(3), TypesChanged).changes)
+
+    def test_changed_types_need_a_new_version(self) -> None:
+        self.begin(limiter(1))
+        for snapshot in (False, True):
+            if snapshot:
+                self.cluster.result(self.replace(1, limiter(1)).trigger("snapshot"))
+            error = self.refusal(1, limiter(1, (KEY, COST)), TypesChanged)
+            for part in ("request.Take.cost is new", "version=2", "delete the data directories"):
+                self.assertIn(part, str(error))
+
+    def test_incompatible_changes_are_refused_in_any_version(self) -> None:
+        self.begin(limiter(1))
+        for application, change in (
+            (limiter(2, ()), "request.Take.key was removed"),
+            (limiter(2, [("key", bytes)]), "request.Take.key has changed its type from str to bytes"),
+            (limiter(2, [KEY, ("cost", int)]), "request.Take.cost is new, and has no constant default"),
+            (limiter(2, state=[("count", int, field(default=1))]), "state.count has another constant default"),
+            (Application(lambda: Counter(1), types=limiter(2).types, version=2), "a state machine class"),
+        ):
+            self.assertIn(change, self.refusal(1, application, TypesChanged).changes)
+        self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [1, 1])
+
+    def test_the_version_does_not_rise_while_members_have_different_types(self) -> None:
+        self.begin(limiter(1))
+        second = limiter(2, (KEY, COST))
+        self.replace(3, limiter(2, (KEY, ("price", int, field(default=1)))))
+        self.replace(2, second)
+        leader = self.replace(1, second)
+        self.cluster.settle()
+        self.cluster.result(leader.transfer_leadership(1))
+        self.cluster.run(5.0)
+        self.assertEqual((self.levels(), leader.metrics().held_back_by), ({"1.1"}, (3,)))
+        self.replace(3, second)
+        self.cluster.until(lambda: self.levels() == {"1.2"})
+
+    def test_a_new_member_stops_when_it_meets_the_recorded_types(self) -> None:
+        """Its version is later, so only the log, or the leader's snapshot, shows that it does not fit."""
+        self.begin(limiter(1))
+        leader = self.cluster.leader()
+        self.cluster.result(self.take(leader))
+        self.install(limiter(2, [("key", bytes)]))
+        for node_id in (4, 5):
+            node = self.cluster.make(node_id)
+            self.cluster.result(leader.add_learner(node_id, node.address, blocking=False))
+            self.assertIn("request.Take.key", str(self.cluster.result(node.when_stopped())))
+            self.assertEqual(node.machine.state.count, 0)
+            self.cluster.result(leader.remove_learner(node_id))
+            self.cluster.run(5.0)
+            self.cluster.result(leader.trigger("snapshot"))
+            self.cluster.result(leader.trigger("purge"))
+
+    def test_members_with_different_releases_do_not_begin_a_cluster(self) -> None:
+        lines = log_lines(self)
+        members = [self.cluster.member(node_id) for node_id in (1, 2, 3)]
+        for node_id, application in enumerate((limiter(1), limiter(2), limiter(1, (KEY, COST))), 1):
+            self.install(application)
+            _ = self.cluster.make(node_id).bootstrap(members).addErrback(lambda _stopped: None)
+        self.cluster.run(5.0)
+        self.assertEqual({node.cluster_id for node in self.cluster.nodes.values()}, {b""})
+        [line] = [line for line in lines if "node 1 has waited" in line][-1:]
+        self.assertIn("node2:7000 has the feature levels 1.2, not 1.1", line)
+        self.assertIn("node3:7000 runs an application with other types", line)
+
+    def test_a_node_with_other_types_is_not_added(self) -> None:
+        self.begin(limiter(1))
+        self.install(limiter(1, (KEY, COST)))
+        self.cluster.make(4)
+        error = self.cluster.error(self.cluster.leader().add_learner(4, self.cluster.address(4)), MembershipRefused)
+        self.assertIn("node 4 has other types than version 1", str(error))
+
+
+class GuideTests(UpgradeTestCase):
+    """The rate limiter of the documentation."""
+
+    def test_from_version_1_to_version_2(self) -> None:
+        old, new = (runpy.run_path(str(EXAMPLES / f"limiter_{version}.py")) for version in (1, 2))
+        self.install(old["limiter"])
+        self.cluster.begin(1, 2, 3)
+        result, nodes = self.cluster.result, self.cluster.nodes
+        self.replace(1, new["limiter"])
+        allowed = [result(nodes[node_id].propose(names["Take"]("a"))) for node_id, names in [(1, new), (2, old)] * 6]
+        self.assertEqual(allowed, [True] * 10 + [False] * 2)
+        for command in (new["Take"]("a", cost=5), new["Reset"]("a")):
+            self.cluster.error(nodes[1].propose(command), CommandTooNew)
+        result(nodes[1].trigger("snapshot"))
+        self.assertFalse(result(self.replace(1, old["limiter"]).propose(old["Take"]("a"))))
+        for node_id in (1, 2, 3):
+            self.replace(node_id, new["limiter"])
+        self.cluster.until(lambda: self.levels() == {"1.2"})
+        self.cluster.settle()
+        commands = [new["Reset"]("a"), new["Take"]("a", 6), new["Take"]("a", 6)]
+        self.assertEqual(result(nodes[2].propose_many(commands)), [True, True, False])
+        self.replace(3, new["limiter"])
+        self.assertEqual([result(node.read_state(lambda limits: limits.refused)) for node in nodes.values()], [1] * 3)
+        self.refusal(1, old["limiter"], VersionTooOld)

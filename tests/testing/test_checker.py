@@ -24,7 +24,6 @@ from zlayer_consensus.testing.simulation._checker import Checker, Violation
 from zlayer_consensus.testing.simulation._mirror import Mirror
 from zlayer_consensus.testing.simulation._plan import Fault, Plan
 from zlayer_consensus.testing.simulation._run import Outcome, run_plan
-from zlayer_consensus.testing.simulation._store import AppendingStore
 
 
 def entry(index: int, term: int, payload: bytes = b"x") -> Entry:
@@ -133,18 +132,8 @@ class UpgradeTests(SynchronousTestCase):
         self.assertGreater(outcome.counts["ok new put"], 0)
 
     def test_a_release_that_does_not_say_what_it_knows_is_found(self) -> None:
-        class Careless(AppendingStore):
-            def command_level(self, command: bytes) -> int:
-                return 1
-
-        class Next(Careless):
-            feature_level = 2
-
-            def command_level(self, command: bytes) -> int:
-                return AppendingStore.command_level(self, command)
-
         application = Application()
-        application._machine, application._next_release = Careless, Next
+        application.command_version = None
         outcome = self.run_with(application, seed=4)
         self.assertEqual((outcome.verdict, outcome.invariant), ("safety", "feature levels"), str(outcome))
 

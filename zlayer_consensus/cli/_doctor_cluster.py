@@ -467,9 +467,9 @@ def _feature_levels(cluster: _Cluster) -> Iterator[Finding]:
         yield Finding(
             ExitCode.HARMLESS,
             ", ".join(map(cluster.name, levels["held_back_by"])),
-            "holds back the feature level of the cluster",
-            f"It stays at {levels['cluster']}, and new commands are refused.",
-            "install the new version there, or remove hold_feature_levels",
+            "holds back the upgrade of the cluster",
+            f"It stays at the feature levels {levels['cluster']} (toolkit.application), and new commands are refused.",
+            "install the leader's version there, with the same types, or remove hold_feature_levels",
         )
 
 

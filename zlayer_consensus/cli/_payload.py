@@ -9,7 +9,7 @@ from typing import Any
 
 from .. import _cbor
 from ..node._sessions import decode_registration
-from ..raft import Entry, EntryKind, Membership
+from ..raft import Entry, EntryKind, Membership, schema_id
 from ..storage import Manifest
 from ._output import amount, plain, printable
 
@@ -30,6 +30,7 @@ def kind_name(entry: Entry) -> str:
 def plain_membership(membership: Membership) -> dict[str, Any]:
     """Return a membership as JSON."""
     found = membership.to_plain()
+    found["schema"] = schema_id(membership.schema).hex()
     found["members"] = [
         {
             "id": node_id,

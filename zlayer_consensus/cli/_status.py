@@ -21,7 +21,7 @@ __all__ = ["status_command"]
 _EVERY: Final = 1.0
 """Seconds between two looks with ``--watch``."""
 _CLEAR: Final = "\x1b[H\x1b[J"
-_HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", "VERSION")
+_HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", "APP", "VERSION")
 
 
 @click.command("status")
@@ -139,7 +139,7 @@ def _show(answers: Sequence[Answer], best: Mapping[str, Any], out: Output) -> No
         padding = (" " * (width - len(click.unstyle(cell))) for cell, width in zip(cells, widths, strict=True))
         return "  ".join(map("".join, zip(cells, padding, strict=True))).rstrip()
 
-    out.text(f"{out.heading('cluster')}  {best['cluster_id']}")
+    out.text(f"{out.heading('cluster')}  {best['cluster_id']}, application version {best['cluster_version']}")
     out.text(out.heading(line(_HEAD)))
     for row in rows:
         out.text(line(row))
@@ -148,7 +148,10 @@ def _show(answers: Sequence[Answer], best: Mapping[str, Any], out: Output) -> No
 def _as_own(status: Mapping[str, Any]) -> dict[str, Any]:
     """Return what a member tells the others, with the fields that it has in its own status."""
     return {
-        **{name: status[name] for name in ("role", "term", "commit", "applied", "purged", "full")},
+        **{
+            name: status[name]
+            for name in ("role", "term", "commit", "applied", "purged", "full", "application_version")
+        },
         "last": {"index": status["last"]},
         "snapshot": {"index": status["snapshot"]} if status["snapshot"] else None,
         "free_bytes": status["free_bytes"] or None,
@@ -159,7 +162,7 @@ def _as_own(status: Mapping[str, Any]) -> dict[str, Any]:
 def _cells(status: Mapping[str, Any] | None, commit: int, out: Output) -> list[str]:
     """Return a member's cells after its name."""
     if status is None:
-        return [out.bad("?"), *[""] * 6]
+        return [out.bad("?"), *[""] * 7]
     role, lag, snapshot = status["role"], max(0, commit - status["applied"]), status["snapshot"]
     first, last = status["purged"] + 1, status["last"]["index"]
     free = "?" if status["free_bytes"] is None else size(status["free_bytes"])
@@ -170,5 +173,6 @@ def _cells(status: Mapping[str, Any] | None, commit: int, out: Output) -> list[s
         f"{first:,} to {last:,}" if first <= last else "empty",
         f"{snapshot['index']:,}" if snapshot else "none",
         out.bad(free) if status["full"] else free,
+        str(status["application_version"]),
         status["version"],
     ]

@@ -27,11 +27,13 @@ def load_application(config: NodeConfig, reactor: Any = None) -> Application:
     :param reactor: for state machines that do I/O. With None the application is only checked, and will not run.
     """
     if reactor is not None and config.storage.values == "disk":
-        from ..kv import TYPES
+        from ..kv import TYPES, command_version
         from ..kv.disk import FileKeyValueMachine
 
         directory = os.path.join(config.data_dir, "values")
-        return Application(partial(FileKeyValueMachine, directory, reactor=reactor), types=TYPES)
+        return Application(
+            partial(FileKeyValueMachine, directory, reactor=reactor), types=TYPES, command_version=command_version
+        )
     return application_named(config.application, config.sources.of("node.application"))
 
 
@@ -43,9 +45,9 @@ def application_named(name: str, source: str) -> Application:
     :raises ConfigFileError: if it cannot be imported, or is no application.
     """
     if name == "kv":
-        from ..kv import TYPES, KeyValueMachine
+        from ..kv import APPLICATION
 
-        return Application(KeyValueMachine, types=TYPES)
+        return APPLICATION
 
     def refuse(rule: str) -> ConfigFileError:
         return ConfigFileError(source, "node.application", name, rule)

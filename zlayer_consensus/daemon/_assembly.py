@@ -94,6 +94,8 @@ def build_node(
         clock=reactor,
         turns=turns,
         types=application.types,
+        version=application.version,
+        command_version=application.command_version,
         check_command=check,
         wall_clock=time.time,
     )

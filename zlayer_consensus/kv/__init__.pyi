@@ -26,6 +26,7 @@ from ._commands import (
     Txn as Txn,
     TxnResult as TxnResult,
     UnknownCommand as UnknownCommand,
+    command_version as command_version,
     decode as decode,
     decode_result as decode_result,
     encode as encode,
@@ -34,6 +35,7 @@ from ._commands import (
     validate as validate,
 )
 from ._machine import (
+    APPLICATION as APPLICATION,
     TYPES as TYPES,
     KeyValueMachine as KeyValueMachine,
     KeyValueMachineBase as KeyValueMachineBase,

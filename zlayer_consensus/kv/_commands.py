@@ -405,8 +405,8 @@ def _malformed(what: str) -> DomainError:
     return DomainError("invalid_command", f"a {what} of the key-value store is malformed")
 
 
-def command_level(data: bytes) -> int:
-    """Return the feature level of the first version that knows a command.
+def command_version(data: bytes) -> int:
+    """Return the first version of the store that knows a command.
 
     :raises UnknownCommand: if the command is from a later version than this.
     """

@@ -10,8 +10,9 @@ from typing import Any
 
 from zope.interface import implementer
 
+from ..application import Application
 from ..errors import ConfigError, DomainError, QuotaExceeded
-from ..storage.interfaces import ApplyContext, IStateDigest, IStateMachine, IVersionedCommands
+from ..storage.interfaces import ApplyContext, IStateDigest, IStateMachine
 from ..types import declare_raft_types
 from ._commands import (
     COMPACT,
@@ -33,7 +34,7 @@ from ._commands import (
     RangeResult,
     Target,
     Txn,
-    command_level,
+    command_version,
     decode,
     has_put,
 )
@@ -41,7 +42,7 @@ from ._records import check_record
 from ._snapshot import BLOCK_ITEMS, INLINE, Snapshot, SnapshotLoader
 from ._store import HISTORY_BYTES, HISTORY_CHANGES, Store
 
-__all__ = ["TYPES", "KeyValueMachine", "KeyValueMachineBase", "holds"]
+__all__ = ["APPLICATION", "TYPES", "KeyValueMachine", "KeyValueMachineBase", "holds"]
 
 _NUMBERS = struct.Struct("<QQQ")
 
@@ -57,8 +58,6 @@ class KeyValueMachineBase:
 
     digest_kind = "zlayer kv 1"
     """See :class:`~zlayer_consensus.storage.IStateDigest`."""
-    feature_level = 1
-    """See :class:`~zlayer_consensus.storage.IVersionedCommands`."""
     restores_in_place = True
     """See :class:`~zlayer_consensus.storage.IStateMachine`."""
     block_items = BLOCK_ITEMS
@@ -114,13 +113,6 @@ class KeyValueMachineBase:
         """
         store = self._store
         return store.digest() + _NUMBERS.pack(store.revision, store.compacted, self.index)
-
-    def command_level(self, command: bytes) -> int:
-        """Return the feature level that a command needs; see :class:`~zlayer_consensus.storage.IVersionedCommands`.
-
-        :raises UnknownCommand: if the command is from a later version.
-        """
-        return command_level(command)
 
     def apply(self, command: bytes, context: ApplyContext) -> list[Any]:
         """Apply a command atomically.
@@ -246,7 +238,7 @@ def holds(comparison: Comparison, actual: Any, operand: Any) -> bool:
     return _HOLDS[comparison](actual, operand)
 
 
-@implementer(IStateMachine, IStateDigest, IVersionedCommands)
+@implementer(IStateMachine, IStateDigest)
 class KeyValueMachine(KeyValueMachineBase):
     """A replicated, ordered, versioned map of bytes to bytes.
 
@@ -312,3 +304,7 @@ class _Inline:
         """Return the record after checking it."""
         check_record(key, written)
         return written
+
+
+APPLICATION = Application(KeyValueMachine, types=TYPES, command_version=command_version)
+"""The key-value store with its values in memory."""

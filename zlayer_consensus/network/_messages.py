@@ -209,6 +209,7 @@ class IdentifyReply:
     :param levels: the feature levels that it understands.
     :param life: the present life of its data directory.
     :param cluster_name_digest: the SHA-256 digest of its cluster's name.
+    :param schema_id: identifies the types of its application.
     """
 
     node_id: int
@@ -223,6 +224,7 @@ class IdentifyReply:
     levels: FeatureLevels = FIRST_LEVELS
     life: Life = NO_LIFE
     cluster_name_digest: bytes = bytes(32)
+    schema_id: bytes = b""
 
 
 class DigestAt(NamedTuple):
@@ -312,6 +314,7 @@ class StatusReply:
     :param stall_ms: the longest delay of its event loop in the last minute.
     :param followers: the other members, if it leads.
     :param events: its latest events that are newer than ``since_ms``, oldest first.
+    :param application_version: the version of the application that it runs.
     """
 
     role: str
@@ -331,3 +334,4 @@ class StatusReply:
     stall_ms: int
     followers: tuple[FollowerStatus, ...]
     events: tuple[Event, ...]
+    application_version: int = 1

@@ -225,6 +225,7 @@ LIFE_IDS = _sized(
 )
 LIFE_ID = Field(f"{2 * LIFE_ID_BYTES} hexadecimal digits", _life_id)
 _LIFE = Field(f"a list of a count and {LIFE_IDS.form}", _life)
+_SCHEMA_ID = _sized("8 bytes, or none", bytes, 0, 8)
 _REPAIR = _sized("16 bytes, or none", bytes, 0, 16)
 CLUSTER_ID = _sized("16 bytes, or none", bytes, 0, 16)
 _TERM = _integer("an integer from 1 to 2^62-1", 1, MAX_TERM)
@@ -382,6 +383,7 @@ _ENDPOINTS = (
             full=_BOOL,
             levels=_LEVELS,
             writing=_BOOL,
+            schema_id=_SCHEMA_ID,
         ),
         _FRAME,
         _FRAME,
@@ -505,6 +507,7 @@ _ENDPOINTS = (
             levels=_LEVELS,
             life=_LIFE,
             cluster_name_digest=_sized("32 bytes", bytes, 32),
+            schema_id=_SCHEMA_ID,
         ),
         _MAX_MEMBERS + _FRAME,
         2 * _MAX_MEMBERS + _FRAME,
@@ -546,6 +549,7 @@ _ENDPOINTS = (
             stall_ms=U64,
             followers=_rows("followers", FollowerStatus, 0, MAX_FOLLOWERS, node_id=ID, match=_INDEX, state=_PROGRESS),
             events=_rows("events", Event, 0, MAX_EVENTS, at_ms=U64, level=_LEVEL, text=TEXT),
+            application_version=U64,
         ),
         _FRAME,
         # A character has up to 4 bytes.

@@ -30,6 +30,7 @@ from ..raft import (
     RemoveLearner,
     ReplaceMember,
     Role,
+    schema_id,
 )
 from ._address_book import GENERATION, AddressBook
 from ._context import NodeContext, Part
@@ -438,6 +439,9 @@ def _check_levels(node_id: int, found: IdentifyReply, membership: Membership) ->
         found.levels.check(membership.levels)
     except VersionTooOld as error:
         raise MembershipRefused("too_old", f"node {node_id}: {error}") from None
+    version = membership.levels.application
+    if membership.schema and found.levels.application == version and found.schema_id != schema_id(membership.schema):
+        raise MembershipRefused("invalid", f"node {node_id} has other types than version {version} of the application")
 
 
 def _change_of(name: str, arguments: dict[str, Any]) -> MembershipChange:

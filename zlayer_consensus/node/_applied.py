@@ -42,6 +42,7 @@ class AppliedState:
         "sessions",
         "term",
         "time_ms",
+        "version",
     )
 
     def __init__(self, machine: Any) -> None:
@@ -56,6 +57,8 @@ class AppliedState:
         """The leader's wall-clock time in that entry, in milliseconds since 1970."""
         self.elapsed_ms = 0
         """The cluster's elapsed time at that entry, in milliseconds."""
+        self.version = 1
+        """The version of the application at which the cluster worked at that entry."""
         self.applying = False
         """Whether ``apply`` is running."""
         self.holds = 0
@@ -76,10 +79,12 @@ async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, sta
 
     :raises StorageCorrupt: if the snapshot is damaged, or was not made by this toolkit.
     :raises ConfigError: if the snapshot has files, but the machine does not support files.
+    :raises VersionTooOld, TypesChanged: if this release does not fit the snapshot. The state is unchanged then.
     """
     machine: Any = state.machine
     reader = store.reader()
     try:
+        node.release.check_cluster(reader.manifest.point.membership)
         loader = SessionLoader()
         chunks = _chunks(node, state, reader, loader)
         state.replacing = getattr(machine, "restores_in_place", False)
@@ -101,6 +106,7 @@ async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, sta
     state.sessions = loader.table
     state.term, state.index = point.last
     state.time_ms, state.elapsed_ms = point.time_ms, point.elapsed_ms
+    state.version = point.membership.levels.application
     return point
 
 

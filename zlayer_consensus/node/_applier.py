@@ -13,8 +13,8 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from ..errors import ApplyFailed, ConsensusError, DomainError, InvariantBroken, LogCompacted, NodeStopped
-from ..raft import Entry, EntryKind, RaftCore
-from ..storage.interfaces import ApplyContext, ILogStore, IStateMachineStore, IStateTimers
+from ..raft import Entry, EntryKind, Membership, RaftCore
+from ..storage.interfaces import ApplyContext, ILogStore, IStateMachineStore
 from ..types import RaftTypes
 from ._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
 from ._changes import Change, CommandApplied, SnapshotRestored, TimerFired
@@ -192,7 +192,9 @@ class Applier(Part):
         """Apply an entry that is not a plain command; return the result, and whether it must not be converted."""
         if entry.kind == EntryKind.COMMAND:
             return self._apply_once(entry, session, sequence, payload)
-        if entry.kind == EntryKind.SESSION:
+        if entry.kind == EntryKind.CONFIG:
+            self._state.version = Membership.decode(payload).levels.application
+        elif entry.kind == EntryKind.SESSION:
             try:
                 self._state.sessions.register(entry.index, self._state.elapsed_ms, payload)
             except ValueError as error:
@@ -204,17 +206,14 @@ class Applier(Part):
     def _run_timers(self, entry: Entry) -> None:
         """Call ``on_timer`` if the machine has a timer that is due by this entry.
 
-        :raises ApplyFailed: if the machine raises anything, or has no timers: other members may have changed their
-            state at this entry.
+        :raises ApplyFailed: if the machine raises anything.
         """
         state, machine = self._state, self._state.machine
-        if not IStateTimers.providedBy(machine):
-            raise ApplyFailed(entry.index, entry.term, "a timer", "it has no timers, unlike the leader that wrote this")
         state.applying = True
         try:
             due_ms = machine.next_timer()
             if due_ms is not None and due_ms <= state.elapsed_ms:
-                result = machine.on_timer(ApplyContext(entry.index, state.time_ms, state.elapsed_ms))
+                result = machine.on_timer(ApplyContext(entry.index, state.time_ms, state.elapsed_ms, state.version))
                 if self._observers.subscribers:
                     self._change = TimerFired(entry.index, result)
         except (Exception, SystemExit) as error:  # as in _execute
@@ -248,7 +247,7 @@ class Applier(Part):
         try:
             command = self._types.decode_request(payload)
             # ApplyContext(...) would take twice as long, because its constructor is written in Python.
-            context = tuple.__new__(ApplyContext, (entry.index, state.time_ms, state.elapsed_ms))
+            context = tuple.__new__(ApplyContext, (entry.index, state.time_ms, state.elapsed_ms, state.version))
             result = state.machine.apply(command, context)
         except DomainError as error:
             return self._refused(entry, command, error)  # a result like any other

@@ -1,8 +1,8 @@
 """How a node gets into a cluster: it bootstraps a new one together with others, or joins an existing one.
 
 A node writes the initial configuration only after every listed member has answered with its incarnation, the same list,
-and either an empty log or the same configuration. The cluster id is derived from list and incarnations. So all members
-compute the same id, and a member whose disk was replaced computes another.
+and either the same configuration, or an empty log and the same release. The cluster id is derived from that
+configuration. So all members compute the same id, and a member whose disk was replaced computes another.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from ..errors import (
     PeerUnreachable,
 )
 from ..network import IdentifyReply
-from ..raft import NO_LOG, AddLearner, Member, Membership, RaftCore, default_name
+from ..raft import NO_LOG, AddLearner, Member, Membership, RaftCore, default_name, schema_id
 from ..storage.interfaces import ILogStore
 from ._address_book import AddressBook
 from ._context import NodeContext, Part
@@ -184,7 +184,7 @@ class Bootstrap(Part):
 
     async def _agree(self, members: list[InitialMember], listed: bytes) -> Membership | IdentifyReply:
         """Ask until all members have answered; return the initial configuration, or a reply from a running cluster."""
-        delay = _RETRY_FROM
+        delay, release = _RETRY_FROM, self._node.release
         patience = Patience(self._clock.seconds(), _PATIENCE)
         while True:
             found = {self._me.node_id: self._me.identity.incarnation}
@@ -196,13 +196,18 @@ class Bootstrap(Part):
                 if isinstance(reply, str):
                     missing.append(f"{_where(member)} {reply}")
                 elif reply.cluster_id and reply.membership:
-                    return self._existing(member, reply, members)
+                    return self._existing(member, reply, members, listed)
+                elif reply.levels != release.levels:
+                    missing.append(f"{_where(member)} has the feature levels {reply.levels}, not {release.levels}")
+                elif reply.schema_id != schema_id(release.schema):
+                    missing.append(f"{_where(member)} runs an application with other types")
                 else:
                     found[member.node_id] = reply.incarnation
             if not missing:
-                return Membership.initial(
+                voters = [
                     Member(m.node_id, found[m.node_id], m.peer_address, m.client_address, m.name) for m in members
-                )
+                ]
+                return Membership.initial(voters, release.levels, release.schema)
             self._say(patience, "the other initial members", missing)
             await self._life.sleep(delay)
             delay = min(2 * delay, _RETRY_TO)
@@ -260,7 +265,7 @@ class Bootstrap(Part):
         return reply
 
     def _existing(
-        self, member: InitialMember, reply: IdentifyReply, members: list[InitialMember]
+        self, member: InitialMember, reply: IdentifyReply, members: list[InitialMember], listed: bytes
     ) -> Membership | IdentifyReply:
         """Return a running cluster's initial configuration, or else its reply; refuse a cluster without this node."""
         membership, own = self._configuration_in(reply, self._check_list(members))
@@ -270,11 +275,8 @@ class Bootstrap(Part):
                 f"has no member {self._me.node_id}"
                 ": start this node with 'join' instead of a list of members, and add it at a member of that cluster"
             )
-        same = Membership.initial(membership.members.values())
-        listed = {Member(m.node_id, b"", m.peer_address, m.client_address, m.name) for m in members}
-        if same == membership and listed == {replace(m, incarnation=b"") for m in same.members.values()}:
-            return same
-        return reply
+        is_first = cluster_id_of(decode_members(listed)[0], membership) == reply.cluster_id
+        return membership if is_first and reply.members == listed else reply
 
     def _configuration_in(self, reply: IdentifyReply, name: str) -> tuple[Membership, Member | None]:
         """Decode the configuration in a reply; return it, and this node's entry if there is one.
@@ -349,7 +351,8 @@ class Bootstrap(Part):
             origin = (found.members or listed) if own.node_id == self._me.node_id else b""
             await self._belong_to(found.cluster_id, origin, own.name, own.node_id)
             return  # the leader sends the log
-        cluster_id = cluster_id_of(decode_members(listed)[0], found.members.values())
+        self._node.release.check_cluster(found)  # another member may have written it
+        cluster_id = cluster_id_of(decode_members(listed)[0], found)
         await self._belong_to(cluster_id, listed, name)
         if self._core.last == NO_LOG and not self._core.membership.members:
             self._driver.bootstrap(found)
@@ -362,7 +365,8 @@ class Bootstrap(Part):
         elif identity.cluster_id != cluster_id:
             raise BootstrapMismatch(
                 f"this node began to bootstrap cluster {identity.cluster_id.hex()}, but its members now make up "
-                f"cluster {cluster_id.hex()}: the data directory of one of them was replaced since"
+                f"cluster {cluster_id.hex()}: the data directory of one of them was replaced since, or the "
+                "application has changed"
             )
 
     async def join(self, addresses: Sequence[str]) -> None:

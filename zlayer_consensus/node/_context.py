@@ -13,6 +13,7 @@ from ..config import ConsensusConfig
 from ._events import EventLog
 from ._lifecycle import Lifecycle
 from ._local_member import LocalMember
+from ._upgrades import Release
 
 __all__ = ["NodeContext", "Part", "PieceSizes"]
 
@@ -56,6 +57,7 @@ class NodeContext:
     log: Logger
     events: EventLog
     pieces: PieceSizes
+    release: Release
     check_command: Callable[[Any], None] | None = None
 
 

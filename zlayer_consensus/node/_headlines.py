@@ -221,6 +221,7 @@ def _changes(before: Membership, after: Membership) -> list[str]:
             told.append(f"{_label(new)} has clients at {new.client_address} now, and had them at {old.client_address}")
         if new.name != old.name:
             told.append(f"{_label(new)} was called {old.name} before")
-    if after.levels != before.levels:
-        told.append(f"the cluster works at feature level {after.levels} now; older versions can no longer take part")
+    for what, was, level in zip(("toolkit level", "application version"), before.levels, after.levels, strict=True):
+        if level != was:
+            told.append(f"the cluster works at {what} {level} now; older versions can no longer take part")
     return told

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from .. import _cbor
-from ..raft import Member, default_name
+from ..raft import Membership, default_name
 
 __all__ = ["InitialMember", "cluster_id_of", "decode_members", "encode_members", "name_digest"]
 
@@ -52,13 +52,9 @@ def decode_members(listed: bytes) -> tuple[str, list[InitialMember]]:
         raise ValueError(f"no list of members: {error}") from None
 
 
-def cluster_id_of(cluster_name: str, members: Iterable[Member]) -> bytes:
-    """Derive the id of the cluster that begins with these members."""
-    rows = [
-        [m.node_id, m.incarnation, m.peer_address, m.client_address, m.name]
-        for m in sorted(members, key=lambda member: member.node_id)
-    ]
-    return sha256(_cbor.dumps([cluster_name, rows])).digest()[:_CLUSTER_ID_BYTES]
+def cluster_id_of(cluster_name: str, initial: Membership) -> bytes:
+    """Derive a cluster's id from its first entry, so that members with different first entries never work together."""
+    return sha256(_cbor.dumps([cluster_name, initial.encode()])).digest()[:_CLUSTER_ID_BYTES]
 
 
 def name_digest(cluster_name: str) -> bytes:

@@ -44,7 +44,7 @@ from ._probe import LoopProbe
 from ._proposals import Applied, Proposal, check_session
 from ._recovery import recover
 from ._sessions import SessionSettings
-from ._upgrades import levels_of
+from ._upgrades import Release
 from ._wait import Wait, wait_at_most
 
 __all__ = ["ConsensusNode"]
@@ -88,6 +88,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     :param turns: divides the time of the event loop among reads, and everything else that shares it, such as the sites
         that serve this node's clients; by default the node has its own.
     :param types: the application's types; by default any plain values.
+    :param version, command_version: as for :class:`~zlayer_consensus.Application`.
     :param check_command: called with each command that is proposed at this node, or forwarded to it, while it leads.
         To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, and nothing else. Unlike ``apply``, it
         may depend on local settings. The state that it sees lacks the commands under way, so it suits limits that need
@@ -112,6 +113,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         clock: IReactorTime,
         turns: Turns | None = None,
         types: RaftTypes[Request, Response] | None = None,
+        version: int = 1,
+        command_version: Callable[[Request], int] | None = None,
         check_command: Callable[[Request], None] | None = None,
         wall_clock: Callable[[], float] = time.time,
         random: _Random | None = None,
@@ -128,7 +131,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         if rule is not None:
             raise ValueError(f"name {rule}, not {name!r}")
         digest_kind_of(state_machine.machine)
-        levels_of(state_machine.machine)
+        self._types = types or declare_raft_types()
+        release = Release(version, command_version, self._types, state_machine.machine)
         self.name = name
         config = config or ConsensusConfig()
         # With the clock of a test or a simulation, the results must not depend on real processor time.
@@ -152,11 +156,11 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             events=events,
             pieces=pieces or PieceSizes(),
             check_command=check_command,
+            release=release,
         )
         self._log_store = log_store
         self._store = state_machine
         self._network = network
-        self._types = types or declare_raft_types()
         self._encode = self._types.encode_request
         self._random = (random if random is not None else Random()).random
         self._forward = config.forward_proposals
@@ -184,6 +188,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         :raises StorageError: if the stores cannot be opened, are damaged, or belong to another node. The node has then
             stopped.
+        :raises VersionTooOld, TypesChanged: if the application does not fit the cluster's; see :doc:`/upgrades`.
         :raises NodeRemoved: if this node was removed from its cluster. The node has then stopped, too (H-47).
         """
         return self._life.start()
@@ -214,8 +219,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         self._opened = True
         self._probe.start()
         told = me.node_id
-        levels = levels_of(store.machine)
-        recovered = await recover(told, log_store, store, me.given_name, levels)
+        recovered = await recover(told, log_store, store, me.given_name)
         me.update(log_store.identity)
         if me.node_id != told:
             node.log.warn(
@@ -235,8 +239,10 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             start=recovered,
             random=self._random,
             now=node.clock.seconds(),
-            levels=levels,
+            levels=node.release.levels,
+            schema=node.release.schema,
         )
+        node.release.check_cluster(core.settled_membership)
         if me.node_id in core.committed_membership.tombstones:
             raise NodeRemoved(me.node_id)  # no other node would tell it again (H-47)
         self._parts = Parts(
@@ -395,7 +401,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             if self._life.leaving:
                 raise NodeStopped()
             payload = self._encode(request)
-            parts.levels.check(request)
+            self._node.release.check_command(request, parts.core.settled_membership)
             parts.command_check.check(request, session, sequence)
             proposal = parts.proposals.submit(payload, EntryKind.COMMAND, session, sequence, timeout, frees_space)
             if not (self._forward if forward is None else forward):

@@ -12,9 +12,9 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ..errors import ConsensusError, NodeStopped, PeerUnreachable, TransferFailed
+from ..errors import ConsensusError, NodeStopped, PeerUnreachable, TransferFailed, TypesChanged
 from ..network import IdentifyRequest, INetwork
-from ..raft import RaftCore, RecoveredState, Role, StateChange
+from ..raft import Membership, RaftCore, RecoveredState, Role, StateChange
 from ..storage.interfaces import ILogStore, IStateMachineStore, IStateTimers
 from ..types import RaftTypes
 from ._address_book import AddressBook
@@ -49,7 +49,6 @@ from ._snapshots import SnapshotBuilder
 from ._space import Space
 from ._status import StatusReports
 from ._timers import Timers
-from ._upgrades import CommandLevels
 
 __all__ = ["Parts"]
 
@@ -141,7 +140,6 @@ class Parts:
         # The cluster, and requests from other nodes.
         self.admin = Admin(node, core, self.driver, self.book, self.forwards, observers)
         self.bootstrap = Bootstrap(node, core, self.driver, log_store, self.book, observers)
-        self.levels = CommandLevels(core, applied.machine)
         self.command_check = CommandCheck(node, core, applied)
         forwarded = ForwardServer(
             node,
@@ -150,7 +148,6 @@ class Parts:
             self.book,
             self.proposals,
             self.admin,
-            self.levels,
             self.command_check,
             recovered.hard_state,
         )
@@ -186,7 +183,7 @@ class Parts:
                 send_snapshot=self.snapshot_senders.start,
                 truncated=self.proposals.truncated,
                 committed=self.applier.committed,
-                committed_membership=self.headlines.members,
+                committed_membership=self._committed_membership,
                 changed=self._changed,
                 stepped_down=self.headlines.stepped_down,
                 fell_back=self.headlines.fell_back,
@@ -222,6 +219,14 @@ class Parts:
     def attach(self, work: LeaderWork) -> None:
         """Let work run whenever this node leads."""
         work.attach(self.core, self.applied, self.book.not_leader)
+
+    def _committed_membership(self, membership: Membership) -> None:
+        try:
+            self._node.release.check_cluster(membership)
+        except TypesChanged as error:
+            self._node.life.fail(error)  # before any entry is applied with the wrong types
+        else:
+            self.headlines.members(membership)
 
     # Life.
 

@@ -59,6 +59,7 @@ from ..raft import (
     Reply,
     Request,
     Role,
+    schema_id,
 )
 from ..tls import speaks_for
 from ..types import RaftTypes
@@ -78,7 +79,6 @@ from ._sessions import SessionSettings, decode_registration
 from ._snapshot_transfer import SnapshotReceiver
 from ._space import Space
 from ._status import StatusReports
-from ._upgrades import CommandLevels
 
 __all__ = ["ForwardServer", "PeerRequests"]
 
@@ -284,6 +284,7 @@ class PeerRequests(Part):
             levels=core.levels,
             life=self._lives.mine,
             cluster_name_digest=name_digest(self._me.cluster_name),
+            schema_id=schema_id(self._node.release.schema),
         )
 
     def _first_contact(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
@@ -330,7 +331,6 @@ class ForwardServer(Part):
         book: AddressBook,
         proposals: Proposals,
         admin: Admin,
-        levels: CommandLevels,
         command_check: CommandCheck,
         start: HardState,
     ) -> None:
@@ -340,7 +340,6 @@ class ForwardServer(Part):
         self._book = book
         self._proposals = proposals
         self._admin = admin
-        self._levels = levels
         self._command_check = command_check
         self._duplicates = DuplicateFilter(node.me.node_id, start)
         self._operations = 0
@@ -401,7 +400,7 @@ class ForwardServer(Part):
             payload = bytes(len(payload))  # any other content is the note of a recovery
         elif len(payload) <= self._config.max_proposal_bytes:
             command = self._types.decode_request(payload)
-            self._levels.check(command)
+            self._node.release.check_command(command, self._core.settled_membership)
             self._command_check.check(command, session, sequence)
         proposal = self._proposals.submit(payload, kind, session, sequence, timeout_ms / 1000, frees)
         proposal.forward, proposal.indexed, proposal.encoded = False, True, True

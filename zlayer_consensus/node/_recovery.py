@@ -4,27 +4,19 @@ from __future__ import annotations
 
 import dataclasses
 
-from ..raft import FIRST_LEVELS, FeatureLevels, HardState, LogId, LogWrite, RecoveredState, SnapshotPoint
+from ..raft import HardState, LogId, LogWrite, RecoveredState, SnapshotPoint
 from ..storage.fit import check_node, check_owner, log_must_yield
 from ..storage.interfaces import ILogStore, IStateMachineStore
 
 __all__ = ["recover"]
 
 
-async def recover(
-    node_id: int,
-    log_store: ILogStore,
-    store: IStateMachineStore,
-    name: str = "",
-    levels: FeatureLevels = FIRST_LEVELS,
-) -> RecoveredState:
+async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore, name: str = "") -> RecoveredState:
     """Open both stores, and check that they belong together. The application's state is not loaded yet.
 
     :param node_id: the configured id.
-    :param levels: the feature levels that this node understands.
     :param name: the configured name, or an empty string.
     :raises StorageError: if a store cannot be opened or belongs to another node, or the two do not fit together.
-    :raises VersionTooOld: if this version does not understand the newest snapshot.
     """
     start = dataclasses.replace(await log_store.open(), repair=log_store.identity.repair)
     check_node(log_store.identity, node_id, name)
@@ -35,7 +27,6 @@ async def recover(
         point = manifest.point
         if must_yield:
             start = await _reset(start, point, log_store)
-        levels.check(point.membership.levels)
         start = dataclasses.replace(start, snapshot=point, applied=point.last.index)
     last = start.last.index
     if not start.tail and last > start.applied:  # the cluster time continues from the last entry

@@ -60,4 +60,5 @@ class StatusReports(Part):
             stall_ms=round(now.loop.longest_recent * 1000) if now.loop else 0,
             followers=tuple(FollowerStatus(peer, each.match, each.state) for peer, each in followers),
             events=self._node.events.since(request.since_ms),
+            application_version=now.understands.application,
         )

@@ -11,6 +11,7 @@ from ..storage.interfaces import IStateTimers
 from ._applied import AppliedState
 from ._context import NodeContext, Part
 from ._driver import Driver
+from ._upgrades import shapes_in
 
 __all__ = ["Timers"]
 
@@ -72,8 +73,9 @@ class Timers(Part):
     def _check(self) -> None:
         self._call = None
         core = self._core
-        if not self._life.running:
-            return
+        schema = core.settled_membership.schema
+        if not self._life.running or (schema and not shapes_in(schema)["timers"]):
+            return  # members of an earlier version without timers would stop at the entry
         try:
             due_ms = self._machine.next_timer()
             still_due = due_ms is not None and due_ms <= self._elapsed_ms

@@ -1,50 +1,111 @@
-"""Feature levels: a command gets into the log only when every member is known to understand it."""
+"""Rolling upgrades: a node runs only with a version that fits the cluster's, and proposes only what all understand."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
-from ..errors import CommandTooNew
-from ..raft import FIRST_LEVELS, TOOLKIT_LEVEL, FeatureLevels, RaftCore
-from ..storage.interfaces import IVersionedCommands
+from .. import _cbor
+from .._shapes import Change, changes
+from ..errors import CommandTooNew, NotLeader, TypesChanged
+from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership
+from ..storage import IStateTimers
+from ..types import RaftTypes
 from ._replies import describe
 
-__all__ = ["CommandLevels", "levels_of"]
+__all__ = ["Release", "shapes_in"]
+
+_MAX_SCHEMA_BYTES = 64 << 10
+"""Every configuration entry and every snapshot's manifest has a copy of the schema."""
 
 
-def levels_of(machine: Any) -> FeatureLevels:
-    """Return what a node understands that runs this application.
+class Release:
+    """The version of the application that this node runs, with its declared types.
 
-    :raises TypeError: if the application's level is not a positive integer.
+    :param command_version: returns the version that a command needs, beyond what its type shows.
+    :param machine: the application's state machine. It has a ``state_shape`` if its state is declared.
+    :raises ValueError: if the version is out of range, or the types are too many.
     """
-    if not IVersionedCommands.providedBy(machine):
-        return FeatureLevels(TOOLKIT_LEVEL, 1)
-    level: object = machine.feature_level
-    if type(level) is not int or not 0 < level < 1 << 31:
-        raise TypeError(f"feature_level must be an integer from 1 to 2^31 - 1, not {level!r}")
-    return FeatureLevels(TOOLKIT_LEVEL, level)
 
+    def __init__(
+        self, version: int, command_version: Callable[[Any], int] | None, types: RaftTypes, machine: object
+    ) -> None:
+        if type(version) is not int or not 0 < version < 1 << 31:
+            raise ValueError(f"version must be an integer from 1 to 2^31 - 1, not {version!r}")
+        self.version = version
+        self.levels = FeatureLevels(TOOLKIT_LEVEL, version)
+        shapes = {
+            "request": types.request_codec.shape,
+            "response": types.response_codec.shape,
+            "state": getattr(machine, "state_shape", None),
+            "timers": IStateTimers.providedBy(machine),
+        }
+        self.schema = _cbor.dumps(shapes, canonical=True)
+        """The shapes of the declared types, as the log records them."""
+        if len(self.schema) > _MAX_SCHEMA_BYTES:
+            raise ValueError(f"describing the types takes {len(self.schema)} bytes, more than {_MAX_SCHEMA_BYTES}")
+        self._command_version = command_version
+        self._misfit = types.request_codec.misfit
 
-class CommandLevels:
-    """Refuses commands that some member may not understand."""
+    def check_cluster(self, recorded: Membership) -> None:
+        """Check that this release can take part in a cluster with a committed configuration.
 
-    def __init__(self, core: RaftCore, machine: Any) -> None:
-        self._core = core
-        self._level_of = machine.command_level if IVersionedCommands.providedBy(machine) else None
-
-    def check(self, command: Any) -> None:
-        """Check a command before it is proposed.
-
-        :raises CommandTooNew: if this node does not know it, or the cluster does not work at its level yet.
+        :raises VersionTooOld: if the cluster works at a later version.
+        :raises TypesChanged: if the types differ without a new version, or in a way that no version allows.
         """
-        if self._level_of is None:
+        self.levels.check(recorded.levels)
+        if recorded.schema in (self.schema, b""):
+            return
+        found = _changes(shapes_in(recorded.schema), shapes_in(self.schema))
+        version = recorded.levels.application
+        if incompatible := [each.sentence for each in found if not each.compatible]:
+            remedy = "No version may do that: restore the old declaration, and add a field or a class instead"
+            raise TypesChanged(version, _listed(incompatible), remedy)
+        if found and version == self.version:
+            remedy = f"Give the application a new version: Application(..., version={version + 1})"
+            raise TypesChanged(version, _listed([each.sentence for each in found]), remedy)
+
+    def check_command(self, command: Any, recorded: Membership) -> None:
+        """Check a command before it is proposed to a cluster with a committed configuration.
+
+        :raises CommandTooNew: if this node does not know it, or some member may not.
+        :raises NotLeader: if that cannot be said, because the node has not received any configuration yet.
+        """
+        version = recorded.levels.application
+        if version < self.version:
+            if not recorded.members:
+                raise NotLeader()
+            if recorded.schema and (part := self._misfit(command, shapes_in(recorded.schema)["request"])):
+                raise CommandTooNew(f"version {version} of the application, at which it works, does not know {part}")
+        if self._command_version is None:
             return
         try:
-            needed = self._level_of(command)
+            needed = self._command_version(command)
         except Exception as error:  # whatever the application raises
-            raise CommandTooNew(f"node {self._core.node_id} does not know it: {describe(error)}") from error
-        if needed == FIRST_LEVELS.application:
-            return  # all members know it
-        level = self._core.committed_membership.levels.application
-        if needed > level:
-            raise CommandTooNew(f"it needs feature level {needed}, and not all members are known to have it")
+            raise CommandTooNew(f"version {self.version} does not know it: {describe(error)}") from error
+        if needed > version:
+            raise CommandTooNew(f"it needs version {needed} of the application, and the cluster works at {version}")
+
+
+@lru_cache(maxsize=8)
+def shapes_in(schema: bytes) -> dict[str, Any]:
+    """Decode a schema: the shapes of ``request``, ``response`` and ``state``, and whether there are ``timers``."""
+    shapes: dict[str, Any] = _cbor.loads(schema, max_items=_cbor.MANY_ITEMS)
+    return shapes
+
+
+def _changes(old: dict[str, Any], new: dict[str, Any]) -> list[Change]:
+    found = []
+    for name in ("request", "response", "state"):
+        if old[name] is not None and new[name] is not None:
+            found += changes(old[name], new[name], name)
+        elif old[name] != new[name]:
+            found.append(Change("a state with a function has replaced a state machine class, or the reverse", False))
+    if old["timers"] != new["timers"]:
+        found.append(Change("timers are new" if new["timers"] else "timers were removed", new["timers"]))
+    return found
+
+
+def _listed(sentences: list[str]) -> str:
+    return "; ".join(sentences[:5]) + (f"; and {len(sentences) - 5} more" if len(sentences) > 5 else "")

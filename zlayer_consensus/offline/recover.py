@@ -172,6 +172,7 @@ def plan_recovery(
         members={each: old.members[each] for each in sorted(ids)},
         tombstones=tombstones - ids,
         levels=old.levels,
+        schema=old.schema,
     )
     first = base.last.index + 1
     audit = _audit(survivors, base, lost, new_cluster, time_ms, tool)

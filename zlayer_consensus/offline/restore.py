@@ -83,6 +83,7 @@ def restore_backup(
             for each in members
         ),
         levels=backup.header.manifest.point.membership.levels,
+        schema=backup.header.manifest.point.membership.schema,
     )
     renamed: list[str] = []
     try:

@@ -165,7 +165,7 @@ def plain_membership(membership: Membership) -> dict[str, Any]:
     """Return a configuration as plain values for JSON."""
     plain = membership.to_plain()
     plain["members"] = [[node_id, incarnation.hex(), *rest] for node_id, incarnation, *rest in plain["members"]]
-    return plain
+    return {**plain, "schema": membership.schema.hex()}
 
 
 def membership_of(plain: dict[str, Any]) -> Membership:
@@ -174,7 +174,7 @@ def membership_of(plain: dict[str, Any]) -> Membership:
     :raises ValueError: if they are not a configuration.
     """
     members = [[node_id, bytes.fromhex(incarnation), *rest] for node_id, incarnation, *rest in plain["members"]]
-    return Membership.from_plain({**plain, "members": members})
+    return Membership.from_plain({**plain, "members": members, "schema": bytes.fromhex(plain["schema"])})
 
 
 def survey(files: IFileSystem, directory: str, snapshots: str, advance: _Counter = lambda _size: None) -> Holdings:

@@ -64,6 +64,7 @@ from ._quorum import (
     majority as majority,
 )
 from ._types import (
+    schema_id as schema_id,
     ENTRY_OVERHEAD as ENTRY_OVERHEAD,
     FIRST_LEVELS as FIRST_LEVELS,
     MAX_INDEX as MAX_INDEX,

@@ -120,29 +120,45 @@ def promote_ready(s: State, leader: LeaderState) -> None:
 
 
 def raise_levels(s: State, leader: LeaderState) -> None:
-    """Raise the cluster's feature levels to those that every member has reported in its present life."""
+    """Raise the cluster's feature levels as far as every member has agreed since its last start.
+
+    The toolkit level rises to the lowest that a member offers. The application's version rises only to one that all
+    members offer with the same schema, since that schema is recorded with it.
+    """
     settled = leader.ready and leader.transfer is None and s.log.membership_index <= s.commit
     if not settled or s.membership.joint or s.offered_levels == s.membership.levels:
         return
-    common = s.offered_levels
+    now, schema = s.membership.levels, s.membership.schema
+    toolkit, version = s.offered_levels
     for node_id in s.membership.members.keys() - {s.node_id}:
         p = leader.peers[node_id]
         if p.levels is None or not is_live(s, p):
             return
-        common = common.common(p.levels)
-    now = s.membership.levels
-    levels = FeatureLevels(max(now.toolkit, common.toolkit), max(now.application, common.application))
+        toolkit = min(toolkit, p.levels.toolkit)
+        if (p.levels.application, p.schema_id) != (s.levels.application, s.schema_id):
+            version = now.application
+    if version > now.application:
+        schema = s.schema
+    levels = FeatureLevels(max(now.toolkit, toolkit), max(now.application, version))
     if levels != now:
-        _append_config(s, replace(s.membership, levels=levels))
+        _append_config(s, replace(s.membership, levels=levels, schema=schema))
 
 
 def holding_back(s: State, leader: LeaderState) -> tuple[int, ...]:
-    """Return the members that do not answer, or offer less than this leader, while that keeps the levels down."""
+    """Return the members because of which the cluster works below the levels of this leader."""
     if s.levels == s.membership.levels:
         return ()
-    offers = {node_id: p.levels for node_id, p in leader.peers.items() if node_id in s.membership.members}
-    offers[s.node_id] = s.offered_levels
-    return tuple(sorted(id_ for id_, offer in offers.items() if offer is None or offer.common(s.levels) != s.levels))
+    offers = {id_: (p.levels, p.schema_id) for id_, p in leader.peers.items() if id_ in s.membership.members}
+    offers[s.node_id] = s.offered_levels, s.schema_id
+
+    def agrees(levels: FeatureLevels | None, schema_id: bytes) -> bool:
+        if levels is None or levels.toolkit < s.levels.toolkit:
+            return False
+        return s.levels.application == s.membership.levels.application or (
+            levels.application == s.levels.application and schema_id == s.schema_id
+        )
+
+    return tuple(sorted(id_ for id_, offer in offers.items() if not agrees(*offer)))
 
 
 def on_commit(s: State, leader: LeaderState) -> None:

@@ -58,6 +58,7 @@ class RaftCore:
     :param random: uniform in [0, 1); the only source of randomness.
     :param now: monotonic seconds.
     :param levels: the feature levels that this member understands.
+    :param schema: describes its application's types. The version rises only if all members have the same schema.
     :raises VersionTooOld: if the committed configuration needs more.
     :raises ValueError: if ``start`` has the last entry neither in its tail nor in its snapshot.
     """
@@ -71,8 +72,9 @@ class RaftCore:
         random: Callable[[], float],
         now: float,
         levels: FeatureLevels = FIRST_LEVELS,
+        schema: bytes = b"",
     ) -> None:
-        self._s = s = State(node_id, config, start, random, now, levels)
+        self._s = s = State(node_id, config, start, random, now, levels, schema)
         levels.check(self.committed_membership.levels)
         s.read_context = int(random() * (1 << 40))
         # A sole voter need not wait for a leader.
@@ -166,6 +168,11 @@ class RaftCore:
     def committed_membership(self) -> Membership:
         """The configuration at the commit index. Only its tombstones are final."""
         return self._s.log.membership_at(self._s.commit)
+
+    @property
+    def settled_membership(self) -> Membership:
+        """The committed configuration; before anything is committed, the first, which is the same at all members."""
+        return self._s.log.membership_at(self._s.commit or 1)
 
     @property
     def levels(self) -> FeatureLevels:

@@ -79,7 +79,7 @@ def on_heartbeat(s: State, token: Token, sender: int, message: HeartbeatRequest)
 
     def answer() -> None:
         log = s.log.durable, s.commit, s.repair, s.full
-        s.answer(token, HeartbeatReply(s.term, message.round, *log, s.offered_levels, s.writing))
+        s.answer(token, HeartbeatReply(s.term, message.round, *log, s.offered_levels, s.writing, s.schema_id))
 
     s.when_vote_persisted(answer)
 

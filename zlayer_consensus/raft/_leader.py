@@ -160,7 +160,7 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
     if reply.repair:
         note_repair(s, leader, peer, p, reply.repair, reply.last_index)
     whole = note_repaired(s, peer, p, request.repaired, reply.repair)
-    p.levels = reply.levels
+    p.levels, p.schema_id = reply.levels, reply.schema_id
     if reply.writing or reply.full:
         p.progressed_at = s.now
     if reply.full is not p.full:

@@ -151,6 +151,7 @@ class Membership:
     :param retain: outgoing voters that stay as learners when the joint configuration is left.
     :param tombstones: ids that were members once and can never be again (H-49, J-11).
     :param levels: the feature levels at which the cluster works, once this configuration is committed.
+    :param schema: describes the application's types at ``levels.application``. The core only compares it.
     """
 
     voters: frozenset[int] = frozenset()
@@ -160,12 +161,15 @@ class Membership:
     retain: frozenset[int] = frozenset()
     tombstones: frozenset[int] = frozenset()
     levels: FeatureLevels = FIRST_LEVELS
+    schema: bytes = field(default=b"", repr=False)
 
     @classmethod
-    def initial(cls, members: Iterable[Member]) -> Membership:
+    def initial(
+        cls, members: Iterable[Member], levels: FeatureLevels = FIRST_LEVELS, schema: bytes = b""
+    ) -> Membership:
         """Return the configuration in which all of ``members`` vote."""
         by_id = {member.node_id: member for member in members}
-        return cls(voters=frozenset(by_id), members=by_id)
+        return cls(voters=frozenset(by_id), members=by_id, levels=levels, schema=schema)
 
     @property
     def joint(self) -> bool:
@@ -335,6 +339,7 @@ class Membership:
             "retain": sorted(self.retain),
             "tombstones": sorted(self.tombstones),
             "levels": list(self.levels),
+            "schema": self.schema,
         }
 
     @classmethod
@@ -352,7 +357,7 @@ class Membership:
         :raises ValueError: if a key, a type or a rule does not hold.
         """
         id_sets = {"voters", "outgoing", "auto_promote", "retain", "tombstones"}
-        names = id_sets | {"members", "levels"}
+        names = id_sets | {"members", "levels", "schema"}
         if not isinstance(plain, dict) or set(plain) != names:
             raise ValueError("a configuration has exactly the keys " + ", ".join(sorted(names)))
         members: dict[int, Member] = {}
@@ -379,7 +384,9 @@ class Membership:
         levels = _list(plain["levels"], "levels")
         if len(levels) != 2 or not all(_is_id(level) for level in levels):
             raise ValueError("the feature levels are two positive integers")
-        return cls(members=members, levels=FeatureLevels(*levels), **sets)
+        if type(plain["schema"]) is not bytes:
+            raise ValueError("the schema is a byte string")
+        return cls(members=members, levels=FeatureLevels(*levels), schema=plain["schema"], **sets)
 
 
 def _moved(member: Member, address: str) -> Member:

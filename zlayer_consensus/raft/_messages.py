@@ -85,6 +85,7 @@ class HeartbeatReply:
     :param full: whether its disk is full, so that it only accepts entries with ``reserve`` (S-10).
     :param levels: the feature levels that it understands, or is willing to work at.
     :param writing: whether it is waiting for its disk, so that the leader does not blame the link.
+    :param schema_id: identifies the types of its application.
     """
 
     term: int
@@ -95,6 +96,7 @@ class HeartbeatReply:
     full: bool = False
     levels: FeatureLevels = FIRST_LEVELS
     writing: bool = False
+    schema_id: bytes = b""
 
 
 @value_class

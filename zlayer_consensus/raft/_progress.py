@@ -71,6 +71,7 @@ class Progress:
     levels: FeatureLevels | None = None
     """The feature levels that the peer has reported; None after a heartbeat without a reply, because another version
     may have been started since."""
+    schema_id: bytes = b""
     heartbeats: int = 0
     """Heartbeats in flight, at most two."""
     owes_round: bool = False

@@ -32,7 +32,7 @@ from ._log import LogView
 from ._membership import Member, Membership
 from ._messages import AppendReply, AppendRequest, ReadIndexReply, Request
 from ._progress import LeaderState, PendingRead
-from ._types import MAX_INDEX, NO_LOG, Entry, FeatureLevels, HardState, LogId, Role, value_class
+from ._types import MAX_INDEX, NO_LOG, Entry, FeatureLevels, HardState, LogId, Role, schema_id, value_class
 
 __all__ = ["Inbox", "Issued", "State"]
 
@@ -81,10 +81,13 @@ class State:
         random: Callable[[], float],
         now: float,
         levels: FeatureLevels,
+        schema: bytes,
     ) -> None:
         self.node_id = node_id
         self.levels = levels
         """The feature levels that this member understands."""
+        self.schema = schema
+        self.schema_id = schema_id(schema)
         self.config = config
         self.random = random
         self.now = now

@@ -10,6 +10,8 @@ import enum
 import struct
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
+from hashlib import sha256
 from typing import NamedTuple, TypeVar, dataclass_transform
 
 from ..errors import VersionTooOld
@@ -29,6 +31,7 @@ __all__ = [
     "NewEntry",
     "Role",
     "make_entries",
+    "schema_id",
     "unpack_elapsed",
     "value_class",
 ]
@@ -98,7 +101,7 @@ class FeatureLevels(NamedTuple):
     The configuration has the levels at which the cluster works: all members understand them. They never fall.
 
     :param toolkit: the kinds of entries, which this package defines.
-    :param application: the application's commands.
+    :param application: the version of the application.
     """
 
     toolkit: int
@@ -112,10 +115,6 @@ class FeatureLevels(NamedTuple):
         if self.toolkit < needed.toolkit or self.application < needed.application:
             raise VersionTooOld(str(needed), str(self))
 
-    def common(self, other: FeatureLevels) -> FeatureLevels:
-        """Return what two members both understand."""
-        return FeatureLevels(min(self.toolkit, other.toolkit), min(self.application, other.application))
-
     def __str__(self) -> str:
         return f"{self.toolkit}.{self.application}"
 
@@ -123,7 +122,13 @@ class FeatureLevels(NamedTuple):
 TOOLKIT_LEVEL = 1
 """The highest toolkit level that this version understands."""
 FIRST_LEVELS = FeatureLevels(1, 1)
-"""The levels of a new cluster, until the leader has heard what its members understand."""
+"""The lowest levels."""
+
+
+@lru_cache(maxsize=8)
+def schema_id(schema: bytes) -> bytes:
+    """Return the 8 bytes by which members compare their schemas; none for an empty schema."""
+    return sha256(schema).digest()[:8] if schema else b""
 
 
 class HardState(NamedTuple):

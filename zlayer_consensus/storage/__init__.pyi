@@ -28,7 +28,6 @@ from .interfaces import (
     IStateMachineFiles as IStateMachineFiles,
     IStateMachineStore as IStateMachineStore,
     IStateTimers as IStateTimers,
-    IVersionedCommands as IVersionedCommands,
     Manifest as Manifest,
     ScrubStep as ScrubStep,
     StateFile as StateFile,

@@ -128,11 +128,14 @@ class ApplyContext(NamedTuple):
     :param time_ms: the leader's wall clock in ms since 1970, for people to read. It may jump, also backwards.
     :param elapsed_ms: the cluster time in ms; use it for expiry. It never goes back. Between two entries it advances by
         no more than the real time between them (plus 1 ms), and by less across an election or an outage.
+    :param version: the version of the application at which the cluster worked at this entry. A later version of
+        ``apply`` must behave like the earlier one as long as this is lower than its own; see :doc:`/upgrades`.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
     time_ms: int
     elapsed_ms: int
+    version: int = 1
 
 
 class ILogStore(Interface):
@@ -380,29 +383,6 @@ class IStateTimers(Interface):
         10 ms apart.
 
         :return: any value, for the node's subscribers. It is neither encoded nor copied.
-        """
-
-
-class IVersionedCommands(Interface):
-    """Lets a running cluster be upgraded to a version with new commands, one node after the other.
-
-    Optional, provided in addition to :class:`IStateMachine`.
-
-    Without it, a node that does not know a command stops when it applies it. With it, a command is refused with
-    :class:`~zlayer_consensus.errors.CommandTooNew` until every member has reported a version that knows it.
-    """
-
-    feature_level: int = Attribute(
-        "The highest level of a command that this version knows, from 1 on. Increase it with every release that adds a "
-        "command, or changes what one does."
-    )
-
-    def command_level(command: Any) -> int:
-        """Return the feature level that a command needs: that of the first release which knows it.
-
-        Called for every command before it is proposed, so it should take microseconds.
-
-        :raises Exception: any, if this version does not know the command.
         """
 
 

@@ -79,6 +79,8 @@ class AdminApi:
             "id": metrics.node_id,
             "name": metrics.name,
             "version": VERSION,
+            "application_version": metrics.understands.application,
+            "cluster_version": metrics.membership.levels.application,
             "time_ms": int(time.time() * 1000),
             "cluster_id": metrics.cluster_id.hex(),
             "incarnation": metrics.incarnation.hex(),

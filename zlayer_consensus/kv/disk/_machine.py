@@ -15,7 +15,6 @@ from ...storage import (
     IFileSystem,
     IStateDigest,
     IStateMachineFiles,
-    IVersionedCommands,
     RealFileSystem,
     StateFile,
     ThreadExecutor,
@@ -53,7 +52,7 @@ _Pair = tuple[bytes, bytes]
 """A key and its record."""
 
 
-@implementer(IStateMachineFiles, IStateDigest, IVersionedCommands)
+@implementer(IStateMachineFiles, IStateDigest)
 class FileKeyValueMachine(KeyValueMachineBase):
     """A replicated, ordered, versioned map of bytes to bytes, with its keys in memory and its values in files.
 

@@ -39,7 +39,8 @@ class Application:
         Without ``commands``, the machine has to understand the commands of the simulator's key-value store.
     :param next_release: makes the state machine of the next release, and is called like ``machine`` or
         ``files_machine``. In some runs, the nodes are upgraded to it and back, and clients may propose the commands of
-        both. Both machines must provide :class:`~zlayer_consensus.storage.IVersionedCommands`.
+        both. The first release has version 1, the next version 2.
+    :param command_version: as for :class:`zlayer_consensus.Application`, for both releases.
     :param commands: ``commands(random, client)`` returns the next request of client number ``client``: a command, a
         :class:`Propose` or a :class:`Query`. All randomness must come from ``random``. Make all commands different:
         the simulator can then tell a command that is applied twice from two equal commands.
@@ -60,6 +61,7 @@ class Application:
         *,
         files_machine: Callable[[Disk], IStateMachineFiles] | None = None,
         next_release: Callable[..., IStateMachine] | None = None,
+        command_version: Callable[[Any], int] | None = None,
         commands: Callable[[Random, int], Any] | None = None,
         types: RaftTypes | None = None,
         read: Callable[[Any], Any] | None = None,
@@ -72,7 +74,8 @@ class Application:
         if machine is None and (files_machine is None or commands is None):
             # The key-value store has clients of its own, also with its values on disk.
             if files_machine is None:
-                machine, next_release = _store.AppendingStore, _store.next_release
+                machine, next_release = _store.AppendingStore, _store.AppendingStore
+            command_version = _store.command_version
             types, read, model = _store.TYPES, _store.read, _store.model()
             self._actions = _store.actions
         elif commands is None:
@@ -81,6 +84,8 @@ class Application:
         self._machine = machine
         self._files_machine = files_machine
         self._next_release = next_release
+        self.command_version = command_version
+        self.version_of = command_version or (lambda _: 1)
         self.read = None if read is None else _copied(read)
         self.model = model
         self._commands = commands
@@ -139,7 +144,7 @@ class Application:
 
 def values_on_disk() -> Application:
     """Return the default application with its values on disk."""
-    return Application(files_machine=_store.on_disk, next_release=_store.next_release_on_disk)
+    return Application(files_machine=_store.on_disk, next_release=_store.on_disk)
 
 
 def _copied(read: Callable[[Any], Any]) -> Callable[[Any], Any]:

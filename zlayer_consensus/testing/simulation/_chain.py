@@ -14,7 +14,7 @@ from ...errors import DomainError
 from ...storage import ApplyContext, IStateDigest, IStateMachine, IStateMachineFiles, StateFile
 from ...types import RaftTypes
 from .._machine_contracts import restore_snapshot
-from ._with_files import ForwardsFiles, forward_levels, forward_timers
+from ._with_files import ForwardsFiles, forward_timers
 
 __all__ = ["ApplyBroken", "ChainMachine", "ChainTypes", "chained"]
 
@@ -35,6 +35,7 @@ class ChainTypes(RaftTypes):
     def __init__(self, types: RaftTypes) -> None:
         self.request = types.request
         self.response = types.response
+        self.request_codec, self.response_codec = types.request_codec, types.response_codec
         self.encode_request = types.encode_request
         self.decode_request = types.decode_request
         self.encode_response = lambda value: _INDEX.pack(value[0]) + types.encode_response(value[1])
@@ -64,7 +65,6 @@ class ChainMachine:
         self._types = types
         self._probe = probe
         self.restores_in_place = getattr(inner, "restores_in_place", False)
-        forward_levels(self, inner)
         forward_timers(self, inner, self._on_timer)
 
     def apply(self, command: Any, context: ApplyContext) -> list[Any]:

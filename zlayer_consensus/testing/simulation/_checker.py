@@ -506,7 +506,7 @@ class Checker:
             position = LogId(found[0], index)
             if position in self.configs:
                 former, levels = self.levels(), self.configs[position].levels
-                if former.common(levels) != former:
+                if levels.toolkit < former.toolkit or levels.application < former.application:
                     text = f"node {node_id} commits {position} with {levels}, and the cluster works at {former}"
                     raise self.violated("feature levels", text)
                 self.raised += levels != former

@@ -61,7 +61,8 @@ class ApplicationFaults:
 
     def upgrade(self, random: Random) -> None:
         """Upgrade the nodes one after the other. Some may be told to hold back, or return to the old release."""
-        if self._application.has_next_release:
+        # Members with different versions refuse to begin a cluster.
+        if self._application.has_next_release and self._cluster.leaders():
             undone = random.choice((0.0, 0.0, 0.3))
             self._step(random, random.randint(1, 8), undone)
 

@@ -11,10 +11,8 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ...errors import VersionTooOld
 from ...kv._machine import KeyValueMachineBase
 from ...node import ConsensusNode, InitialMember, PieceSizes
-from ...node._upgrades import levels_of
 from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor, IStateTimers
 from .._memory_network import MemoryNetwork
 from .._simfs import Interrupted, Keep, SimulatedFileSystem
@@ -303,7 +301,7 @@ class Host:
         if code == "node_removed":
             reason = reason or self._quorums.removed(self.node_id)
         elif code == "version_too_old":
-            reason = self._outdated(process)
+            reason = process.version < self._checker.levels().application
         if cause is not None and not reason:
             text = f"node {self.node_id} stopped: {type(cause).__name__}: {cause}"
             raise self._checker.violated("stop", text)
@@ -328,14 +326,6 @@ class Host:
             when_down(True)
         else:
             self.restart(context.span(self.random))
-
-    def _outdated(self, process: Process) -> bool:
-        """Return whether the cluster works at feature levels that a process does not understand."""
-        try:
-            levels_of(process.machine).check(self._checker.levels())
-        except VersionTooOld:
-            return True
-        return False
 
     def restart(self, delay: float) -> None:
         """Start again after ``delay`` seconds, also in the second phase, unless the machine is abandoned by then."""
@@ -391,11 +381,12 @@ class Process:
         self._when_stopped = stopped
         log_store = self._log_store()
         self.log_store = log_store if self.impostor else WatchedLogStore(log_store, checker, host.node_id)
+        self.version = 2 if host.upgraded else 1
         machine = application.make(self._disk, upgraded=host.upgraded)
         if isinstance(machine, KeyValueMachineBase):
             machine.block_items = context.knobs.block_items
-        self.machine = chained(ledger.watched(machine, host.node_id), application.types, self._applied)
-        self.node = self._make(ChainTypes(application.types))
+        self.machine = chained(ledger.watched(machine, host.node_id, self.version), application.types, self._applied)
+        self.node = self._make(application)
         self.inside = Inside(self.node)
         if IStateTimers.providedBy(self.machine):
             self.machine.next_timer = self._next_timer  # type: ignore[method-assign]  # an attribute of the instance
@@ -441,7 +432,7 @@ class Process:
             idle_seconds=knobs.idle_seconds,
         )
 
-    def _make(self, types: ChainTypes) -> ConsensusNode:
+    def _make(self, application: Application) -> ConsensusNode:
         host, knobs = self.host, self._context.knobs
         store = FileStateMachine(
             STATE,
@@ -461,7 +452,9 @@ class Process:
             state_machine=store,
             network=self._network.endpoint(host.address, self.clock, self.clock.enter),
             clock=self.clock,
-            types=types,
+            types=ChainTypes(application.types),
+            version=self.version,
+            command_version=application.command_version,
             wall_clock=host.wall_clock,
             random=self.random,
             pieces=PieceSizes(

@@ -19,7 +19,6 @@ from ...storage import (
     IStateMachine,
     IStateMachineFiles,
     IStateTimers,
-    IVersionedCommands,
     StateFile,
 )
 from .._machine_contracts import apply_as_nodes_do, restore_snapshot
@@ -27,7 +26,7 @@ from .._simfs import SimulatedFileSystem
 from ._actions import Propose, ask
 from ._application import Application
 from ._checker import Checker
-from ._with_files import ForwardsFiles, forward_levels, forward_timers
+from ._with_files import ForwardsFiles, forward_timers
 
 __all__ = ["Executed", "Ledger", "WatchedMachine"]
 
@@ -81,10 +80,10 @@ class Ledger:
 
     # The replicas
 
-    def watched(self, machine: IStateMachine, node_id: int) -> WatchedMachine:
+    def watched(self, machine: IStateMachine, node_id: int, version: int = 1) -> WatchedMachine:
         """Return a machine that passes everything on to the given one, and reports it to this ledger."""
         has_files = IStateMachineFiles.providedBy(machine)
-        return (_WatchedMachineFiles if has_files else WatchedMachine)(machine, self, node_id)
+        return (_WatchedMachineFiles if has_files else WatchedMachine)(machine, self, node_id, version)
 
     def executed(self, machine: WatchedMachine, raw: bytes, context: ApplyContext, outcome: bytes) -> None:
         """A replica has applied a command."""
@@ -124,13 +123,10 @@ class Ledger:
 
     def understood(self, machine: WatchedMachine, command: Any, raw: bytes, index: int) -> None:
         """Check that a replica knows a command that it is about to apply, and that the cluster works at its level."""
-        if not IVersionedCommands.providedBy(machine):
-            return
-        try:
-            needed = machine.command_level(command)
-        except Exception as error:  # whatever the application raises
+        needed = self._application.version_of(command)
+        if needed > machine.version:
             text = f"node {machine.node_id} applies {self.show(raw)} at {index}, which it does not know"
-            raise self._checker.violated("feature levels", text) from error
+            raise self._checker.violated("feature levels", text)
         levels = self._checker.levels_at(machine.node_id, index)
         if needed > levels.application:
             text = f"{self.show(raw)} at {index} needs level {needed}, and the cluster works at {levels}"
@@ -367,17 +363,18 @@ class WatchedMachine:
 
     :param inner: the application's machine.
     :param node_id: the node that runs it.
+    :param version: the version of the application.
     """
 
-    def __init__(self, inner: IStateMachine, ledger: Ledger, node_id: int) -> None:
+    def __init__(self, inner: IStateMachine, ledger: Ledger, node_id: int, version: int) -> None:
         self.inner = inner
+        self.version = version
         self.node_id = node_id
         self.restored = ""
         """A remark for messages if its state comes from a snapshot."""
         self._ledger = ledger
         self._encode = ledger._types.encode_request
         self.restores_in_place = getattr(inner, "restores_in_place", False)
-        forward_levels(self, inner)
         forward_timers(self, inner, self._on_timer)
 
     def apply(self, command: Any, context: ApplyContext) -> Any:

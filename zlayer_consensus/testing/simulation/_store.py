@@ -31,16 +31,14 @@ from ._actions import Action, Propose, Query, Record
 from ._with_files import Disk
 
 __all__ = [
-    "NEXT_LEVEL",
     "TYPES",
     "AppendingFileStore",
     "AppendingStore",
     "actions",
+    "command_version",
     "encode_append",
     "encode_tagged",
     "model",
-    "next_release",
-    "next_release_on_disk",
     "on_disk",
     "read",
 ]
@@ -49,8 +47,6 @@ _APPEND = b"+"
 _TAG = b"#"
 _NEW = b"@"
 """Prefixes of the additional kinds of commands. Those of the store itself begin with a small number."""
-NEXT_LEVEL = KeyValueMachine.feature_level + 1
-"""The feature level of the next release, which adds the commands with the last prefix."""
 _SHARE_OF_NEW = 0.3
 
 
@@ -64,25 +60,13 @@ def encode_tagged(tag: bytes, command: bytes) -> bytes:
     return _TAG + bytes([len(tag)]) + tag + command
 
 
-def _needed_level(command: bytes, known: int) -> int:
-    """Return the feature level that a command needs.
-
-    :param known: the level of the release that is asked.
-    :raises LookupError: if the command is from a later release.
-    """
-    if command[:1] != _NEW:
-        return KeyValueMachine.feature_level
-    if known < NEXT_LEVEL:
-        raise LookupError("a command of the next release")
-    return NEXT_LEVEL
+def command_version(command: bytes) -> int:
+    """Return the version that a command needs. Version 2 adds the commands with the last prefix."""
+    return 2 if command[:1] == _NEW else 1
 
 
 class AppendingStore(KeyValueMachine):
     """The shipped store, which also understands appending and tagged commands."""
-
-    def command_level(self, command: bytes) -> int:
-        """See :class:`~zlayer_consensus.storage.IVersionedCommands`."""
-        return _needed_level(command, self.feature_level)
 
     def apply(self, command: bytes, context: ApplyContext) -> list[Any]:
         """See :meth:`~zlayer_consensus.storage.IStateMachine.apply`."""
@@ -95,10 +79,6 @@ class AppendingStore(KeyValueMachine):
 
 class AppendingFileStore(FileKeyValueMachine):
     """The same store with its values on disk. A value has to be read before a command can append to it."""
-
-    def command_level(self, command: bytes) -> int:
-        """See :class:`~zlayer_consensus.storage.IVersionedCommands`."""
-        return _needed_level(command, self.feature_level)
 
     def prepare(self, command: bytes) -> Deferred[None] | None:
         """See :meth:`~zlayer_consensus.storage.IStateMachineFiles.prepare`."""
@@ -114,20 +94,6 @@ class AppendingFileStore(FileKeyValueMachine):
     def _value(self, key: bytes) -> bytes:
         record = self._store.get(key)
         return b"" if record is None else KeyValue.of(key, self._whole(key, record)).value
-
-
-def next_release() -> AppendingStore:
-    """Return a store of the next release."""
-    machine = AppendingStore()
-    machine.feature_level = NEXT_LEVEL
-    return machine
-
-
-def next_release_on_disk(disk: Disk) -> AppendingFileStore:
-    """Return a store of the next release with its values on a disk."""
-    machine = on_disk(disk)
-    machine.feature_level = NEXT_LEVEL
-    return machine
 
 
 def on_disk(disk: Disk) -> AppendingFileStore:

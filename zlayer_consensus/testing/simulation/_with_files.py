@@ -12,9 +12,9 @@ from twisted.internet.task import Clock
 from zope.interface import alsoProvides
 
 from ...errors import ConsensusError
-from ...storage import ApplyContext, IExecutor, IFileSystem, InlineExecutor, IStateTimers, IVersionedCommands, StateFile
+from ...storage import ApplyContext, IExecutor, IFileSystem, InlineExecutor, IStateTimers, StateFile
 
-__all__ = ["Disk", "ForwardsFiles", "forward_levels", "forward_timers"]
+__all__ = ["Disk", "ForwardsFiles", "forward_timers"]
 
 
 @attrs.frozen(kw_only=True)
@@ -48,13 +48,6 @@ class Disk:
             clock=Clock(),
             random=Random(0),
         )
-
-
-def forward_levels(wrapper: Any, inner: Any) -> None:
-    """Let a wrapper provide :class:`~zlayer_consensus.storage.IVersionedCommands` if its inner machine does."""
-    if IVersionedCommands.providedBy(inner):
-        wrapper.feature_level, wrapper.command_level = inner.feature_level, inner.command_level
-        alsoProvides(wrapper, IVersionedCommands)
 
 
 def forward_timers(wrapper: Any, inner: Any, on_timer: Callable[[ApplyContext], object]) -> None:
