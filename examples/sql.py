@@ -90,7 +90,7 @@ class Database:
         reader.set_authorizer(authorize)
         return reader
 
-    def snapshot(self):
+    def snapshot(self, version):
         return pieces(self.in_thread(back_up, self.reader()))
 
     async def restore(self, chunks):

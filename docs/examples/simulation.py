@@ -22,7 +22,7 @@ class Seats:
         self.owners[seat] = customer
         return len(self.owners)
 
-    def snapshot(self):
+    def snapshot(self, version):
         return iter([json.dumps([self.owners, self.refused]).encode()])
 
     async def restore(self, chunks):

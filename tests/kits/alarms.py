@@ -48,7 +48,7 @@ class Alarms:
     def on_timer(self, context: ApplyContext) -> Any:
         return ring(self.state, context)
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         return iter([json.dumps(self.state).encode()])
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:

@@ -60,7 +60,7 @@ class Counter:
         self.value += command
         return self.value
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         """Yield the sum."""
         return iter([b"%d" % self.value])
 
@@ -91,7 +91,7 @@ class Total:
         self.length += len(command)
         return self.count
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         """Yield both numbers."""
         return iter([json.dumps([self.count, self.length]).encode()])
 

@@ -68,7 +68,7 @@ class Pieces:
     def apply(self, command: Any, context: ApplyContext) -> Any:
         return apply(self.state, command, context)
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         return self._pieces(sorted(self.state.items()))
 
     def _pieces(self, items: list[tuple[str, Any]]) -> Iterator[bytes]:

@@ -38,7 +38,7 @@ class Sum:
     def state_digest(self) -> bytes:
         return b"%d" % self.total
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         return iter([b"%d" % self.total])
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:

@@ -200,7 +200,7 @@ class SnapshotTests(NodeTestCase):
         waits: list[Deferred[None]] = []
 
         class Machine(Pieces):
-            def snapshot(self) -> Iterator[Any]:
+            def snapshot(self, version: int = 1) -> Iterator[Any]:
                 return self.later(list(super().snapshot()))
 
             def later(self, pieces: list[bytes]) -> Iterator[Any]:
@@ -248,7 +248,7 @@ class SnapshotTests(NodeTestCase):
                 closed.append(self)
 
         class Machine(Pieces):
-            def snapshot(self) -> Iterator[bytes]:
+            def snapshot(self, version: int = 1) -> Iterator[bytes]:
                 return Iterating()
 
         cluster = NodeCluster(self)

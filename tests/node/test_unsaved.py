@@ -112,7 +112,7 @@ class FailingTests(SynchronousTestCase):
         """Return the error of a snapshot of a single node, and whether it has stopped."""
 
         class Broken(FunctionStateMachine):
-            def snapshot(self) -> Iterator[bytes]:
+            def snapshot(self, version: int = 1) -> Iterator[bytes]:
                 pieces: Iterator[bytes] = snapshot()
                 return pieces
 

@@ -14,7 +14,14 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from zlayer_consensus import Application, ConsensusNode, declare_raft_types
-from zlayer_consensus.errors import CommandTooNew, MembershipRefused, TypesChanged, VersionTooOld
+from zlayer_consensus.errors import (
+    CommandTooNew,
+    ConfigError,
+    MembershipRefused,
+    SnapshotFailed,
+    TypesChanged,
+    VersionTooOld,
+)
 from zlayer_consensus.raft import FeatureLevels
 from zlayer_consensus.storage import ApplyContext, IStateMachine, MemStateMachine
 
@@ -31,6 +38,7 @@ class Counter:
     def __init__(self, release: int) -> None:
         self.release = release
         self.state = 0
+        self.snapshot_versions: list[int] = []
 
     def command_version(self, command: list[Any]) -> int:
         level = OPERATIONS[command[0]]
@@ -44,7 +52,8 @@ class Counter:
         self.state = self.state + number if name == "add" else self.state * number
         return self.state
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
+        self.snapshot_versions.append(version)
         return iter([b"%d" % self.state])
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
@@ -124,6 +133,17 @@ class UpgradeTests(UpgradeTestCase):
             self.cluster.result(self.propose(node_id, "multiply", 2))
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [32] * 3)
+
+    def test_a_snapshot_is_written_for_the_version_of_the_cluster(self) -> None:
+        node = self.restart(1, 2)
+        self.cluster.result(self.propose(1, "add", 1))
+        self.cluster.result(node.trigger("snapshot"))
+        self.restart(2, 2)
+        self.restart(3, 2)
+        self.cluster.until(lambda: self.levels() == {"1.2"})
+        self.cluster.settle()
+        self.cluster.result(node.trigger("snapshot"))
+        self.assertEqual(node.machine.snapshot_versions, [1, 2])
 
     def test_the_status_names_who_holds_an_upgrade_back(self) -> None:
         self.restart(1, 2)
@@ -224,6 +244,34 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.settle()
         self.cluster.result(new.trigger("snapshot"))
         self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [2, 1])
+
+    def test_a_snapshot_that_the_old_version_could_not_read_is_not_taken(self) -> None:
+        self.begin(limiter(1))
+        new = self.replace(1, limiter(2, state=(COUNT, ("denied", int, field(default=0)))))
+        self.cluster.result(self.take(new))
+        self.cluster.settle()
+        new.machine.state.denied = 1  # as an apply does that does not look at the version
+        self.assertIn("state.denied", str(self.cluster.error(new.trigger("snapshot"), SnapshotFailed)))
+        self.flushLoggedErrors()
+        self.assertEqual(self.cluster.result(self.take(self.replace(1, limiter(1)))), [2, 1])
+
+    def test_members_start_from_the_recorded_initial_state(self) -> None:
+        def release(**state: int) -> Application:
+            return Application(state, lambda state, command: None)
+
+        members = [self.cluster.member(node_id) for node_id in (1, 2, 3)]
+        for node_id in (1, 2, 3):
+            self.install(release(seed=node_id))
+            _ = self.cluster.make(node_id).bootstrap(members)
+        first = {"seed": self.cluster.leader().node_id}
+        self.replace(1, release(other=1))
+        self.cluster.result(self.cluster.leader().add_learner(4, self.cluster.make(4).address))
+        self.cluster.settle()
+        self.assertEqual(self.cluster.states(), [first] * 4)
+
+    def test_an_initial_state_must_fit_into_an_entry(self) -> None:
+        self.install(Application({"data": bytes(2 << 20)}, lambda state, command: None))
+        self.assertIn("room for the initial state", str(self.assertRaises(ConfigError, self.cluster.make, 1)))
 
     def test_replayed_entries_have_the_version_of_their_time(self) -> None:
         seen: list[int] = []

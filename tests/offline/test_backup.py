@@ -34,6 +34,7 @@ from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, Stor
 from zlayer_consensus.node import InitialMember, encode_members
 from zlayer_consensus.node._recovery import recover
 from zlayer_consensus.node._sessions import SessionTable
+from zlayer_consensus.node._sessions import SessionLoader
 from zlayer_consensus.offline.backup import _HEAD, BackupDamage, BackupFile, BackupHeader, encode_backup_head
 from zlayer_consensus.offline.restore import NewMember, restore_backup
 from zlayer_consensus.raft import HardState, LogId, Member, Membership, SnapshotPoint
@@ -428,11 +429,14 @@ class NodeBackupTests(NodeTestCase):
             self.assertEqual(frozenset({1, 2, 3}), reader.manifest.point.membership.voters)
             self.cluster.result(self.lead.propose(["set", "key", 0]))
             restored: Any = MemStateMachine({}, lambda _state, _command: None)
-            chunks = []
+            sessions, chunks = SessionLoader(), []
             while (chunk := self.cluster.result(reader.next_chunk())) is not None:
-                chunks.append(chunk)
+                if sessions.done:
+                    chunks.append(chunk)
+                else:
+                    sessions.feed(chunk)
             reader.close()
-            self.successResultOf(restore_snapshot(restored.machine, chunks[-1:]))
+            self.successResultOf(restore_snapshot(restored.machine, chunks))
             self.assertEqual(node.node_id, restored.machine.state["key"])
 
     def test_without_a_leader_there_is_one_members_state(self) -> None:

@@ -338,7 +338,7 @@ class SuitesFindTests(SynchronousTestCase):
 
     def test_machine_whose_snapshot_is_taken_late(self) -> None:
         class Broken(FunctionStateMachine):
-            def snapshot(self) -> Iterator[bytes]:
+            def snapshot(self, version: int = 1) -> Iterator[bytes]:
                 yield from super().snapshot()
 
         self.assertEqual(self.machine(Broken), {"test_snapshot_is_of_its_moment"})

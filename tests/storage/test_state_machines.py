@@ -220,7 +220,7 @@ class Counter:
         self.value += command
         return self.value
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         return iter([b"%d" % self.value])
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:

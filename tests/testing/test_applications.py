@@ -54,7 +54,7 @@ class Totals:
         self.sum += number
         return [self.totals[name], self.sum]
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         return iter([json.dumps([self.totals, self.sum]).encode()])
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
@@ -129,7 +129,7 @@ class SecretlyForgetfulTotals(ForgetfulTotals):
 class LateTotals(Totals):
     """Looks at the state only when the snapshot is taken away, piece by piece."""
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         yield b"["
         yield json.dumps(self.totals).encode()
         yield b","

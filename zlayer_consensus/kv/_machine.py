@@ -271,7 +271,7 @@ class KeyValueMachine(KeyValueMachineBase):
         kvs = tuple(KeyValue.of(key, record) for key, record in pairs)
         return RangeResult(revision or self._store.revision, kvs, next_key is not None, next_key)
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         """Return an iterator over the state as of now, in chunks of at most 256 KiB. The state is copied lazily."""
         return Snapshot(self._store, self.index, block_items=self.block_items)
 

@@ -8,10 +8,11 @@ from typing import Any
 from twisted.internet.defer import CancelledError
 
 from ..errors import ConfigError, ConsensusError, StorageCorrupt
-from ..raft import LogId, SnapshotPoint
+from ..raft import LogId, Membership, SnapshotPoint
 from ..storage.interfaces import ISnapshotReader, IStateMachineFiles, IStateMachineStore
 from ._context import NodeContext
 from ._sessions import SessionLoader, SessionTable
+from ._upgrades import shapes_in
 
 __all__ = ["REST_SECONDS", "SLICE_SECONDS", "AppliedState", "load_newest_snapshot"]
 
@@ -73,6 +74,12 @@ class AppliedState:
         """Position of the last applied entry."""
         return LogId(self.term, self.index)
 
+    def work_at(self, recorded: Membership) -> None:
+        """Take on the version that a configuration records, for ``apply`` and for snapshots."""
+        self.version = recorded.levels.application
+        if recorded.schema and hasattr(self.machine, "cluster_shape"):
+            self.machine.cluster_shape = shapes_in(recorded.schema)["state"]
+
 
 async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, state: AppliedState) -> SnapshotPoint:
     """Replace the state with the newest snapshot; return its position. Nothing may be applied meanwhile.
@@ -106,7 +113,7 @@ async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, sta
     state.sessions = loader.table
     state.term, state.index = point.last
     state.time_ms, state.elapsed_ms = point.time_ms, point.elapsed_ms
-    state.version = point.membership.levels.application
+    state.work_at(point.membership)
     return point
 
 

@@ -193,7 +193,9 @@ class Applier(Part):
         if entry.kind == EntryKind.COMMAND:
             return self._apply_once(entry, session, sequence, payload)
         if entry.kind == EntryKind.CONFIG:
-            self._state.version = Membership.decode(payload).levels.application
+            self._state.work_at(Membership.decode(payload))
+        elif entry.kind == EntryKind.INITIAL:
+            self._start_from(entry, payload)
         elif entry.kind == EntryKind.SESSION:
             try:
                 self._state.sessions.register(entry.index, self._state.elapsed_ms, payload)
@@ -202,6 +204,17 @@ class Applier(Part):
         elif entry.kind == EntryKind.TIMER:
             self._run_timers(entry)
         return entry.index, True
+
+    def _start_from(self, entry: Entry, initial_state: bytes) -> None:
+        """Start from the initial state that the cluster has recorded, if this release has another."""
+        if initial_state == self._node.release.initial_state:
+            return
+        try:
+            self._state.machine.start_from(initial_state)
+        except Exception as error:  # the application's conversion may raise anything
+            raise self._failed(entry, "the initial state", error) from error
+        if self._observers.subscribers:
+            self._change = SnapshotRestored(entry.index)
 
     def _run_timers(self, entry: Entry) -> None:
         """Call ``on_timer`` if the machine has a timer that is due by this entry.

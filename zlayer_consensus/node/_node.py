@@ -18,7 +18,7 @@ from zope.interface import implementer
 from .._clock import monotonic
 from ..admission import Turns
 from ..config import ConsensusConfig
-from ..errors import ConsensusError, DeadlineExceeded, NodeRemoved, NodeStopped
+from ..errors import ConfigError, ConsensusError, DeadlineExceeded, NodeRemoved, NodeStopped
 from ..network import StatusReply
 from ..network.interfaces import Envelope, INetwork, IRaftService, RpcReply, RpcRequest
 from ..raft import EntryKind, Member, Membership, RaftCore, Role, name_rule
@@ -135,6 +135,9 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         release = Release(version, command_version, self._types, state_machine.machine)
         self.name = name
         config = config or ConsensusConfig()
+        if len(release.initial_state) > config.max_proposal_bytes:
+            rule = f"must have room for the initial state of {len(release.initial_state)} bytes; load data by commands"
+            raise ConfigError("max_proposal_bytes", config.max_proposal_bytes, rule)
         # With the clock of a test or a simulation, the results must not depend on real processor time.
         loop_work = time.thread_time if IReactorThreads.providedBy(clock) else None
         clock = monotonic(clock)
@@ -241,6 +244,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             now=node.clock.seconds(),
             levels=node.release.levels,
             schema=node.release.schema,
+            initial_state=node.release.initial_state,
         )
         node.release.check_cluster(core.settled_membership)
         if me.node_id in core.committed_membership.tombstones:

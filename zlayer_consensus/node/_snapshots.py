@@ -150,7 +150,7 @@ class SnapshotBuilder(Part):
     def _capture(self, machine: Any) -> Iterator[Any]:
         """Return the pieces of the present state, as ``IStateMachine.snapshot`` does."""
         if getattr(machine.snapshot, "__func__", None) is not FunctionStateMachine.snapshot:
-            pieces: Iterator[Any] = machine.snapshot()
+            pieces: Iterator[Any] = machine.snapshot(self._applied.version)
             return pieces
         return _Encoded(Deferred.fromCoroutine(self._encode(machine)))
 

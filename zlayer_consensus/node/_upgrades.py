@@ -24,7 +24,8 @@ class Release:
     """The version of the application that this node runs, with its declared types.
 
     :param command_version: returns the version that a command needs, beyond what its type shows.
-    :param machine: the application's state machine. It has a ``state_shape`` if its state is declared.
+    :param machine: the application's state machine. If its state is declared, it has the attributes of a
+        :class:`~zlayer_consensus.storage.FunctionStateMachine`.
     :raises ValueError: if the version is out of range, or the types are too many.
     """
 
@@ -45,6 +46,8 @@ class Release:
         """The shapes of the declared types, as the log records them."""
         if len(self.schema) > _MAX_SCHEMA_BYTES:
             raise ValueError(f"describing the types takes {len(self.schema)} bytes, more than {_MAX_SCHEMA_BYTES}")
+        self.initial_state: bytes = getattr(machine, "encode_initial_state", bytes)()
+        """Empty if the state is not declared."""
         self._command_version = command_version
         self._misfit = types.request_codec.misfit
 

@@ -59,6 +59,7 @@ class RaftCore:
     :param now: monotonic seconds.
     :param levels: the feature levels that this member understands.
     :param schema: describes its application's types. The version rises only if all members have the same schema.
+    :param initial_state: what this member records as an ``INITIAL`` entry, if it becomes the cluster's first leader.
     :raises VersionTooOld: if the committed configuration needs more.
     :raises ValueError: if ``start`` has the last entry neither in its tail nor in its snapshot.
     """
@@ -73,8 +74,9 @@ class RaftCore:
         now: float,
         levels: FeatureLevels = FIRST_LEVELS,
         schema: bytes = b"",
+        initial_state: bytes = b"",
     ) -> None:
-        self._s = s = State(node_id, config, start, random, now, levels, schema)
+        self._s = s = State(node_id, config, start, random, now, levels, schema, initial_state)
         levels.check(self.committed_membership.levels)
         s.read_context = int(random() * (1 << 40))
         # A sole voter need not wait for a leader.

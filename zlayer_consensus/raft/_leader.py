@@ -43,6 +43,7 @@ __all__ = [
     "tick_leader",
 ]
 
+_BOOTSTRAP = LogId(0, 1)
 _NO_PROGRESS_TIMEOUTS = 3
 """Longest election timeouts for which a leader tries in vain to replicate an entry, and then does not campaign."""
 
@@ -66,7 +67,8 @@ def become_leader(s: State) -> None:
     s.settle_transfer()
     sync_peers(s)
     send_round(s, s.leader)
-    append_local(s, [NewEntry(b"", EntryKind.NOOP)], 0)
+    is_first = s.initial_state and s.log.last == _BOOTSTRAP
+    append_local(s, [NewEntry(s.initial_state, EntryKind.INITIAL) if is_first else NewEntry(b"", EntryKind.NOOP)], 0)
 
 
 def tick_leader(s: State, leader: LeaderState) -> None:

@@ -82,10 +82,12 @@ class State:
         now: float,
         levels: FeatureLevels,
         schema: bytes,
+        initial_state: bytes,
     ) -> None:
         self.node_id = node_id
         self.levels = levels
         """The feature levels that this member understands."""
+        self.initial_state = initial_state
         self.schema = schema
         self.schema_id = schema_id(schema)
         self.config = config

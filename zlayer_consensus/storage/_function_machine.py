@@ -108,7 +108,7 @@ class FunctionStateMachine:
         reader.feed(data)
         self.state = reader.finish()
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         """See :meth:`IStateMachine.snapshot`. The whole state is encoded before the method returns.
 
         A node calls :meth:`snapshot_steps` instead, unless a subclass overrides this method.

@@ -243,12 +243,15 @@ class IStateMachine(Interface):
         true. ``MemoryError``, ``RecursionError``, ``OSError`` and storage errors always stop the node.
         """
 
-    def snapshot() -> Iterator[Any]:
+    def snapshot(version: int) -> Iterator[Any]:
         """Return an iterator over the state as of this call, in chunks of at most a few hundred KiB (``bytes``).
 
         The node drains it in slices while ``apply`` goes on; later changes must not show in it. If the next chunk is
         not there yet, because a thread makes it, the iterator may yield a Deferred instead: the node asks again when it
         has fired. If the snapshot is abandoned, the node calls the iterator's ``close``, if it has one.
+
+        :param version: the version of the application at which the cluster works. That version must be able to restore
+            the snapshot: it may be sent to a member that is not upgraded yet, or read after a rollback.
         """
 
     def restore(chunks: AsyncIterator[bytes]) -> Awaitable[None]:
@@ -308,7 +311,7 @@ class IStateMachineFiles(IStateMachine):
         work without it; it may block then.
         """
 
-    def snapshot() -> Iterator[bytes]:
+    def snapshot(version: int) -> Iterator[bytes]:
         """See :meth:`IStateMachine.snapshot`; here the iterator must have a ``close``.
 
         The snapshot's files keep their paths until ``close`` is called: after the snapshot was published or abandoned.

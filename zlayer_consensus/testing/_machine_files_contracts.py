@@ -58,14 +58,14 @@ class StateMachineFilesContract(StateMachineContract):
         for index, command in enumerate(commands, first):
             self.ready(machine, command)
             try:
-                results.append(machine.apply(command, ApplyContext(index, 1_000_000 + index, 10 * index)))
+                results.append(machine.apply(command, ApplyContext(index, 1_000_000 + index, 10 * index, self.version)))
             except DomainError as error:
                 results.append((type(error), error.reason, error.message, error.details))
         return results
 
     def begin_snapshot(self, machine: Any) -> tuple[Iterator[bytes], Sequence[StateFile]]:
         """Begin a snapshot, and link its files, as a store does."""
-        pieces = machine.snapshot()
+        pieces = machine.snapshot(self.version)
         return pieces, self.link(self.result_of(machine.sealed()))
 
     def link(self, files: Sequence[StateFile]) -> list[StateFile]:
@@ -124,7 +124,7 @@ class StateMachineFilesContract(StateMachineContract):
         before, after = self.halves()
         machine: Any = self.make_machine()
         self.run_commands(machine, before)
-        pieces = machine.snapshot()
+        pieces = machine.snapshot(self.version)
         files = self.result_of(machine.sealed())
         self.run_commands(machine, after, len(before) + 1)
         list(pieces)

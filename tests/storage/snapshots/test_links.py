@@ -75,7 +75,7 @@ class Filed:
     def apply(self, command: Any, context: ApplyContext) -> None:
         raise NotImplementedError
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         raise NotImplementedError
 
     def sealed(self) -> Deferred[Sequence[StateFile]]:

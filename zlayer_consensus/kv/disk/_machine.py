@@ -303,7 +303,7 @@ class FileKeyValueMachine(KeyValueMachineBase):
         """See :meth:`IStateMachineFiles.failed`."""
         return self._storage.failed()
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
         """Return an iterator over the keys and locations of values as of now, in chunks of at most 256 KiB."""
         self._named = self._log.name_files()
         return Snapshot(self._store, self.index, self._named, self.block_items)

@@ -96,10 +96,10 @@ class ChainMachine:
         """See :class:`~zlayer_consensus.storage.IStateDigest`. A digest of the application itself is not used."""
         return _HEAD.pack(self.index, self.count, self.digest)
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int) -> Iterator[bytes]:
         """See :meth:`~zlayer_consensus.storage.IStateMachine.snapshot`."""
         head = _HEAD.pack(self.index, self.count, self.digest)
-        return _Pieces(head, self.inner.snapshot())
+        return _Pieces(head, self.inner.snapshot(version))
 
     async def restore(self, chunks: AsyncIterator[bytes], files: Sequence[StateFile] = ()) -> None:
         """See :meth:`~zlayer_consensus.storage.IStateMachineFiles.restore`."""

@@ -279,11 +279,11 @@ class Ledger:
     def _apply(self, machine: IStateMachine, raw: bytes, context: ApplyContext) -> bytes:
         # The snapshot of a machine with files does not show its whole state.
         held = getattr(machine, "exceptions_are_results", False) and not IStateMachineFiles.providedBy(machine)
-        before = b"".join(machine.snapshot()) if held else b""
+        before = b"".join(machine.snapshot(1)) if held else b""
         try:
             return self.outcome(apply_as_nodes_do(machine, self._types.decode_request(raw), context))
         except DomainError as error:
-            if held and b"".join(machine.snapshot()) != before:
+            if held and b"".join(machine.snapshot(1)) != before:
                 text = f"{self.show(raw)} was refused with {_short(error)}, but has changed the state"
                 raise self._checker.violated("exceptions are results", text) from error
             return self.outcome(error)
@@ -299,7 +299,7 @@ class Ledger:
 
         As in a node, commands are applied between the pieces of the snapshot.
         """
-        pieces = iter(machine.snapshot())
+        pieces = iter(machine.snapshot(1))
         files = _files_of(machine)
         steps: list[tuple[Any, bytes, ApplyContext, bytes]] = []
         taken: list[bytes] = []
@@ -397,10 +397,10 @@ class WatchedMachine:
         self._ledger.changed(self, context.index)
         return result
 
-    def snapshot(self) -> Iterator[bytes]:
+    def snapshot(self, version: int) -> Iterator[bytes]:
         """See :meth:`~zlayer_consensus.storage.IStateMachine.snapshot`."""
         try:
-            return self.inner.snapshot()
+            return self.inner.snapshot(version)
         except Exception as error:  # a node would go on without a snapshot, and nobody would notice
             raise self._ledger.unsaved(error) from error
 
