@@ -33,8 +33,7 @@ from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, StorageFailed, StorageFull
 from zlayer_consensus.node import InitialMember, encode_members
 from zlayer_consensus.node._recovery import recover
-from zlayer_consensus.node._sessions import SessionTable
-from zlayer_consensus.node._sessions import SessionLoader
+from zlayer_consensus.node._sessions import SessionLoader, SessionTable
 from zlayer_consensus.offline.backup import _HEAD, BackupDamage, BackupFile, BackupHeader, encode_backup_head
 from zlayer_consensus.offline.restore import NewMember, restore_backup
 from zlayer_consensus.raft import HardState, LogId, Member, Membership, SnapshotPoint
