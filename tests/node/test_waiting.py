@@ -111,3 +111,14 @@ class WaitingTests(NodeTestCase):
         cluster.result(node.propose(["set", "k", "next"]))
         cluster.error(late, OutcomeUnknown)
         self.assertEqual(self.lead.machine.state["k"], "next")
+
+    def test_large_write_on_a_slow_link_is_not_overtaken(self) -> None:
+        """A single HTTP request shows no progress for seconds, and the leader would refuse it after a later one."""
+        cluster, node = self.cluster, self.follower
+        link = cluster.network.link(node.address, self.lead.address)
+        link.delay = (3.0, 3.0)
+        large = node.propose(["set", "k", "x" * 100_000], timeout=60)
+        cluster.run(0.02)
+        link.delay = (0.001, 0.001)
+        self.assertEqual(cluster.result(node.propose(["set", "k", "next"])), "x" * 100_000)
+        cluster.result(large)

@@ -14,7 +14,7 @@ from twisted.trial.unittest import TestCase
 from tests.kits.relay import Relay
 from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import HttpNetwork, RpcReply, StreamNetwork, raft_site
-from zlayer_consensus.raft import AppendRequest
+from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, LogId
 from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS, RecordingService
 from zlayer_consensus.tls import Authority, PeerTls
 
@@ -58,6 +58,21 @@ class ForgottenConnectionTests(RelayedTestCase):
         self.clock.pump([1, 1])
         for call in calls:
             self.failureResultOf(call, PeerUnreachable)
+
+    async def test_calls_that_are_silent_for_a_reason_outlast_a_late_heartbeat(self) -> None:
+        """The end of a large request may still be on a slow link, and an operation may wait for a new member."""
+        large = AppendRequest(5, 2, 3, LogId(4, 10), (Entry.make(11, 4, EntryKind.COMMAND, bytes(100_000)),), 11)
+        self.service.hold()
+        calls = [self.network.call(self.relay.address, ENVELOPE, large, 5.0), self.call("operate", 300.0)]
+        await self.service.holds(2)
+        self.clock.advance(1)
+        late = self.call("heartbeat")
+        await self.service.holds(3)
+        self.clock.pump([1, 1, 1])
+        self.failureResultOf(late, PeerUnreachable)
+        for request, reply in self.service.held[:2]:
+            reply.callback(REPLIES["append" if isinstance(request, AppendRequest) else "operate"])
+        self.assertEqual(await gatherResults(calls), [REPLIES["append"], REPLIES["operate"]])
 
     async def test_one_timeout_closes_those_of_every_kind_of_traffic(self) -> None:
         names = ["append"] * 10 + ["vote"] * 3

@@ -51,6 +51,9 @@ from ._replies import describe
 
 __all__ = ["ForwardClient"]
 
+_LARGE_BYTES = 64 << 10
+"""On a slow link, a transport may see no progress of a larger batch for seconds."""
+
 
 @attrs.define(eq=False)
 class _Sent:
@@ -72,7 +75,8 @@ class ForwardClient(Part):
 
     Proposals are sent in batches, one batch at a time for each leader and term. New proposals gather for the next
     batch. So they stay in order, and the leader handles one request of this node at a time, whatever the load. A batch
-    that may be lost holds up the next one for an election timeout; the leader never appends it after a later one.
+    that may be lost holds up the next one for an election timeout, or a large one for ``rpc_timeout``; the leader never
+    appends it after a later one.
 
     After a batch, a few proposals wait a moment for others: callers that get a result often propose again at once.
     Otherwise, small and large batches would alternate.
@@ -177,7 +181,11 @@ class ForwardClient(Part):
         latest = self._latest
         if latest is None or (latest.leader_id, latest.term) != (self._core.leader_id, self._core.term):
             return False
-        return now < latest.moved_at + self._config.election_timeout_min
+        silence = now - latest.moved_at
+        return silence < self._config.election_timeout_min or (
+            silence < self._config.bulk_timeout
+            and sum(len(each.entry.payload) for each in latest.proposals) > _LARGE_BYTES
+        )
 
     def _try_again(self) -> None:
         self._retry = None

@@ -45,6 +45,8 @@ _LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32}
 """The kinds of traffic, which share no connections, and how many unused connections each keeps to a peer."""
 
 _MAX_PEERS = 1024
+_SMALL_BYTES = 64 << 10
+"""A larger request can be on a slow link for seconds after the socket has taken its last byte."""
 
 
 class _Peer:
@@ -257,7 +259,12 @@ class _Call:
                 self._worked_at = self._moved_at
 
     def suspect(self, silent_since: float) -> None:
-        """Wait only as long again as a dead connection was silent, unless this one has worked since."""
+        """Wait only as long again as a dead connection was silent, unless this one has worked since.
+
+        HTTP has no ping, so a call that may be silent for long keeps its timeout: one late heartbeat must not end it.
+        """
+        if self._body.length > _SMALL_BYTES or self.endpoint.name == "operate":
+            return
         deadline, now = self._deadline, self._clock.seconds()
         if self._moved_at is not None and self._worked_at < silent_since and deadline is not None and deadline.active():
             self._ends_at = min(self._ends_at, 2 * now - silent_since)
