@@ -107,13 +107,16 @@ class SlowLinkTests(SynchronousTestCase):
 class ForgottenConnectionTests(TestCase):
     timeout = 30
 
-    async def test_only_the_first_one_costs_time(self) -> None:
-        node, clock = FakeNode(), Clock()
+    def relay_to(self, node: FakeNode) -> Relay:
         port = reactor.listenTCP(0, Site(client_resource(node, node.machine), timeout=None), interface="127.0.0.1")
         self.addCleanup(port.stopListening)
         relay = Relay(reactor, f"127.0.0.1:{port.getHost().port}")
         self.addCleanup(deferLater, reactor, 0.01)  # for the server's side of the connections
         self.addCleanup(relay.close)
+        return relay
+
+    async def test_only_the_first_one_costs_time(self) -> None:
+        relay, clock = self.relay_to(FakeNode()), Clock()
         client = ConsensusClient(reactor, [relay.address], discover=False, clock=clock)
         self.addCleanup(client.close)
         await gatherResults([client.put(b"a", b"") for _ in range(20)])
@@ -122,6 +125,19 @@ class ForgottenConnectionTests(TestCase):
         writing = client.put(b"a", b"")
         clock.pump([3, 0.05])
         self.assertEqual((await writing).version, 21)
+
+    async def test_those_to_other_members_are_suspect_too(self) -> None:
+        """Each would take twice as long as the one before, and the call would run out of time."""
+        node, clock = FakeNode(), Clock()
+        relays = [self.relay_to(node), self.relay_to(node)]
+        client = ConsensusClient(reactor, [each.address for each in relays], discover=False, clock=clock)
+        self.addCleanup(client.close)
+        for each in relays:
+            await client.at(each.address).get(b"a")
+            each.forget()
+        reading = client.get(b"a")
+        clock.advance(3)
+        self.assertIsNone(await reading)
 
 
 class SocketTests(TestCase):

@@ -37,7 +37,7 @@ _UNSENT_BYTES: Final = 64 << 10
 
 
 class _Connections:
-    """The connections to one address, of all pools.
+    """The connections to one address, or to all, of all pools.
 
     When a NAT or a firewall forgets one connection, it has usually forgotten all, and each would cost a call its whole
     timeout. So a request that gets no response closes the idle connections that have been silent since it was sent.
@@ -46,7 +46,7 @@ class _Connections:
     def __init__(self) -> None:
         self._requests = 0
         self._heard: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
-        """For each connection, the number of requests to this address at the time when it last worked."""
+        """For each connection, the number of requests at the time when it last worked."""
 
     def note_alive(self, connection: Any) -> None:
         """Note that a connection works now."""
@@ -138,10 +138,16 @@ class Endpoints:
 
     :param connect_timeout: seconds for making a connection.
     :param tls: for ``https``.
+    :param together: whether a dead connection makes those to all addresses suspect, and not only those to its own.
     """
 
-    def __init__(self, reactor: Any, connect_timeout: float, tls: PeerTls | ClientTls | None = None) -> None:
-        self._connections: defaultdict[tuple[bytes, bytes, int], _Connections] = defaultdict(_Connections)
+    def __init__(
+        self, reactor: Any, connect_timeout: float, tls: PeerTls | ClientTls | None = None, *, together: bool = False
+    ) -> None:
+        shared = _Connections()
+        self._connections: defaultdict[tuple[bytes, bytes, int], _Connections] = defaultdict(
+            (lambda: shared) if together else _Connections
+        )
         self._reactor = reactor
         self._names = Names(reactor)
         self._connect_timeout = connect_timeout
@@ -168,7 +174,7 @@ class Endpoints:
 
     def abort(self) -> None:
         """Abort all connections, also those that are closing but have unsent data."""
-        for connections in self._connections.values():
+        for connections in set(self._connections.values()):
             connections.abort()
 
     def _make(self, scheme: bytes, host: bytes, port: int) -> IStreamClientEndpoint:

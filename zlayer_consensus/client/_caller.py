@@ -100,7 +100,8 @@ class Caller:
         self._reactor = reactor
         self._clock = clock
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        self._endpoints = Endpoints(reactor, _CONNECT_TIMEOUT, tls)
+        # A call tries one member after the other, and has no time for a dead connection to each.
+        self._endpoints = Endpoints(reactor, _CONNECT_TIMEOUT, tls, together=True)
         self._pool = make_pool(reactor, _IDLE_CONNECTIONS, _IDLE_TIMEOUT)
         self._agent = agent
         self._clients: dict[str, HTTPClient] = {}
