@@ -279,6 +279,11 @@ class TunnelTests(RemoteTestCase):
         shown = self.run_program("status", *options).stdout
         self.assertIn(f"node-3 ({THREE}) does not answer: the other members do not reach it", shown)
 
+    def test_member_with_a_failing_task_is_not_said_to_be_unready(self) -> None:
+        self.node.statuses[3] = replace(self.node.statuses[3], problem="reloading [tls.peer] fails")
+        shown = self.run_program("status", "--endpoints", TUNNEL, "--only-endpoints").stdout
+        self.assertIn(f"node-3 ({THREE}) reports a problem: reloading [tls.peer] fails", shown)
+
     def test_cluster_id(self) -> None:
         options = "--endpoints", TUNNEL, "--cluster-id", "0" * 32
         for command in (("put", "a", "b"), ("status",), ("status", "--wait"), ("transfer",)):

@@ -214,8 +214,10 @@ def _missing(cluster: _Cluster) -> Iterator[Finding]:
             problem = "" if cluster.stands else cluster.reports[owner]["problem"]
             if each.error:
                 yield _out_of_reach(each, cluster.name(owner), problem)
-            elif problem:
-                yield _not_ready(cluster.name(owner), problem)
+            elif problem:  # it may be ready all the same, which only its own address could tell
+                remedy = "ask it at its own address, or see its log: journalctl -u zconsensus"
+                what = f"reports a problem: {problem}"
+                yield Finding(ExitCode.UNAVAILABLE, cluster.name(owner), what, "It may not be ready.", remedy)
         elif each.error or owner not in cluster.alive:
             yield _silent(each, cluster.name(owner), cluster.outlook)
 
