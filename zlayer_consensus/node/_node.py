@@ -785,7 +785,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     ) -> Deferred[int]:
         """Transfer leadership to a voter, by default the one with the most complete log; fires with its id.
 
-        Meanwhile, proposals are refused with :class:`~zlayer_consensus.errors.TransferInProgress`.
+        Meanwhile, proposals wait. Those with ``forward=False`` fail with
+        :class:`~zlayer_consensus.errors.TransferInProgress`.
 
         :raises TransferFailed: if the voter did not take over. The old leader continues.
         """
