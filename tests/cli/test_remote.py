@@ -199,7 +199,8 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertIn(("change_address", 4, True), self.node.calls)
         self.assertRegex(self.run_program("member", "replace", 3).stdout, "(?m)^1003 .* voter ")
         self.assertIn("there is no terminal", self.run_program("member", "remove", 4, exit_code=2).stderr)
-        self.assertIn("certs DIRECTORY --revoke node-4", self.run_program("member", "remove", 4, "--yes").stderr)
+        note = self.run_program("member", "remove", 4, "--yes").stderr
+        self.assertRegex(note, "(?s)certs DIRECTORY --revoke node-4.*replace the clients' tokens")
         self.assertEqual([each["id"] for each in self.run_json("member", "list")], [1, 2, 1003])
         missing = self.run_program("member", "remove", 4, "--yes", exit_code=2).stderr
         self.assertIn("there is no member 4; the members are: 1", missing)

@@ -278,7 +278,8 @@ def remove_command(
         successor = f"; the present {name} then needs the new key" if name != found.name else ""
         out.note(
             "if the members use TLS, its certificate can still control the cluster. Next, run zconsensus certs "
-            f"DIRECTORY --revoke {name}, and copy crl.pem to every node{successor}"
+            f"DIRECTORY --revoke {name}, and copy crl.pem to every node{successor}. If its files may be in the "
+            "wrong hands, replace the clients' tokens too: every node has them"
         )
 
 
