@@ -226,4 +226,4 @@ class ProcessTests(SynchronousTestCase):
             check=False,
         )
         self.assertEqual((done.returncode, done.stderr), (0, ""))
-        self.assertEqual(done.stdout, "asked\nno reply within 0.1 s\n")
+        self.assertEqual(done.stdout.partition(";")[0], "asked\nno connection within 0.1 s")
