@@ -43,7 +43,7 @@ html_show_sphinx = False
 
 
 PACKAGE = "zlayer_consensus"
-_DIRECTIVES = re.compile(r"^\.\. (auto\w+|currentmodule):: (\S+)((?:\n   :.*)*)", re.MULTILINE)
+_DIRECTIVES = re.compile(r"^\.\. (auto\w+|currentmodule):: ([\w.]+)\S*((?:\n   :.*)*)", re.MULTILINE)
 
 
 def public_names() -> dict[str, dict[str, Any]]:

@@ -95,23 +95,13 @@ def guest_book(sessions):
 
 
 async def serve(reactor, number):
-    own = MEMBERS[int(number) - 1]
-    node = zc.ConsensusNode(
-        node_id=own.node_id,
-        address=own.peer_address,
-        log_store=zc.FileLogStore(f"sessions{number}", own.node_id, reactor=reactor),
-        state_machine=zc.FileStateMachine(f"sessions{number}", {}, change, reactor=reactor),
-        network=zc.StreamNetwork(reactor),
-        clock=reactor,
-    )
-    reactor.addSystemEventTrigger("before", "shutdown", node.shutdown)
-    peers, visitors = (f"tcp:{port + own.node_id}:interface=127.0.0.1" for port in (7000, 8000))
-    await serverFromString(reactor, peers).listen(zc.raft_site(node, reactor))
-    await node.start()
-    await node.bootstrap(MEMBERS)
-    await node.wait.ready()
-    await serverFromString(reactor, visitors).listen(Site(guest_book(Sessions(node, reactor))))
-    cause = await node.when_stopped()
+    consensus = zc.node_service(int(number), MEMBERS, f"sessions{number}", zc.Application({}, change), reactor=reactor)
+    consensus.startService()
+    reactor.addSystemEventTrigger("before", "shutdown", consensus.stopService)
+    await consensus.node.wait.ready()
+    site = Site(guest_book(Sessions(consensus.node, reactor)))
+    await serverFromString(reactor, f"tcp:{8000 + int(number)}:interface=127.0.0.1").listen(site)
+    cause = await consensus.when_stopped()
     if cause is not None:
         raise cause
 

@@ -99,7 +99,7 @@ def runnable(command: str, printed: str) -> str:
     if nodes := re.findall(r"(?m)^twistd -n .*--config (\S+)$", command):
         command = re.sub(r"(?m)^twistd -n .*$", r"\g<0> >>log.txt 2>&1 &", command)
         command += f"zconsensus status --wait --config {nodes[-1]} >/dev/null\n"
-    command = re.sub(r"(?m)^for n in 1 2 3; do python ", rf"{STOP}\g<0>", command)
+    command = re.sub(r"(?m)^for n in 1 2 3; do (python|NODE=\S+) ", rf"{STOP}\g<0>", command)
     # A refusal says to try again, because the node ran until a moment ago.
     command = re.sub(r"(?m)^zconsensus member replace .*$", r"until \g<0>; do sleep 0.2; done", command)
     return re.sub(r"(?m)^curl -N .*$", r"\g<0> | sed '/^event: events/{n;q}'", command)  # the answer does not end
@@ -218,13 +218,13 @@ class PagesTests(SynchronousTestCase):
         self.follow("http-api", "client", before=f"{PLAIN}cp {DOCS}/examples/numbers.py .")
 
     def test_programs(self) -> None:
-        before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.py {DOCS}/examples/embedding.py ."
+        before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.py {DOCS}/examples/{{embedding.py,counter.tac}} ."
         fourth = f"""
             echo '{FOURTH}' >fourth.py
             python fourth.py >counter4.log &
             until curl http://127.0.0.1:8004/v1/status >page 2>&1; do sleep 0.2; done
         """
-        self.follow("examples", "embedding", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
+        self.follow("examples", "embedding", "services", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
 
     def test_readme(self) -> None:
         """Its blocks are pasted without any help, after its programs are saved under the names that it gives."""

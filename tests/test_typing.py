@@ -17,6 +17,7 @@ from zlayer_consensus import (
     Leadership,
     RaftTypes,
     declare_raft_types,
+    node_service,
 )
 from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.storage import FunctionStateMachine
@@ -79,6 +80,8 @@ def define() -> None:
     assert_type(Application(Basket(), change, types=TYPES, main=use), Application[Add | Clear, int, Basket])
     assert_type(Application(KeyValueMachine, types=TYPES), Application[Add | Clear, int, KeyValueMachine])
     Application(Basket(), change, types=TYPES, while_leader=lead, next_timer=lambda basket: len(basket.items))
+    service = node_service(1, [], "data", Application(Basket(), change, types=TYPES), reactor=None)
+    assert_type(service.node, ConsensusNode[Add | Clear, int, Basket])
     Application(Basket(), change, types=TYPES, main=use_another)  # type: ignore[arg-type]
     Application(Basket(), change, types=declare_raft_types(request=str))  # type: ignore[arg-type]
 

@@ -7,9 +7,12 @@ from .config import (
     ConsensusConfig as ConsensusConfig,
 )
 from .daemon import (
+    NodeService as NodeService,
+    node_service as node_service,
     run as run,
 )
 from .errors import (
+    AddressInUse as AddressInUse,
     ApplyFailed as ApplyFailed,
     BootstrapMismatch as BootstrapMismatch,
     ClusterMismatch as ClusterMismatch,
@@ -24,6 +27,7 @@ from .errors import (
     InvalidMessage as InvalidMessage,
     InvariantBroken as InvariantBroken,
     LogCompacted as LogCompacted,
+    MainFailed as MainFailed,
     MembershipRefused as MembershipRefused,
     NodeNotStarted as NodeNotStarted,
     NodeRemoved as NodeRemoved,

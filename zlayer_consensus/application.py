@@ -26,7 +26,8 @@ class Application(Generic[Request, Response, State]):
     """What a cluster replicates: a state machine, with its types, its web resource and its background work.
 
     An application holds no state. Each node creates its own from it, so one ``Application`` serves any number of nodes.
-    Pass it to :func:`~zlayer_consensus.run`, or name it as ``application`` in a node's configuration file.
+    Pass it to :func:`~zlayer_consensus.run` or :func:`~zlayer_consensus.node_service`, or name it as ``application``
+    in a node's configuration file.
 
     :param state: the initial state that ``apply`` changes. Without ``apply``: a class that implements
         :class:`~zlayer_consensus.storage.IStateMachine`, or a function without arguments that returns a new instance.

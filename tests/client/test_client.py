@@ -27,6 +27,7 @@ from zlayer_consensus.client import (
     Written,
 )
 from zlayer_consensus.daemon._assembly import Recovering
+from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.errors import (
     ClientClosed,
@@ -67,7 +68,7 @@ class Cluster:
         self.foreign: set[str] = set()
         self.statuses = 0
         """How often the status was requested."""
-        self._recovering: Any = RequestTraversalAgent(Recovering())
+        self._recovering: Any = RequestTraversalAgent(Recovering(ErrorResponses(None)))
         self.down: set[str] = set()
         self.starting: set[str] = set()
         self.silent: set[str] = set()

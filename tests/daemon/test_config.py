@@ -15,6 +15,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.config import ConsensusConfig
 from zlayer_consensus.daemon._advertised import loopback_warning
+from zlayer_consensus.daemon._arguments import config_from_arguments
 from zlayer_consensus.daemon._assembly import initial_members
 from zlayer_consensus.daemon._config import (
     ConfigFileError,
@@ -26,7 +27,6 @@ from zlayer_consensus.daemon._config import (
     sample_config,
 )
 from zlayer_consensus.daemon._effective_config import effective_config
-from zlayer_consensus.daemon._run import _settings
 from zlayer_consensus.node import InitialMember
 from zlayer_consensus.tls import Authority
 
@@ -131,8 +131,9 @@ class AcceptedTests(SynchronousTestCase):
     def test_names_that_a_program_gives(self) -> None:
         """:func:`zlayer_consensus.run` takes its members as they are, and a later one keeps its name."""
         members = [InitialMember(n, f"127.0.0.1:{n}", f"127.0.0.1:{n + 10}", f"db{n}") for n in (1, 2)]
-        self.assertEqual(initial_members(_settings(1, members, "d", [], {}, {}, {}, {})), members)
-        self.assertEqual(_settings(2, members[1:], "d", ["127.0.0.1:1"], {}, {}, {}, {}).name, "db2")
+        self.assertEqual(initial_members(config_from_arguments(1, members, "d", None, [], {}, embedded=False)), members)
+        joining = config_from_arguments(2, members[1:], "d", None, ["127.0.0.1:1"], {}, embedded=False)
+        self.assertEqual(joining.name, "db2")
 
     def test_cluster_name_stands_with_the_node(self) -> None:
         self.assertEqual(parse(BOOTSTRAP, node__cluster_name="orders").consensus.cluster_name, "orders")

@@ -23,8 +23,8 @@ from tests.kits.processes import PATIENCE, ProcessesTestCase
 from tests.network.http.test_site import Case as SiteCase
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.client import ConsensusClient
-from zlayer_consensus.daemon._assembly import make_sites
-from zlayer_consensus.daemon._descriptors import ConnectionLimits, connection_limits, raise_descriptor_limit
+from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.demo import _local_cluster
 from zlayer_consensus.demo._local_cluster import LocalCluster
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
@@ -200,8 +200,7 @@ class ShareTests(Case):
         """Beyond 4 MiB a body is in a file while it arrives, so there is room for half as many clients."""
         for largest, clients in ((4 << 20, 100), (8 << 20, 50)):
             config = parse(BOOTSTRAP, raft__max_proposal_bytes=largest)
-            sites = make_sites(config, Clock(), ConnectionLimits(100, 10), Turns(Clock()))
-            self.assertEqual([sites[name].limits.connections for name in ("client", "peer")], [clients, 10])
+            self.assertEqual(client_site(config, Clock(), 100, Turns(Clock())).limits.connections, clients)
 
 
 class NodeTests(ProcessesTestCase):

@@ -1,30 +1,22 @@
-"""The programs of the embedding page: the first one as real processes, the other one on real sockets."""
+"""``run``, with the first program of the embedding page as real processes."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import runpy
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
 from io import StringIO
 from pathlib import Path
 from typing import Any
 
-from twisted.application.service import MultiService
-from twisted.internet import reactor
-from twisted.internet.defer import gatherResults
-from twisted.internet.task import deferLater
-from twisted.logger import capturedLogs, eventAsText
-from twisted.trial.unittest import SynchronousTestCase, TestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
 from zlayer_consensus.demo._local_cluster import child_environment, free_ports
@@ -220,51 +212,3 @@ class WrongSettingsTests(SynchronousTestCase):
         self.assertIn('members[2] = "127.0.0.1:7002": must be a', self.refusal(1, first, "127.0.0.1:7002"))
         self.assertIn('client_address of member 1 = ""', self.refusal(1, zc.InitialMember(1, "127.0.0.1:7001")))
         self.assertIn("members[2].client", self.refusal(1, first, zc.InitialMember(2, "127.0.0.1:7002")))
-
-
-class ServicesTests(TestCase):
-    """A node among the services of an application."""
-
-    timeout = 60
-
-    def setUp(self) -> None:
-        self.add_node: Callable[..., Any] = runpy.run_path(str(EXAMPLES / "services.py"))["add_node"]
-
-    async def test_counts_anywhere_and_reads_elsewhere(self) -> None:
-        members = [zc.InitialMember(number, f"127.0.0.1:{port}") for number, port in enumerate(free_ports(3), 1)]
-        application = MultiService()
-        nodes, joined = zip(
-            *(self.add_node(application, reactor, each.node_id, members, self.mktemp()) for each in members),
-            strict=True,
-        )
-        application.startService()
-        self.addCleanup(application.stopService)
-        await gatherResults(joined, consumeErrors=True)
-
-        async def count(node: zc.ConsensusNode) -> Any:
-            while True:  # until there is a leader; the test's own time-out bounds it
-                try:
-                    return await node.propose(1)
-                except zc.NotLeader:
-                    await deferLater(reactor, 0.05)
-
-        for expected, node in enumerate(nodes, 1):
-            self.assertEqual(await count(node), expected)
-        for node in nodes:
-            self.assertEqual(await node.read_state(lambda state: state["count"]), 3)
-
-    async def test_a_node_that_cannot_take_part_stops_alone(self) -> None:
-        """The application goes on, and its log says why."""
-        directory, [port] = self.mktemp(), free_ports(1)
-        os.mkdir(directory)
-        Path(directory, "identity").write_bytes(b"damaged")
-        application = MultiService()
-        node, joined = self.add_node(application, reactor, 1, [zc.InitialMember(1, f"127.0.0.1:{port}")], directory)
-        with capturedLogs() as events:
-            application.startService()
-            self.addCleanup(application.stopService)
-            await joined
-            self.assertIsInstance(await node.when_stopped(), zc.StorageCorrupt)
-        self.assertEqual(sum("node 1 stops: " in eventAsText(event) for event in events), 1)
-        with socket.create_connection(("127.0.0.1", port)):
-            """The application's other services still run."""

@@ -18,7 +18,6 @@ from unittest import mock
 
 from cryptography import x509
 from klein import Klein
-from twisted.internet.defer import succeed
 from twisted.internet.error import CannotListenError
 from twisted.internet.task import Clock
 from twisted.logger import Logger
@@ -26,7 +25,6 @@ from twisted.python.usage import UsageError
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.test.requesthelper import DummyRequest
 
-from tests.kits.node_cluster import log_lines
 from tests.kits.pki import issue, write
 from zlayer_consensus import errors
 from zlayer_consensus._clock import monotonic_source
@@ -35,15 +33,11 @@ from zlayer_consensus.daemon._application import application_resource
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.daemon._clock import install_monotonic_clock
 from zlayer_consensus.daemon._config import ConfigFileError
-from zlayer_consensus.daemon._exit import ProcessExit, explain
+from zlayer_consensus.daemon._exit import explain
 from zlayer_consensus.daemon._gc import CollectorStats, collect_periodically, tune_collector
-from zlayer_consensus.daemon._node_service import NodeService
-from zlayer_consensus.daemon.api._page import PageResource
+from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.service import Options
-from zlayer_consensus.errors import ExitCode
 from zlayer_consensus.node._background import BackgroundTasks
-from zlayer_consensus.storage import Identity, RealFileSystem
-from zlayer_consensus.storage.log.identity import write_identity
 
 CONFIG = """
 [node]
@@ -228,36 +222,6 @@ class ExitCodeTests(SynchronousTestCase):
         self.assertIn("make room", explain(errors.StorageFull("write", "f", "ENOSPC"))[1])
 
 
-class LateVolumeTests(SynchronousTestCase):
-    """A node that finds no data, and whose volume is mounted afterwards."""
-
-    def test_it_ends_so_that_the_next_start_finds_the_data(self) -> None:
-        temporary = tempfile.TemporaryDirectory()
-        self.addCleanup(temporary.cleanup)
-        process = ProcessExit()
-        config: Any = mock.Mock(data_dir=temporary.name, node_id=1)
-        service = NodeService(config, mock.Mock(), mock.Mock(), process)
-        node = mock.Mock()
-        node.metrics.return_value = mock.Mock(cluster_id=b"", incarnation=b"a" * 16)
-        write_identity(RealFileSystem(), temporary.name, Identity(1, b"a" * 16))
-        service._look_for_volume(node)
-        self.assertIsNone(process.code)
-        write_identity(RealFileSystem(), temporary.name, Identity(1, b"b" * 16, b"c" * 16))
-        with mock.patch.object(sys, "__stderr__", io.StringIO()) as errors:
-            service._look_for_volume(node)
-        self.assertEqual(process.code, ExitCode.DISK_FAILED)
-        self.assertIn("a volume was mounted there after the start", errors.getvalue())
-
-
-class StopTests(SynchronousTestCase):
-    def test_a_member_that_was_replaced_is_called_by_its_new_id(self) -> None:
-        lines = log_lines(self)
-        service = NodeService(mock.Mock(node_id=1), mock.Mock(), Clock(), ProcessExit())
-        service._node = mock.Mock(node_id=1001, shutdown=lambda: succeed(None))
-        self.successResultOf(service.stopService())
-        self.assertEqual(lines, ["info node 1001 is stopping"])
-
-
 class ClockTests(SynchronousTestCase):
     def test_source_does_not_follow_the_wall_clock(self) -> None:
         """H-14: nothing is scheduled by the time of day."""
@@ -378,7 +342,7 @@ class RecoveringTests(SynchronousTestCase):
         for method in (b"GET", b"PUT", b"DELETE"):
             request: Any = DummyRequest([b"v1", b"kv", b"key"])
             request.method = method
-            body = Recovering().render(request)
+            body = Recovering(ErrorResponses(None)).render(request)
             self.assertEqual(request.responseCode, 503)
             self.assertEqual(json.loads(body)["code"], "recovering")
             self.assertEqual(request.responseHeaders.getRawHeaders(b"content-length"), [b"%d" % len(body)])
@@ -389,13 +353,13 @@ class RecoveringTests(SynchronousTestCase):
         request: Any = DummyRequest([b"ui", b"page.js"])
         request.method = b"GET"
         request.setETag = lambda _: None
-        self.assertIn(b"The page: shows", Recovering(PageResource()).render(request))
+        self.assertIn(b"The page: shows", Recovering(ErrorResponses(None)).render(request))
         root: Any = DummyRequest([b""])
-        Recovering(PageResource()).render(root)
+        Recovering(ErrorResponses(None)).render(root)
         self.assertEqual(root.responseHeaders.getRawHeaders(b"location"), [b"ui/"])
 
     def test_it_lives(self) -> None:
         """A supervisor that asks for life would else kill a node whose recovery takes long, again and again."""
         request: Any = DummyRequest([b"health"])
-        self.assertEqual(json.loads(Recovering().render(request)), {"status": "recovering"})
+        self.assertEqual(json.loads(Recovering(ErrorResponses(None)).render(request)), {"status": "recovering"})
         self.assertEqual(request.responseCode, 200)

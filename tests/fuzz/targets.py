@@ -41,9 +41,9 @@ from tests.kits.snapshots import point as snapshot_point
 from tests.offline.test_backup import real_snapshot
 from zlayer_consensus._codec import _slices
 from zlayer_consensus.admission import Turns
-from zlayer_consensus.daemon._assembly import make_sites
+from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._config import ConfigFileError, load_config
-from zlayer_consensus.daemon._descriptors import ConnectionLimits
+from zlayer_consensus.daemon._transport import peer_site
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.errors import (
     ConsensusError,
@@ -256,7 +256,7 @@ def _http(listener: str, serve: Callable[[LimitedSite, Clock], None]) -> Callabl
     config, clock = parse(BOOTSTRAP), Clock()
 
     def check(data: bytes) -> None:
-        site = make_sites(config, clock, ConnectionLimits(10, 10), Turns(clock))[listener]
+        site = peer_site(clock, 10) if listener == "peer" else client_site(config, clock, 10, Turns(clock))
         serve(site, clock)
         wire = StringTransport()
         with capturedLogs() as logged:

@@ -31,7 +31,7 @@ def _preload() -> None:
         "twisted.web.template",
         "werkzeug.test",
         "zlayer_consensus.daemon._clock",
-        "zlayer_consensus.daemon._node_service",
+        "zlayer_consensus.daemon._process",
         "zlayer_consensus.daemon.service",
         "zlayer_consensus.kv.disk",
         "zlayer_consensus.tls._credentials",

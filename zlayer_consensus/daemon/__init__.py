@@ -1,7 +1,7 @@
-"""A process that runs a node and nothing else: ``twistd zconsensus``, or a program that calls :func:`run`.
+"""A complete node, with its configuration, listeners and HTTP interface.
 
-A program that runs a node among other things embeds :class:`~zlayer_consensus.ConsensusNode` and uses nothing from
-here.
+:func:`node_service` returns it as a service for any Twisted program. ``twistd zconsensus`` and :func:`run` put the same
+service into a process of its own, and only they change that process.
 """
 
 from lazy_loader import attach_stub

@@ -3,6 +3,10 @@
 from ._application import (
     application_named as application_named,
 )
+from ._node_service import (
+    NodeService as NodeService,
+    node_service as node_service,
+)
 from ._run import (
     run as run,
 )

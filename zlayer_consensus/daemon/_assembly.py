@@ -1,4 +1,4 @@
-"""Builds the parts of a daemon's node: stores, network, and the sites of both listeners."""
+"""Builds the parts of a node's service: stores, node, and the site for clients."""
 
 from __future__ import annotations
 
@@ -13,25 +13,13 @@ from twisted.web.resource import Resource
 from ..admission import Turns
 from ..application import Application
 from ..kv import KeyValueMachineBase
-from ..network import (
-    Head,
-    HttpAnswer,
-    HttpNetwork,
-    LimitedSite,
-    SiteLimits,
-    StreamNetwork,
-    header_lines,
-    limited_site,
-    raft_body_limit,
-    request_limits,
-)
+from ..network import Head, HttpAnswer, INetwork, LimitedSite, SiteLimits, header_lines, limited_site
 from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
 from ._application import application_resource
 from ._clients import Clients
 from ._config import NodeConfig
-from ._descriptors import ConnectionLimits
-from .api._errors import answered_errors
+from .api._errors import ErrorResponses
 from .api._page import PageResource
 from .api._paths import body_limit, kind_of, operation_of
 from .api._surroundings import Surroundings
@@ -39,13 +27,15 @@ from .api._surroundings import Surroundings
 if TYPE_CHECKING:
     from .api._resource import ClientResource
 
-__all__ = ["Recovering", "build_node", "client_root", "initial_members", "make_network", "make_sites", "make_stores"]
+__all__ = ["Recovering", "build_node", "client_root", "client_site", "initial_members", "make_stores"]
 
 _REFUSALS = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
 """Error codes for requests that the clients' site refuses by itself. The code of other statuses is ``invalid_http``."""
 
 
-def make_stores(config: NodeConfig, application: Application, reactor: Any) -> tuple[FileLogStore, FileStateMachine]:
+def make_stores(
+    config: NodeConfig, application: Application, reactor: Any, *, block_reactor: bool
+) -> tuple[FileLogStore, FileStateMachine]:
     """Return the stores of the log and of the snapshots. Nothing is opened yet.
 
     Both use the data directory. The log store owns its lock and identity file.
@@ -56,22 +46,16 @@ def make_stores(config: NodeConfig, application: Application, reactor: Any) -> t
         reactor=reactor,
         segment_bytes=config.storage.segment_bytes,
         reserve_bytes=config.storage.reserve_bytes,
-        block_reactor=True,
+        block_reactor=block_reactor,
     )
     return log_store, FileStateMachine(config.data_dir, application.make_machine(), reactor=reactor)
-
-
-def make_network(config: NodeConfig, reactor: Any) -> HttpNetwork:
-    """Return the network with which the node calls its peers. Its listener serves both transports in any case."""
-    kind = {"stream": StreamNetwork, "http": HttpNetwork}[config.transport]
-    return kind(reactor, connect_timeout=config.consensus.bulk_timeout, tls=config.peer_tls)
 
 
 def build_node(
     config: NodeConfig,
     application: Application,
     stores: tuple[FileLogStore, FileStateMachine],
-    network: HttpNetwork,
+    network: INetwork,
     reactor: Any,
     turns: Turns,
 ) -> ConsensusNode:
@@ -109,38 +93,35 @@ def initial_members(config: NodeConfig) -> list[InitialMember]:
     return [InitialMember(each.node_id, each.peer_address, each.client_address, each.name) for each in config.members]
 
 
-def make_sites(config: NodeConfig, reactor: Any, shares: ConnectionLimits, turns: Turns) -> dict[str, LimitedSite]:
-    """Return the sites of both listeners, by name. They answer 503 until their resource is set.
+def client_site(
+    config: NodeConfig, reactor: Any, connections: int, turns: Turns, errors: ErrorResponses | None = None
+) -> LimitedSite:
+    """Return the site of the client listener. It responds with 503 until its resource is set.
 
+    :param connections: the number of descriptors for clients.
     :param turns: divides the time of the event loop among everything that clients cause. Peers have their own share.
+    :param errors: counts the requests that the site refuses.
     """
+    errors = errors or ErrorResponses(None)
     largest = config.consensus.max_proposal_bytes
     # A large body is buffered in a file, which takes a second descriptor.
-    clients = max(1, shares.clients // 2) if largest > LimitedSite.in_memory else shares.clients
-    limits = {
-        "peer": SiteLimits(
-            body=raft_body_limit(request_limits()), body_rate=0, connections=shares.peers, visitors="peers"
-        ),
+    clients = max(1, connections // 2) if largest > LimitedSite.in_memory else connections
+    limits = SiteLimits(
+        body=body_limit(largest),
+        connections=clients,
+        # The listener may accept a hundred connections in one turn, and each could replace the one before.
+        reserved=min(clients // 4, 256),
+        kind=kind_of,
+        operation=operation_of,
+        memory=max(64 << 20, 8 * largest),
         # Many clients send no Content-Length when there is no body.
-        "client": SiteLimits(
-            body=body_limit(largest),
-            connections=clients,
-            # The listener may accept a hundred connections in one turn, and each could replace the one before.
-            reserved=min(clients // 4, 256),
-            kind=kind_of,
-            operation=operation_of,
-            memory=max(64 << 20, 8 * largest),
-            require_length=False,
-            refusal=_client_refusal,
-        ),
-    }
-    sites = {}
-    for name, each in limits.items():
-        recovering = Recovering(PageResource() if name == "client" else None)
-        shared = turns if name == "client" else None
-        sites[name] = limited_site(recovering, limits=each, reactor=reactor, turns=shared)
-        sites[name].check = recovering.check
-    return sites
+        require_length=False,
+        refusal=partial(_client_refusal, errors),
+    )
+    recovering = Recovering(errors)
+    site = limited_site(recovering, limits=limits, reactor=reactor, turns=turns)
+    site.check = recovering.check
+    return site
 
 
 def client_root(
@@ -166,7 +147,7 @@ def client_root(
         reactor,
         around,
         read_timeout=config.consensus.effective_proposal_timeout,
-        allowed_hosts=[*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses)],
+        allowed_hosts=[*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses if address)],
         clients=clients,
         pages=application_resource(application, node, config.sources.of("node.application")),
     )
@@ -177,17 +158,16 @@ def _error_body(code: str, message: str, attributes: Mapping[str, int]) -> bytes
     return json.dumps(value, separators=(",", ":")).encode() + b"\n"
 
 
-def _client_refusal(status: int, message: str, limits: Mapping[str, int]) -> tuple[bytes, bytes]:
+def _client_refusal(
+    errors: ErrorResponses, status: int, message: str, limits: Mapping[str, int]
+) -> tuple[bytes, bytes]:
     code = _REFUSALS.get(status, "invalid_http")
-    answered_errors[code] += 1
+    errors.counts[code] += 1
     return b"application/json", _error_body(code, message, limits)
 
 
 class Recovering(Resource):
-    """Answers all requests until recovery is done.
-
-    :param page: the web page, which tells people that the node is not there yet.
-    """
+    """Answers all requests until recovery is done. The web page works, and tells people to wait."""
 
     isLeaf = True
     _LIVE = HttpAnswer(200, header_lines({b"content-type": b"application/json"}), b'{"status":"recovering"}\n')
@@ -197,13 +177,13 @@ class Recovering(Resource):
         _error_body("recovering", "the node is recovering its data", {}),
     )
 
-    def __init__(self, page: PageResource | None = None) -> None:
+    def __init__(self, errors: ErrorResponses) -> None:
         super().__init__()
-        self._page = page
+        self._page = PageResource(errors)
 
     def render(self, request: Any) -> bytes:
         """Answer 200 to a liveness probe, so that a long recovery is not killed, and 503 to all other requests."""
-        if self._page is not None and (request.postpath[:1] == [b"ui"] or request.postpath == [b""]):
+        if request.postpath[:1] == [b"ui"] or request.postpath == [b""]:
             request.prepath.append(request.postpath.pop(0))
             return self._page.render(request)
         return (self._LIVE if request.postpath == [b"health"] else self._WAIT).set_up(request)

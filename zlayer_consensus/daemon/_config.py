@@ -162,7 +162,9 @@ class NodeConfig:
     :param application: ``kv`` or ``package.module:attribute``.
     :param transport: how this node calls its peers; one of ``TRANSPORTS``.
     :param peer_endpoint, client_endpoint: Twisted endpoint descriptions to listen on.
-    :param peer_address, client_address: ``host:port`` at which others reach this node.
+    :param peer_address, client_address: ``host:port`` at which others reach this node. The endpoint and the address
+        for clients are empty if an embedded node has no listener for them.
+    :param allow_anonymous: whether everybody may do anything, even from another machine.
     :param allowed_hosts: other DNS names at which clients reach this node.
     :param members: the initial members. Later their addresses help to find members that have moved.
     :param join: peer addresses of running members, or empty if the node bootstraps the cluster.
@@ -188,6 +190,7 @@ class NodeConfig:
     client_endpoint: str
     peer_address: str
     client_address: str
+    allow_anonymous: bool
     allowed_hosts: tuple[str, ...]
     members: tuple[ConfiguredMember, ...]
     join: tuple[str, ...]
@@ -214,7 +217,8 @@ class NodeConfig:
 
         It is no error, because a proxy or a tunnel may encrypt them.
         """
-        if self.clients is None or self.client_tls is not None or is_for_this_machine(self.client_endpoint):
+        local = not self.client_endpoint or is_for_this_machine(self.client_endpoint)
+        if self.clients is None or self.client_tls is not None or local:
             return ""
         reason = "clients send their tokens unencrypted; name a certificate in [tls.client]"
         return f"{self.sources.of('listen.client')}: listen.client = {_shown(self.client_endpoint)}: {reason}"
@@ -320,11 +324,14 @@ def _check_extent(sources: Sources, key: str, value: object, depth: int) -> None
         raise ConfigFileError(sources.of(key), key, _MISSING, "is not a 64-bit integer")
 
 
-def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bool = True) -> NodeConfig:
+def parse_config(
+    document: Mapping[str, Any], sources: Sources, *, with_keys: bool = True, clients_optional: bool = False
+) -> NodeConfig:
     """Validate a decoded configuration.
 
     :param sources: where it comes from, for errors. ``data_dir`` is relative to the file's directory.
     :param with_keys: see :func:`load_config`.
+    :param clients_optional: whether members may lack a client address, and this node a listener for clients.
     :raises ConfigFileError: if it has an error.
     """
     top = _Table(sources, "", document)
@@ -346,21 +353,26 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
         node.refuse("transport", transport, "must be " + " or ".join(f'"{each}"' for each in TRANSPORTS))
     node.finish()
 
-    endpoints = {name: _endpoint(listen, name) for name in ("peer", "client")}
-    if endpoints["peer"] == endpoints["client"]:
-        listen.refuse("client", endpoints["client"], "must differ from listen.peer")
+    endpoints = {"peer": _endpoint(listen, "peer")}
+    if listen.get("client") is not _MISSING or not clients_optional:
+        endpoints["client"] = _endpoint(listen, "client")
+    client_endpoint = endpoints.get("client", "")
+    if endpoints["peer"] == client_endpoint:
+        listen.refuse("client", client_endpoint, "must differ from listen.peer")
     allowed_hosts = _allowed_hosts(listen)
     allow_anonymous = listen.flag("allow_anonymous")
     listen.finish()
     peer_tls, client_tls = tls.table("peer"), tls.table("client")
     tls.finish()
     secure_peer = _peer_tls(peer_tls, listen, endpoints["peer"], with_keys)
+    if client_tls.keys() and not client_endpoint:
+        tls.refuse("client", _MISSING, "needs a listener for clients: give this member a client address")
     secure_client = _client_tls(client_tls, with_keys)
 
     with_certificates = secure_client is not None and bool(secure_client.authority)
     clients = _clients(client_tables, with_certificates)
-    _check_authentication(listen, endpoints["client"], allow_anonymous, clients is not None or with_certificates)
-    members, join, existing = _cluster(cluster)
+    _check_authentication(listen, client_endpoint, allow_anonymous, clients is not None or with_certificates)
+    members, join, existing = _cluster(cluster, clients_optional)
     owner = _owner(data_dir)
     who = (owner.node_id, owner.name) if owner else (given_id, name)
     own = next((each for each in members if each.name == who[1]), None)
@@ -384,9 +396,10 @@ def parse_config(document: Mapping[str, Any], sources: Sources, *, with_keys: bo
         application=application,
         transport=transport,
         peer_endpoint=endpoints["peer"],
-        client_endpoint=endpoints["client"],
+        client_endpoint=client_endpoint,
         peer_address=peer,
         client_address=client,
+        allow_anonymous=allow_anonymous,
         allowed_hosts=allowed_hosts,
         members=members,
         join=join,
@@ -456,7 +469,7 @@ def _first_start_errors(
 def _duplicates(top: _Table, addresses: list[tuple[str, str]]) -> Iterator[ConfigFileError]:
     seen: dict[str, str] = {}
     for key, address in addresses:
-        if address.lower() in seen:
+        if address and address.lower() in seen:
             yield top.error(key, address, f"is also the address of {seen[address.lower()]}")
         seen[address.lower()] = key
 
@@ -682,7 +695,7 @@ def _check_authentication(listen: _Table, endpoint: str, allow_anonymous: bool, 
     if allow_anonymous and authenticates:
         rule = "contradicts the tables [clients.NAME] or the authority in [tls.client]; remove it or them"
         listen.refuse("allow_anonymous", allow_anonymous, rule)
-    if not (allow_anonymous or authenticates or is_for_this_machine(endpoint)):
+    if not (allow_anonymous or authenticates or not endpoint or is_for_this_machine(endpoint)):
         rule = (
             "would let everybody who reaches it read, write and administer: name the clients in [clients.NAME], or "
             "set allow_anonymous = true in [listen] if only trusted clients can reach it"
@@ -768,10 +781,10 @@ def _warnings(
     return warnings
 
 
-def _cluster(cluster: _Table) -> tuple[tuple[ConfiguredMember, ...], tuple[str, ...], bool]:
+def _cluster(cluster: _Table, clients_optional: bool) -> tuple[tuple[ConfiguredMember, ...], tuple[str, ...], bool]:
     members, join, existing = cluster.get("members"), cluster.get("join"), cluster.flag("existing")
     cluster.finish()
-    found = () if members is _MISSING else _members(cluster, members)
+    found = () if members is _MISSING else _members(cluster, members, clients_optional)
     if join is _MISSING:
         return found, (), existing
     if not isinstance(join, list) or not join:
@@ -779,7 +792,7 @@ def _cluster(cluster: _Table) -> tuple[tuple[ConfiguredMember, ...], tuple[str, 
     return found, tuple(_address(cluster, f"join[{at}]", value) for at, value in enumerate(join, 1)), existing
 
 
-def _members(cluster: _Table, value: object) -> tuple[ConfiguredMember, ...]:
+def _members(cluster: _Table, value: object, clients_optional: bool) -> tuple[ConfiguredMember, ...]:
     if not isinstance(value, list) or not value:
         cluster.refuse("members", value, 'must be a list of {id = 1, peer = "host:port", client = "host:port"}')
     members: list[ConfiguredMember] = []
@@ -789,7 +802,10 @@ def _members(cluster: _Table, value: object) -> tuple[ConfiguredMember, ...]:
             cluster.refuse(key, row, 'must be {id = 1, peer = "host:port", client = "host:port"}')
         table = _Table(cluster.sources, f"{cluster._name}.{key}", row)
         member_id = table.integer("id", 1, (1 << 63) - 1, 0)
-        peer, client = (_address(table, name, table.text(name, missing='"host:port"')) for name in ("peer", "client"))
+        peer = _address(table, "peer", table.text("peer", missing='"host:port"'))
+        client = table.text("client", "" if clients_optional else None, missing='"host:port"')
+        if client:
+            _address(table, "client", client)
         name = _name(table, default_name(member_id) if member_id else None)
         table.finish()
         members.append(ConfiguredMember(member_id, peer, client, name))

@@ -6,11 +6,12 @@ Without limits for connections, idle clients could leave no descriptors for the 
 from __future__ import annotations
 
 import resource
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from twisted.internet.selectreactor import SelectReactor
 
-__all__ = ["ConnectionLimits", "connection_limits", "raise_descriptor_limit"]
+__all__ = ["ConnectionLimits", "connection_limits", "descriptor_limit", "raise_descriptor_limit"]
 
 _MOST: Final = 65_536
 """More than a node can use. Some programs loop over all descriptors up to the limit, so it should not be huge."""
@@ -32,19 +33,21 @@ class ConnectionLimits(NamedTuple):
     peers: int
 
 
+def descriptor_limit(reactor: Any) -> int:
+    """Return the number of descriptors that the process can use."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return min(_finite(soft), _SELECT if isinstance(reactor, SelectReactor) else _MOST)
+
+
 def raise_descriptor_limit(reactor: Any) -> int:
     """Raise the soft limit of open files to the hard limit; return the number of usable descriptors."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if isinstance(reactor, SelectReactor):
-        return min(_finite(soft), _SELECT)
     wanted = min(_finite(hard), _MOST)
-    if wanted > _finite(soft):
-        try:
+    if wanted > _finite(soft) and not isinstance(reactor, SelectReactor):
+        # macOS has a second, lower limit, which getrlimit does not show.
+        with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (OSError, ValueError):
-            # macOS has a second, lower limit, which getrlimit does not show.
-            return soft
-    return wanted
+    return descriptor_limit(reactor)
 
 
 def _finite(limit: int) -> int:

@@ -11,7 +11,8 @@ import atexit
 import os
 import signal
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from twisted.internet.error import CannotListenError, ReactorNotRunning
@@ -19,7 +20,7 @@ from twisted.internet.error import CannotListenError, ReactorNotRunning
 from ..errors import ConsensusError, ExitCode, NodeStopped, exit_code_for
 from ._writer import BackgroundWriter
 
-__all__ = ["ProcessExit", "explain", "say", "stop_on_signals"]
+__all__ = ["ProcessExit", "exit_on_error", "explain", "say", "stop_on_signals"]
 
 
 def explain(error: BaseException) -> tuple[ExitCode, str]:
@@ -44,6 +45,17 @@ def say(line: str) -> None:
         writer = BackgroundWriter(sys.__stderr__)
         writer.write(f"zconsensus: {line}\n")
         writer.drain()
+
+
+@contextmanager
+def exit_on_error() -> Iterator[None]:
+    """Turn an error of this package into one line and its exit code, before there is a log."""
+    try:
+        yield
+    except ConsensusError as error:
+        code, line = explain(error)
+        say(line)
+        raise SystemExit(int(code)) from None
 
 
 def stop_on_signals(reactor: Any, daemonised: bool = False) -> None:

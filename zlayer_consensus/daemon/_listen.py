@@ -15,23 +15,29 @@ import stat
 from collections.abc import MutableMapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from twisted.internet import tcp, unix
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.endpoints import serverFromString
 from twisted.internet.error import CannotListenError, ConnectionDone
-from twisted.internet.interfaces import IListeningPort, IProtocolFactory
+from twisted.internet.interfaces import IAddress, IListeningPort, IProtocolFactory
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import directlyProvides, providedBy
 
 from .._clock import monotonic
 from ..admission import Turns
-from ..errors import StorageError
+from ..errors import AddressInUse, StorageError
 from ..storage import RealFileSystem
 from ..storage.log.recovery import Layout
 
-__all__ = ["listen", "remove_stale_pid_file"]
+if TYPE_CHECKING:
+    from ..network import LimitedSite
+    from ..tls import ListenerTls
+
+__all__ = ["SiteListener", "listen", "remove_stale_pid_file"]
 
 _BACKLOG = 1024
 """How many connections may wait to be accepted. With Twisted's 50, a rush of clients waits for retransmissions of a
@@ -41,7 +47,62 @@ _ACCEPTS = 64
 raise the number for as long as connections wait."""
 _CLOSING_SECONDS = 0.005
 """How long a listener may handle closed connections in one turn of the event loop."""
+_POLL_SECONDS = 0.02
+"""How often a listener that is closing checks whether connections are left."""
 _NAMES_A_MODE = re.compile(r"(?<!\\):(mode=)?[0-7]{3,4}(:|$)")
+
+_log = Logger("zlayer_consensus.daemon")
+
+
+class SiteListener:
+    """A site at an endpoint, with or without TLS.
+
+    :param setting: the name of the endpoint in the configuration, for errors.
+    """
+
+    def __init__(self, reactor: Any, setting: str, endpoint: str, site: LimitedSite, tls: ListenerTls | None) -> None:
+        self.site = site
+        self._reactor = reactor
+        self._setting = setting
+        self._endpoint = endpoint
+        self._tls = tls
+        self._port: IListeningPort | None = None
+
+    def listen(self) -> IAddress:
+        """Bind the endpoint, and return its address.
+
+        :raises AddressInUse: if that fails.
+        """
+        factory = self.site if self._tls is None else self._tls.listen(self.site, self._reactor)
+        results: list[IListeningPort | Failure] = []
+        _ = listen(self._reactor, self._endpoint, factory).addBoth(results.append)
+        [result] = results  # all kinds of endpoints that the configuration allows bind at once
+        if not isinstance(result, Failure):
+            self._port = result
+            return result.getHost()
+        cause = result.value.socketError if isinstance(result.value, CannotListenError) else result.value
+        raise AddressInUse(self._setting, self._endpoint, getattr(cause, "strerror", None) or str(cause))
+
+    async def stop_listening(self) -> None:
+        """Close the port, if it is open. Connections stay open."""
+        port, self._port = self._port, None
+        if port is None:
+            return
+        try:
+            await maybeDeferred(port.stopListening)
+        except Exception as error:
+            # For example because its unix socket was removed. The node still stops in order.
+            _log.warn("{setting} failed to close: {error}", setting=self._setting, error=error)
+
+    async def disconnect(self, after: float = 0.0) -> None:
+        """Wait at most ``after`` seconds for the connections to end, and then abort the rest."""
+        clock = monotonic(self._reactor)
+        end = clock.seconds() + after
+        while self.site.connections and clock.seconds() < end:
+            await deferLater(clock, _POLL_SECONDS)
+        while self.site.connections:
+            self.site.abort_connections(_ACCEPTS)
+            await deferLater(clock, 0)
 
 
 def listen(reactor: Any, description: str, factory: IProtocolFactory) -> Deferred[IListeningPort]:

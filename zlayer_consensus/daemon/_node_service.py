@@ -1,4 +1,4 @@
-"""The Twisted service that runs one node: its ports, stores, node and interfaces.
+"""The Twisted service that runs one node, with its ports, stores and HTTP interface. It leaves the process alone.
 
 ``MultiService`` starts its children without waiting, and stops them all at once. Here the order matters. Ports are
 bound before any file is opened, so that a second start of the same node changes nothing. Leadership is transferred
@@ -7,326 +7,378 @@ before the stores close. So one coroutine starts everything, and another stops i
 
 from __future__ import annotations
 
-import gc
 import os
-import sys
 import time
-from collections.abc import Callable, Mapping
-from functools import partial
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from twisted.application.service import Service
-from twisted.internet.defer import Deferred, maybeDeferred
-from twisted.internet.error import CannotListenError
-from twisted.internet.interfaces import IListeningPort
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.internet.interfaces import IAddress
 from twisted.internet.task import deferLater
-from twisted.logger import ILogObserver, Logger
-from twisted.python.components import Componentized
+from twisted.internet.threads import deferToThreadPool
+from twisted.logger import Logger
 from twisted.python.failure import Failure
+from twisted.web.resource import IResource
 
 from ..admission import Turns
 from ..application import Application
-from ..errors import AddressInUse, ConsensusError, MainFailed, StorageError, StorageFailed
-from ..network import serve_raft
-from ..node import ConsensusNode
+from ..config import ConsensusConfig
+from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed
+from ..node import ConsensusNode, InitialMember
 from ..storage import RealFileSystem, ThreadExecutor
 from ..storage.log.identity import read_identity
+from ..types import Request, Response, State
 from ._advertised import loopback_warning
-from ._assembly import build_node, client_root, initial_members, make_network, make_sites, make_stores
+from ._arguments import config_from_arguments
+from ._assembly import Recovering, build_node, client_root, client_site, initial_members, make_stores
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
 from ._clients import Clients
-from ._config import NodeConfig
-from ._descriptors import connection_limits, raise_descriptor_limit
+from ._config import ConfigFileError, NodeConfig
+from ._descriptors import connection_limits, descriptor_limit
 from ._effective_config import effective_config
-from ._exit import ProcessExit, explain, say
-from ._gc import CollectorStats, collect_periodically, tune_collector
-from ._listen import listen
-from ._log import observer_for, shows_on_stderr
+from ._gc import CollectorStats
+from ._listen import SiteListener
+from ._transport import make_transport
+from .api._errors import ErrorResponses
+from .api._mount import MountedResource
 from .api._surroundings import Surroundings
 
-__all__ = ["NodeService"]
+__all__ = ["NodeService", "OwnedProcess", "node_service"]
+
+_T = TypeVar("_T")
 
 _REFRESH_SECONDS = 10.0
-"""How often the files of certificates are looked at."""
+"""How often the files of certificates are checked for changes."""
 _TOKEN_SECONDS = 1.0
 """How often the files of tokens are checked for changes."""
 _FAREWELL_SECONDS = 1.0
-"""How long a node that has stopped still answers clients. Busy ones leave sooner, idle ones send nothing."""
-_SWITCH_SECONDS = 0.0002
-"""How long a thread waits for the interpreter until the running one has to pause. With Python's 5 ms, a write to the
-log waits for milliseconds while the event loop is busy, and so does the loop for a thread that reads a snapshot."""
+"""How long a stopped node still refuses its clients' requests before it disconnects them. Each response closes its
+connection. Without one, a client could not know whether its last request was executed."""
 
 _log = Logger("zlayer_consensus.daemon")
 
 
-class NodeService(Service):
-    """Runs one node. The process ends when the node stops.
+def node_service(
+    node_id: int,
+    members: Sequence[InitialMember],
+    directory: str | os.PathLike[str],
+    application: Application[Request, Response, State],
+    *,
+    reactor: Any,
+    config: ConsensusConfig | None = None,
+    join: Sequence[str] = (),
+    listen: Mapping[str, Any] | None = None,
+    tls: Mapping[str, Mapping[str, Any]] | None = None,
+    clients: Mapping[str, Mapping[str, Any]] | None = None,
+    backup: Mapping[str, Any] | None = None,
+) -> NodeService[Request, Response, State]:
+    """Return a Twisted service that runs one node of a cluster inside your program.
 
-    :param config: the checked configuration.
-    :param application: what the node replicates.
-    :param reactor: the process's reactor, its clock already monotonic.
-    :param process: receives the exit code.
-    :param twistd: the options of ``twistd`` itself, or None if twistd does not run the service.
+    Once started, the node listens for peers and clients, and stores its log and snapshots in files. It creates the
+    cluster together with the other members, or joins it. Clients find the application's resource under ``/app``, and
+    status, metrics and administration as :doc:`/http-api` describes them.
+
+    This call creates the application's state machine, and reads certificates, tokens and the data directory's identity.
+    It writes no file, binds no port and starts no thread. Relative paths refer to the current directory at this moment.
+
+    :param node_id: the id of this member.
+    :param members: the initial members; the same list at each of them. With ``join``, this node's own entry is enough.
+        A member without a client address has no listener for clients.
+    :param directory: the data directory, which is created if it does not exist.
+    :param application: what the cluster replicates.
+    :param reactor: the reactor on which the node runs.
+    :param config: the settings of the node.
+    :param join: peer addresses of running members, for a node that comes later.
+    :param listen: Twisted endpoints for ``peer`` and ``client``, by default the member's addresses, and
+        ``allowed_hosts`` and ``allow_anonymous``, as in a configuration file (:doc:`/configuration`).
+    :param tls: certificates for ``peer`` and ``client``, as in the tables ``[tls.peer]`` and ``[tls.client]`` of a
+        configuration file (:doc:`/security`). Only nodes that are all on one machine may do without.
+    :param clients: the clients and their rights, as in the tables ``[clients.NAME]``. Without any, everybody may do
+        anything; a listener that other machines can reach then needs ``allow_anonymous`` in ``listen``.
+    :param backup: the schedule of backups, as in the table ``[backup]`` (:doc:`/backup`).
+    :raises TypeError: if ``application`` is not an :class:`~zlayer_consensus.Application`.
+    :raises ConfigError: if a setting is wrong. Its text names the setting.
+    :raises StorageError: if the data directory belongs to another node, or its identity cannot be read.
+    """
+    if not isinstance(application, Application):
+        raise TypeError(f"wrap it in an Application(...): {application!r}")
+    tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
+    settings = config_from_arguments(node_id, members, directory, config, join, tables, embedded=True)
+    return NodeService(settings, application, reactor)
+
+
+class OwnedProcess(NamedTuple):
+    """What a node gets if the process does nothing else.
+
+    :param descriptors: how many file descriptors it may use.
+    :param collector_stats: the statistics of the garbage collector, for the status and the metrics.
+    """
+
+    descriptors: int
+    collector_stats: CollectorStats
+
+
+class NodeService(Service, Generic[Request, Response, State]):
+    """A node with its listeners and its files, as a Twisted service. Create it with :func:`node_service`.
+
+    It starts once and stops once. If anything fails, it logs the reason and stops by itself, and the rest of the
+    program goes on; see :meth:`when_stopped`. Call its methods only on the reactor's thread.
     """
 
     def __init__(
         self,
         config: NodeConfig,
-        application: Application,
+        application: Application[Request, Response, State],
         reactor: Any,
-        process: ProcessExit,
-        twistd: Mapping[str, Any] | None = None,
+        owned: OwnedProcess | None = None,
     ) -> None:
-        self.setName("zconsensus")
+        config, _cluster_id, self._ignored = effective_config(config)
         self._config = config
         self._application = application
         self._reactor = reactor
-        self._process = process
-        self._twistd = twistd
-        self._turns = Turns(reactor)
-        self._sites: dict[str, Any] = {}
-        self._binding: list[Deferred[None]] = []
-        self._binding_error: AddressInUse | None = None
-        self._ports: dict[str, IListeningPort] = {}
-        self._node: ConsensusNode | None = None
+        # An embedded node leaves half of the descriptors to its host.
+        limits = connection_limits(descriptor_limit(reactor) // 2 if owned is None else owned.descriptors)
+        turns = Turns(reactor)
+        self._transport = make_transport(config, reactor, limits.peers)
+        log_store, snapshots = make_stores(config, application, reactor, block_reactor=owned is not None)
+        self.node: ConsensusNode[Request, Response, State] = build_node(
+            config, application, (log_store, snapshots), self._transport.network, reactor, turns
+        )
+        """The node. You can subscribe to it and wait for it before the start. The service starts and stops it."""
+        self.error: BaseException | None = None
+        """The error that stops the service, or None."""
+
+        errors = ErrorResponses(self.node)
+        self._mounted = MountedResource(Recovering(errors), errors)
+        self._listener: SiteListener | None = None
+        if config.client_endpoint:
+            site = client_site(config, reactor, limits.clients, turns, errors)
+            self._listener = SiteListener(reactor, "listen.client", config.client_endpoint, site, config.client_tls)
         self._backups: ScheduledBackups | None = None
-        self._starting: Deferred[None] | None = None
-        self._looking: Deferred[None] | None = None
-        self._stopping = False
-
-    def setServiceParent(self, parent: Any) -> None:
-        """Attach to the application, and install the log observer."""
-        if isinstance(parent, Componentized):
-            observer = observer_for(self._twistd, self._config.log, self._reactor)
-            if observer is not None:
-                parent.setComponent(ILogObserver, observer)
-        super().setServiceParent(parent)
-
-    def privilegedStartService(self) -> None:
-        """Bind the ports, before the process drops its privileges."""
-        super().privilegedStartService()
-        shares = connection_limits(raise_descriptor_limit(self._reactor))
-        self._sites = make_sites(self._config, self._reactor, shares, self._turns)
-        for name, site in self._sites.items():
-            tls = self._config.certificates.get(name)
-            factory = site if tls is None else tls.listen(site, self._reactor)
-            listening = listen(self._reactor, self._description(name), factory)
-            self._binding.append(
-                listening.addCallbacks(self._bound, self._not_bound, callbackArgs=(name,), errbackArgs=(name,))
-            )
-        if self._binding_error is not None and self._twistd is not None and not self._twistd.get("nodaemon"):
-            # The parent of the daemonised process waits for this method, and ends with 1 only if it raises.
-            self._conclude(self._binding_error)
-            raise self._binding_error
-
-    def startService(self) -> None:
-        """Start the node. An error from here on ends the process with the error's exit code."""
-        super().startService()
-        self._starting = Deferred.fromCoroutine(self._start())
-        _ = self._starting.addErrback(self._start_failed)
-
-    def stopService(self) -> Deferred[None]:
-        """Accept no new clients, transfer leadership, close the stores, then close the peers' port."""
-        super().stopService()
-        self._stopping = True
-        return Deferred.fromCoroutine(self._stop())
-
-    def _description(self, name: str) -> str:
-        description: str = getattr(self._config, f"{name}_endpoint")
-        return description
-
-    def _bound(self, port: IListeningPort, name: str) -> None:
-        self._ports[name] = port
-
-    def _not_bound(self, failure: Failure, name: str) -> None:
-        cause: Any = failure.value
-        if isinstance(cause, CannotListenError):
-            cause = cause.socketError
-        reason = getattr(cause, "strerror", None) or str(cause)
-        self._binding_error = self._binding_error or AddressInUse(f"listen.{name}", self._description(name), reason)
-
-    async def _start(self) -> None:
-        for bound in self._binding:
-            await bound
-        if self._binding_error is not None:
-            raise self._binding_error
-        config, cluster_id, ignored = effective_config(self._config)
-        self._config = config
-        if overrides := config.sources.overrides():
-            _log.info("The environment sets {overrides}", overrides=overrides)
-        for line in ignored:
-            _log.info("{line}", line=line)
-        if config.exposure:
-            _log.warn("{line}", line=config.exposure)
-        for warning in config.warnings:
-            _log.info("{warning}", warning=warning)
-        for name, port in self._ports.items():
-            host = getattr(port.getHost(), "host", "")
-            near = loopback_warning(self._description(name), host, getattr(config, f"{name}_address"))
-            if near is not None:
-                _log.warn("listen.{name}: {near}", name=name, near=near)
-        try:
-            # Readable for the owner only, since it holds the cluster's data.
-            os.makedirs(config.data_dir, mode=0o700, exist_ok=True)
-        except OSError as error:
-            raise StorageFailed("making", config.data_dir, error.strerror or str(error)) from None
-        stores = make_stores(config, self._application, self._reactor)
-        network = make_network(config, self._reactor)
-        node = self._node = build_node(config, self._application, stores, network, self._reactor, self._turns)
-        _ = node.when_stopped().addBoth(self._node_stopped)
-        for name, tls in config.certificates.items():
-            tls.refresh()
-            node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
-        # Peers may call from now on. Until the node runs, it refuses their requests.
-        serve_raft(self._sites["peer"], node, self._reactor, network.traffic)
-        _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
-        collector_stats = CollectorStats()
-        # Before the node starts, because the imports take 0.1 s, which would delay heartbeats.
         if config.backup is not None:
-            executor = ThreadExecutor(self._reactor, "backups")
+            executor = ThreadExecutor(reactor, "backups")
             self._backups = ScheduledBackups(
-                config.backup, config.data_dir, node, node.machine, executor, self._reactor, time.time
+                config.backup, config.data_dir, self.node, self.node.machine, executor, reactor, time.time
             )
-        around = Surroundings(
-            collector_stats=collector_stats,
-            site=self._sites["client"],
+        self._around = Surroundings(
+            collector_stats=None if owned is None else owned.collector_stats,
+            site=None if self._listener is None else self._listener.site,
+            errors=errors,
             certificates=config.certificates,
-            syncs={"log": stores[0].syncs, "snapshots": stores[1].syncs},
-            traffic=network.traffic,
+            syncs={"log": log_store.syncs, "snapshots": snapshots.syncs},
+            traffic=self._transport.traffic,
             backups=self._backups,
             quota_bytes=config.storage.quota_bytes,
         )
-        clients = config.clients or Clients()
-        client = client_root(node, self._application, config, clients, self._reactor, around)
-        tune_collector(collector_stats)
-        sys.setswitchinterval(_SWITCH_SECONDS)
-        collect_periodically(node.repeat)
+
+        self._bound: dict[str, IAddress] = {}
+        self._tasks: list[Deferred[None]] = []
+        """Cancelled when the service stops."""
+        self._used = False
+        """Whether ``startService`` or ``stopService`` was called."""
+        self._stopping = self._stopped = False
+        self._waiters: list[Deferred[BaseException | None]] = []
+        _ = self.node.when_stopped().addCallback(self._node_stopped)
+
+    def resource(self) -> IResource:
+        """Return the node's HTTP interface as a resource, to mount at any path of your own site.
+
+        It serves what the client listener serves, and checks the same tokens and rights. Certificates identify no
+        client here. Before the node has loaded its data, and after it has stopped, the resource responds with 503.
+
+        :raises ConfigError: if neither ``clients`` nor ``allow_anonymous`` is set. Everybody who reaches your site
+            could then administer the cluster.
+        """
+        if self._config.clients is None and not self._config.allow_anonymous:
+            rule = (
+                "everybody who reaches your site could read, write and administer: name the clients, or set "
+                "allow_anonymous in listen if only trusted clients can reach the resource"
+            )
+            raise ConfigFileError(self._config.sources.path, "clients", {}, rule)
+        return self._mounted
+
+    def when_stopped(self) -> Deferred[BaseException | None]:
+        """Return a new Deferred that fires when the service has stopped, and has closed its ports and files.
+
+        It never fails. Its result is None after an orderly stop, and otherwise the error: one that stops a node (see
+        :meth:`ConsensusNode.when_stopped <zlayer_consensus.node.ConsensusNode.when_stopped>`), one of ``bootstrap`` or
+        ``join``, :class:`~zlayer_consensus.errors.AddressInUse`, :class:`~zlayer_consensus.errors.MainFailed`, or a
+        :class:`~zlayer_consensus.errors.ConfigError` if the application's resource cannot be created.
+        """
+        if self._stopped:
+            return succeed(self.error)
+        self._waiters.append(Deferred())
+        return self._waiters[-1]
+
+    def privilegedStartService(self) -> None:
+        """Bind the ports, before the process drops its privileges."""
+        if self._used:
+            raise RuntimeError("a node's service starts only once: create a new one")
+        if self._bound or self._stopping:
+            return
+        try:
+            self._bound["peer"] = self._transport.listen(self.node)
+            if self._listener is not None:
+                self._bound["client"] = self._listener.listen()
+        except AddressInUse:
+            self._fail(Failure())
+
+    def startService(self) -> None:
+        """Start the node in the background. Errors are not raised here; see :meth:`when_stopped`.
+
+        :raises RuntimeError: if the service was started or stopped before.
+        """
+        self.privilegedStartService()
+        self._used = True
+        if not self._stopping:
+            super().startService()
+            self._tasks.append(Deferred.fromCoroutine(self._start()).addErrback(self._fail))
+
+    def stopService(self) -> Deferred[None]:
+        """Accept no new clients, transfer leadership, close the stores, and then all connections.
+
+        The Deferred fires when that is done, and never fails. Repeated calls are harmless.
+        """
+        self._used = True
+        if not self._stopping:
+            _log.info("node {id} is stopping", id=self.node.metrics().node_id)
+            self._begin_to_stop()
+        return self.when_stopped().addCallback(lambda _: None)
+
+    # Starting
+
+    async def _start(self) -> None:
+        config, node, clients = self._config, self.node, self._config.clients or Clients()
+        self._log_settings()
+        await self._in_thread(_make_directory, config.data_dir)
+        for name, tls in config.certificates.items():
+            tls.refresh()
+            node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
+        _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
+        # Before the node starts, because the imports take 0.1 s, which would delay heartbeats.
+        root = client_root(node, self._application, config, clients, self._reactor, self._around)
         await node.start()
-        gc.freeze()  # the recovered state lives as long as the node: full collections need not look at it
         if clients:
             clients.refresh()
             node.repeat("reloading tokens", clients.refresh, _TOKEN_SECONDS)
-        client.serve_at(self._sites["client"])
+        self._mounted.target = root
+        if self._listener is not None:
+            root.serve_at(self._listener.site)
+            self._tasks.append(check_client_address(config, node, self._reactor))
         if self._backups is not None:
             self._backups.start()
-        self._looking = check_client_address(config, node, self._reactor)
         _log.info(
-            "node {id} has started; peers reach it at {peer}, clients at {client}",
+            "node {id} has started; peers reach it at {peer}" + (", clients at {client}" if self._listener else ""),
             id=config.node_id,
             peer=config.peer_address,
             client=config.client_address,
         )
+        self._tasks.append(Deferred.fromCoroutine(self._watch_for_volume()).addErrback(self._fail))
         joins = bool(config.join) or config.existing
-        if not cluster_id:
-            node.repeat("checking the data directory", partial(self._look_for_volume, node), _REFRESH_SECONDS)
-        if cluster_id or not joins:
+        if node.cluster_id or not joins:
             # A node that belongs to a cluster creates none; it only takes the members' addresses from the list.
             await node.bootstrap(initial_members(config))
         if joins:
             await node.join(list(config.join))
         if self._application.main is not None:
             await node.wait.ready()
-            await self._run_main(self._application.main, node)
+            await self._run_main(self._application.main)
 
-    async def _run_main(self, main: Callable[[ConsensusNode], object], node: ConsensusNode) -> None:
-        """Do the program's own work. It is cancelled together with the start, of which it is the end."""
+    def _log_settings(self) -> None:
+        config = self._config
+        if overrides := config.sources.overrides():
+            _log.info("The environment sets {overrides}", overrides=overrides)
+        for line in self._ignored:
+            _log.info("{line}", line=line)
+        if config.exposure:
+            _log.warn("{line}", line=config.exposure)
+        for warning in config.warnings:
+            _log.info("{warning}", warning=warning)
+        for name, bound in self._bound.items():
+            endpoint, address = getattr(config, f"{name}_endpoint"), getattr(config, f"{name}_address")
+            near = loopback_warning(endpoint, getattr(bound, "host", ""), address)
+            if near is not None:
+                _log.warn("listen.{name}: {near}", name=name, near=near)
+
+    def _in_thread(self, call: Callable[..., _T], *args: object) -> Deferred[_T]:
+        return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), call, *args)
+
+    async def _run_main(self, main: Callable[[ConsensusNode[Request, Response, State]], object]) -> None:
+        """Run the application's ``main``. It is cancelled together with the start, of which it is the end."""
         try:
-            await maybeDeferred(main, node)
+            await maybeDeferred(main, self.node)
         except Exception as error:
-            if self._stopping or node.metrics().stopped:
+            if self._stopping or self.node.metrics().stopped:
                 return  # it failed because the node stops, and the node says why
             _log.failure("the application's main has failed")
             raise MainFailed(f"{type(error).__name__}: {error}") from error
 
-    def _look_for_volume(self, node: ConsensusNode) -> None:
-        """End a node without data if a volume was mounted over its directory since: the next start finds the data."""
-        metrics, path = node.metrics(), self._config.data_dir
-        if metrics.cluster_id:
-            return
-        try:
-            identity = read_identity(RealFileSystem(), path)
-            if identity is None or identity.incarnation != metrics.incarnation:
+    async def _watch_for_volume(self) -> None:
+        """Fail if a volume is mounted over the directory of a node without data. The next start finds the data."""
+        path = self._config.data_dir
+        while True:
+            await deferLater(self._reactor, _REFRESH_SECONDS)
+            if self.node.cluster_id:
+                return
+            identity = await self._in_thread(read_identity, RealFileSystem(), path)
+            metrics = self.node.metrics()
+            if not metrics.cluster_id and (identity is None or identity.incarnation != metrics.incarnation):
                 raise StorageFailed("use", path, "a volume was mounted there after the start; start the node again")
-        except StorageError:
-            self._fail(Failure())
 
-    def _start_failed(self, failure: Failure) -> None:
-        if not self._stopping:
-            self._fail(failure)
-
-    def _node_stopped(self, result: object) -> None:
-        if self._stopping:
-            return
-        if isinstance(result, BaseException):
-            result = Failure(result)
-        if isinstance(result, Failure):
-            self._fail(result)
-        else:
-            self._leave()
+    # Stopping
 
     def _fail(self, failure: Failure) -> None:
-        """End the process because of an error. The first error determines the exit code."""
-        if self._process.code is None:
-            self._conclude(failure.value or AssertionError("a failure without an error"), failure)
-            self._leave()
+        """Stop because of an error, unless it is only the result of a stop that has begun."""
+        if self._stopping or failure.check(NodeStopped):
+            return
+        self.error = failure.value
+        if failure.check(ConsensusError):
+            _log.critical("node {id} stops: {error}", id=self.node.node_id, error=self.error)
+        else:
+            _log.failure("node {id} stops after an unexpected error", failure, id=self.node.node_id)
+        self._begin_to_stop()
 
-    def _conclude(self, error: BaseException, failure: Failure | None = None) -> None:
-        self._process.code, line = explain(error)
-        if failure is not None and not isinstance(error, ConsensusError | OSError):
-            # An unexpected error needs its traceback.
-            _log.failure("unexpected error", failure=failure)
-        _log.critical("{line} (exit code {code})", line=line, code=int(self._process.code))
-        if not shows_on_stderr(self._twistd):
-            say(line)
+    def _node_stopped(self, cause: BaseException | None) -> None:
+        if self.error is None:
+            self.error = cause
+        if not self._stopping:
+            self._begin_to_stop()
 
-    def _leave(self) -> None:
-        def stop() -> None:
-            if not self._stopping:
-                self._reactor.stop()
-
-        # Immediately if the reactor is running, else as soon as it does.
-        self._reactor.callWhenRunning(stop)
+    def _begin_to_stop(self) -> None:
+        self._stopping = True
+        super().stopService()
+        _ = Deferred.fromCoroutine(self._stop()).addBoth(self._has_stopped)
 
     async def _stop(self) -> None:
-        # This refuses new connections only; requests in progress are still answered.
-        await self._close("client")
-        for under_way in (self._looking, self._starting):
-            if under_way is not None:
-                under_way.cancel()
+        if self._listener is not None:
+            await self._listener.stop_listening()  # requests in progress are still answered
+        for task in self._tasks:
+            task.cancel()
         if self._backups is not None:
             await self._backups.stop()
-        if self._node is not None:
-            if self._process.code is None:  # else the reason for the exit stays the last line
-                _log.info("node {id} is stopping", id=self._node.node_id)
-            try:
-                # Needs the peers' listener to transfer leadership.
-                await self._node.shutdown()
-            except Exception:
-                self._fail_while_stopping(Failure())
-        await self._see_clients_off()
-        await self._close("peer")
+        await self.node.shutdown()  # needs the peers' listener to transfer leadership
+        if self._listener is not None:
+            await self._listener.disconnect(after=_FAREWELL_SECONDS)
+        self._mounted.close()
+        await self._transport.close()
 
-    async def _see_clients_off(self) -> None:
-        """Refuse what clients still send, until they have left.
+    def _has_stopped(self, result: Failure | None) -> None:
+        if result is not None:
+            _log.failure("node {id} failed to stop in order", result, id=self.node.node_id)
+            if self.error is None:
+                self.error = result.value
+        self._stopped = True
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            if not waiter.called:  # else it was cancelled
+                waiter.callback(self.error)
 
-        Their connections end with the next answer. If the process ended first, a client could not know whether its last
-        request was executed.
-        """
-        site, end = self._sites.get("client"), self._reactor.seconds() + _FAREWELL_SECONDS
-        while site is not None and site.connections and self._reactor.seconds() < end:
-            await deferLater(self._reactor, _FAREWELL_SECONDS / 50)
 
-    def _fail_while_stopping(self, failure: Failure) -> None:
-        if self._process.code is None:
-            self._conclude(failure.value or AssertionError("a failure without an error"), failure)
-
-    async def _close(self, name: str) -> None:
-        port = self._ports.pop(name, None)
-        if port is None:
-            return
-        try:
-            await maybeDeferred(port.stopListening)
-        except Exception as error:
-            # For example because its unix socket was removed. The node still stops in order.
-            _log.warn("listen.{name} failed to close: {error}", name=name, error=error)
+def _make_directory(path: str) -> None:
+    try:
+        # Readable for the owner only, since it holds the cluster's data.
+        os.makedirs(path, mode=0o700, exist_ok=True)
+    except OSError as error:
+        raise StorageFailed("making", path, error.strerror or str(error)) from None

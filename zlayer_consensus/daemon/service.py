@@ -116,7 +116,7 @@ class Options(usage.Options):
         except ConfigError as error:
             _refuse(str(error))
         except StorageError:
-            pass  # the start reports it, with its own exit code
+            pass  # makeService reports it, with its own exit code
         if self.parent is not None:
             from ._listen import remove_stale_pid_file
 
@@ -126,15 +126,11 @@ class Options(usage.Options):
         """Print what a start would do, and exit."""
         from ._application import load_application
         from ._effective_config import effective_config
-        from ._exit import explain, say
+        from ._exit import exit_on_error, say
 
         load_application(self.settings)
-        try:
+        with exit_on_error():
             config, cluster_id, ignored = effective_config(self.settings)
-        except StorageError as error:
-            code, line = explain(error)
-            say(line)
-            raise SystemExit(int(code)) from None
         certificates = [tls.warning for tls in config.certificates.values()]
         for line in filter(None, (config.exposure, *config.warnings, *certificates)):
             say(f"warning: {line}")
@@ -155,24 +151,22 @@ class Options(usage.Options):
 def makeService(options: Options) -> IService:
     """Return the service that runs the node. Nothing is opened or bound yet, since twistd may still fork.
 
-    :raises SystemExit: with 2, after one line, if the configured application cannot be loaded.
+    :raises SystemExit: after one line, if the application cannot be loaded, or the data directory does not fit.
     """
     from twisted.internet import reactor
 
     from ._application import load_application
     from ._clock import install_monotonic_clock
-    from ._exit import ProcessExit, stop_on_signals
-    from ._node_service import NodeService
+    from ._exit import ProcessExit, exit_on_error, stop_on_signals
+    from ._process import ProcessService
 
     process = ProcessExit()
     process.install()
     install_monotonic_clock(reactor)
     stop_on_signals(reactor, daemonised=options.parent is not None and not options.parent["nodaemon"])
-    try:
+    with exit_on_error():
         application = load_application(options.settings, reactor)
-    except ConfigError as error:
-        _refuse(str(error))
-    return NodeService(options.settings, application, reactor, process, twistd=options.parent)
+        return ProcessService(options.settings, application, reactor, process, twistd=options.parent)
 
 
 def _do_without_tls() -> None:

@@ -22,9 +22,8 @@ from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.fake_node import MAX_PROPOSAL, FakeNode
 from tests.kits.node_cluster import NodeCluster, log_lines
 from zlayer_consensus.admission import Turns
-from zlayer_consensus.daemon._assembly import make_sites
+from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._clients import Client, Clients, Right
-from zlayer_consensus.daemon._descriptors import ConnectionLimits
 from zlayer_consensus.daemon._gc import CollectorStats
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._surroundings import Surroundings
@@ -894,7 +893,7 @@ class SiteTests(SynchronousTestCase):
     def refused(self, request: bytes) -> tuple[bytes, Any]:
         """Sends bytes to the client listener's site; returns the status line and the JSON body."""
         clock = Clock()
-        site = make_sites(parse(BOOTSTRAP), clock, ConnectionLimits(10, 10), Turns(clock))["client"]
+        site = client_site(parse(BOOTSTRAP), clock, 10, Turns(clock))
         site.serve(Resource(), lambda _: None)
         wire = StringTransport()
         channel = site.buildProtocol(None)

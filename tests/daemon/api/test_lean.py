@@ -21,9 +21,8 @@ from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
 from tests.kits.turns import turn
 from zlayer_consensus.admission import Turns
-from zlayer_consensus.daemon._assembly import make_sites
+from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._clients import Client, Clients, Right
-from zlayer_consensus.daemon._descriptors import ConnectionLimits
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, Overloaded
@@ -44,7 +43,7 @@ class Listener:
     def __init__(self, lean: bool, clients: Clients | None = None) -> None:
         self.clock = Clock()
         self.node = FakeNode()
-        self.site = make_sites(parse(BOOTSTRAP), self.clock, ConnectionLimits(100, 10), Turns(self.clock))["client"]
+        self.site = client_site(parse(BOOTSTRAP), self.clock, 100, Turns(self.clock))
         root = client_resource(
             self.node, self.node.machine, self.clock, around=Surroundings(site=self.site), clients=clients
         )

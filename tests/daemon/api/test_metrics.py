@@ -24,10 +24,9 @@ from tests.kits.fake_node import FakeNode
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus._histogram import BOUNDS, Histogram
 from zlayer_consensus.admission import Turns
-from zlayer_consensus.daemon._assembly import make_sites
-from zlayer_consensus.daemon._descriptors import ConnectionLimits
+from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._gc import CollectorStats
-from zlayer_consensus.daemon.api._errors import error_answer
+from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.api._http import ApiError
 from zlayer_consensus.daemon.api._metrics import MetricsApi, NodeCollector
 from zlayer_consensus.daemon.api._resource import client_resource
@@ -82,8 +81,7 @@ class ClusterTests(SynchronousTestCase):
         self.cluster = DiskCluster(self, application=lambda: (KeyValueMachine(),))
         self.lead = self.cluster.begin(1, 2, 3)
         self.others = [node.metrics().node_id for node in self.cluster.followers()]
-        shares = ConnectionLimits(400, 10)
-        self.site = make_sites(parse(BOOTSTRAP), self.cluster.clock, shares, self.lead._node.turns)["client"]
+        self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 400, self.lead._node.turns)
         client_resource(self.lead, self.lead.machine, self.cluster.clock, around=Surroundings(site=self.site)).serve_at(
             self.site
         )
@@ -179,23 +177,25 @@ def families() -> list[Metric]:
     )
     machine: Any = KeyValueMachine()
     machine.syncs = times
-    site = make_sites(parse(BOOTSTRAP), clock, ConnectionLimits(400, 10), Turns(clock))["client"]
+    site = client_site(parse(BOOTSTRAP), clock, 400, Turns(clock))
     site.requests["get", "ok"] = times
     backups: Any = SimpleNamespace(last=None, interval_seconds=60, problem="")
     tls: Any = SimpleNamespace(ends=datetime.now(UTC), problem="")
+    errors = ErrorResponses(None)
+    errors.answer(ApiError(404, "not_found", ""), b"")
     collector = NodeCollector(
         cast(Any, SimpleNamespace(metrics=lambda: present)),
         machine,
         Surroundings(
             collector_stats=CollectorStats(),
             site=site,
+            errors=errors,
             certificates={"peer": tls},
             syncs={"log": times, "snapshots": times},
             traffic=Traffic(),
             backups=backups,
         ),
     )
-    error_answer(ApiError(404, "not_found", ""), node, b"")
     return [*collector.collect(), *MetricsApi(collector, clock)._process.collect()]
 
 

@@ -11,8 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
-from zlayer_consensus.daemon._assembly import make_sites
-from zlayer_consensus.daemon._descriptors import ConnectionLimits
+from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.kv import KeyValueMachine
@@ -33,8 +32,8 @@ class OverloadTests(SynchronousTestCase):
 
         cluster.make_machine = lambda: MemStateMachine(SlowMachine())
         lead = self.lead = cluster.begin(1, 2, 3)
-        shares, turns = ConnectionLimits(400, 10), lead._node.turns
-        self.site = make_sites(parse(BOOTSTRAP), clock, shares, turns)["client"]
+        turns = lead._node.turns
+        self.site = client_site(parse(BOOTSTRAP), clock, 400, turns)
         resource = client_resource(lead, lead.machine, clock, around=Surroundings(site=self.site))
         resource.serve_at(self.site)
         self.wires: list[StringTransport] = []

@@ -14,8 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
 from zlayer_consensus.admission import Turns
-from zlayer_consensus.daemon._assembly import make_sites
-from zlayer_consensus.daemon._descriptors import ConnectionLimits
+from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.storage import MemLogStore
@@ -73,7 +72,7 @@ class WatchTests(SynchronousTestCase):
         self.asked = 0
         self.cluster.network.watch = self._watch
         clock = self.cluster.clock
-        self.site = make_sites(parse(BOOTSTRAP), clock, ConnectionLimits(100, 100), Turns(clock))["client"]
+        self.site = client_site(parse(BOOTSTRAP), clock, 100, Turns(clock))
         client_resource(self.node, self.node.machine, clock, around=Surroundings(site=self.site)).serve_at(self.site)
 
     def watch(self, headers: str = "", method: str = "GET") -> Watcher:

@@ -14,6 +14,7 @@ from urllib.parse import unquote_to_bytes
 import attrs
 from twisted.logger import Logger, LogLevel
 from twisted.web.iweb import IRequest
+from zope.interface import Interface
 
 from ...admission import Kind, RefusalLog
 from ...errors import WrongCluster
@@ -26,9 +27,11 @@ from ._paths import EVENTS, kind_of
 
 __all__ = [
     "Gate",
+    "IMountedHead",
     "Visitor",
     "client_of",
     "clients_only",
+    "head_of",
     "may",
     "need",
     "need_administration",
@@ -139,7 +142,7 @@ class Gate:
 
     def _abort_revoked(self) -> None:
         for request, client in list(self._open.items()):
-            if request in self._open and self._identify(Head.of(request)) is not client:
+            if request in self._open and self._identify(head_of(request)) is not client:
                 self._log.warn("Aborted a request of client {name}, whose token is revoked", name=client.name)
                 request.channel.transport.abortConnection()
 
@@ -176,6 +179,16 @@ class Gate:
         visitor = self.admit(head)
         if head.method not in _READS:
             visitor.need_somewhere(Right.ADMINISTER if kind_of(head.target) is Kind.ADMINISTRATION else Right.WRITE)
+
+
+class IMountedHead(Interface):
+    """The key under which a request in another program's site has its :class:`Head` as a component."""
+
+
+def head_of(request: Any) -> Head:
+    """Return the head of a request. In another program's site, its path begins below the mounted resource."""
+    mounted: Head | None = request.getComponent(IMountedHead)
+    return mounted or Head.of(request)
 
 
 def need(request: Any, right: Right, start: bytes = b"", end: bytes | None = None) -> None:

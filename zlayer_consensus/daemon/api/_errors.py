@@ -9,19 +9,16 @@ from typing import Any, Final
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
+from twisted.web.resource import Resource
 
 from ... import errors
 from ...network import HttpAnswer, header_lines
 from ...node import ConsensusNode
 from ._http import ApiError, Headers, to_json
 
-__all__ = ["answered_errors", "error_answer", "error_reply"]
+__all__ = ["ErrorResource", "ErrorResponses"]
 
 _log = Logger()
-
-answered_errors: Final[Counter[str]] = Counter()
-"""How often this process has answered with an error, by code. What an application refuses counts as one code, since
-it may have any number of reasons."""
 
 _REFUSED: Final = {
     "key_too_long": 413,
@@ -41,18 +38,50 @@ _REFUSED: Final = {
 """Statuses of what the key-value store refuses, by reason."""
 
 
-def error_reply(request: IRequest, node: ConsensusNode | None, error: BaseException | None) -> bytes:
-    """Set up the response for an error, and return its body; see :func:`error_answer`."""
-    return error_answer(error, node, request.method + b" " + request.path).set_up(request)
+class ErrorResponses:
+    """Turns errors into responses for one node, and counts them.
 
-
-def error_answer(error: BaseException | None, node: ConsensusNode | None, target: bytes) -> HttpAnswer:
-    """Return the answer for an error.
-
-    :param node: whose configuration knows the leader's address; None while the node recovers.
-    :param target: method and path of the request, for the log if the error is a defect.
+    :param node: whose configuration knows the leader's address.
     """
-    answered_errors[error.code if isinstance(error, ApiError | errors.ConsensusError) else "internal"] += 1
+
+    def __init__(self, node: ConsensusNode | None) -> None:
+        self._node = node
+        self.counts: Counter[str] = Counter()
+        """The number of responses by error code. What an application refuses counts as one code, since it may have any
+        number of reasons."""
+
+    def reply(self, request: IRequest, error: BaseException | None) -> bytes:
+        """Set up the response for an error, and return its body."""
+        return self.answer(error, request.method + b" " + request.path).set_up(request)
+
+    def answer(self, error: BaseException | None, target: bytes) -> HttpAnswer:
+        """Return the response for an error.
+
+        :param target: method and path of the request, for the log if the error is a defect.
+        """
+        if not isinstance(error, ApiError | errors.ConsensusError):
+            _log.failure("{target!r} failed", Failure(error), target=target.decode("latin-1"))
+            error = errors.InternalError()
+        self.counts[error.code] += 1
+        return _answer_for(error, self._node)
+
+
+class ErrorResource(Resource):
+    """Responds to every request with one error."""
+
+    isLeaf = True
+
+    def __init__(self, responses: ErrorResponses, error: Exception) -> None:
+        super().__init__()
+        self._responses = responses
+        self._error = error
+
+    def render(self, request: IRequest) -> bytes:
+        """Return the error."""
+        return self._responses.reply(request, self._error)
+
+
+def _answer_for(error: ApiError | errors.ConsensusError, node: ConsensusNode | None) -> HttpAnswer:
     if isinstance(error, ApiError):
         return _answer(error.status, error.code, error.message, error.attributes, error.headers)
     if isinstance(error, errors.NotLeader):
@@ -60,11 +89,8 @@ def error_answer(error: BaseException | None, node: ConsensusNode | None, target
     if isinstance(error, errors.DomainError):
         status = _REFUSED.get(error.reason, error.http_status)
         return _answer(status, error.reason, str(error), error.details)
-    if isinstance(error, errors.ConsensusError):
-        headers = {b"retry-after": b"1"} if error.http_status in (429, 503) else {}
-        return _answer(error.http_status, error.code, str(error), error.attributes(), headers)
-    _log.failure("{target!r} failed", Failure(error), target=target.decode("latin-1"))
-    return error_answer(errors.InternalError(), node, target)
+    headers = {b"retry-after": b"1"} if error.http_status in (429, 503) else {}
+    return _answer(error.http_status, error.code, str(error), error.attributes(), headers)
 
 
 def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> HttpAnswer:

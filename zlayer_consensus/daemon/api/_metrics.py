@@ -28,7 +28,6 @@ from ...node import ConsensusNode, Metrics
 from ...raft import Role
 from .._backups import ScheduledBackups
 from .._gc import CollectorStats
-from ._errors import answered_errors
 from ._http import Options, reply
 from ._surroundings import Surroundings
 
@@ -123,6 +122,13 @@ class NodeCollector:
             yield from _quota(self._machine, self._around.quota_bytes)
         if self._around.site is not None:
             yield from _requests(self._around.site)
+        if self._around.errors is not None:
+            yield _counters(
+                "zconsensus_errors_total",
+                "Requests that were answered with an error, by its code.",
+                ("code",),
+                {(code,): count for code, count in self._around.errors.counts.items()},
+            )
         yield from self._expiries()
         if self._around.backups is not None:
             yield from _scheduled(self._around.backups)
@@ -464,10 +470,4 @@ def _requests(site: LimitedSite) -> Iterator[Metric]:
         "zconsensus_request_memory_bytes",
         "Memory that is taken by unfinished requests, and by answers that clients do not read.",
         site.admission.kept,
-    )
-    yield _counters(
-        "zconsensus_errors_total",
-        "Requests that were answered with an error, by its code.",
-        ("code",),
-        {(code,): count for code, count in answered_errors.items()},
     )

@@ -7,10 +7,9 @@ from importlib.resources import files
 from typing import Any, Final
 
 from twisted.web.http import CACHED
-from twisted.web.iweb import IRequest
 from twisted.web.resource import Resource
 
-from ._errors import error_reply
+from ._errors import ErrorResponses
 from ._http import ApiError, reply
 
 __all__ = ["PageResource"]
@@ -40,15 +39,17 @@ class PageResource(Resource):
 
     isLeaf = True
 
-    def __init__(self) -> None:
+    def __init__(self, errors: ErrorResponses) -> None:
         super().__init__()
+        self._errors = errors
         self._files: dict[str, bytes] = {}
         """The contents by name; empty until the first request."""
 
     def render(self, request: Any) -> bytes:
         """Serve a file."""
         if request.method not in (b"GET", b"HEAD"):
-            return _refuse(request, ApiError(405, "method_not_allowed", "this is a page", {b"allow": b"GET, HEAD"}))
+            refusal = ApiError(405, "method_not_allowed", "this is a page", {b"allow": b"GET, HEAD"})
+            return self._errors.reply(request, refusal)
         if not request.postpath:
             # Relative, for proxies with a prefix. Temporary, because another program may use this port later.
             return reply(request, 307, b"", _TYPES["txt"], {b"location": b"ui/"})
@@ -59,13 +60,9 @@ class PageResource(Resource):
         name = b"/".join(request.postpath).decode("latin-1") or "index.html"
         body = self._files.get(name)
         if body is None:
-            return _refuse(request, ApiError(404, "not_found", "there is nothing at this path"))
+            return self._errors.reply(request, ApiError(404, "not_found", "there is nothing at this path"))
         reply(request, 200, body, _TYPES[name.rpartition(".")[2]], _HEADERS)
         if request.setETag(b'"%b"' % sha256(body).hexdigest()[:32].encode()) is CACHED:
             request.responseHeaders.removeHeader(b"content-length")
             return b""
         return body
-
-
-def _refuse(request: IRequest, error: ApiError) -> bytes:
-    return error_reply(request, None, error)

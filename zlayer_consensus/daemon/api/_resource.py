@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+import attrs
 from twisted.internet.defer import Deferred
 from twisted.web.iweb import IRequest
 from twisted.web.resource import IResource, Resource
@@ -13,10 +14,10 @@ from ...kv import KeyValueMachineBase
 from ...network import Head, HttpAnswer, LimitedSite
 from ...node import ConsensusNode
 from .._clients import Clients
-from ._access import Gate, Visitor
+from ._access import Gate, Visitor, head_of
 from ._admin import AdminApi
 from ._backup import BackupApi
-from ._errors import error_answer, error_reply
+from ._errors import ErrorResource, ErrorResponses
 from ._http import ApiError, answer
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi, NodeCollector
@@ -60,42 +61,50 @@ def client_resource(
     if isinstance(machine, KeyValueMachineBase):
         store = KeyValueApi(node, machine, clock, read_timeout)
     around = around or Surroundings()
+    errors = around.errors or ErrorResponses(node)
+    around = attrs.evolve(around, errors=errors)
     clients = Clients() if clients is None else clients
     admin = AdminApi(node, machine, around, clients)
     metrics = MetricsApi(NodeCollector(node, machine, around), clock)
     site = around.site
     watch = WatchApi(node, clock) if site is None else WatchApi(node, clock, site.limits.reserved // 4)
-    routes = Routes(node, admin, metrics, BackupApi(node, machine, clock), watch, store)
-    interface = _Interface(node, store, routes.resource())
+    routes = Routes(errors, admin, metrics, BackupApi(node, machine, clock), watch, store)
+    interface = _Interface(errors, store, routes.resource())
     gate = Gate(node, clients, allowed_hosts, clock.seconds)
-    return ClientResource(node, gate, store, interface, pages)
+    return ClientResource(errors, gate, store, interface, pages)
 
 
 class ClientResource(Resource):
     """Checks every request, and passes it on: to the application, to the web page, or to the interface."""
 
     def __init__(
-        self, node: ConsensusNode, gate: Gate, store: KeyValueApi | None, interface: IResource, pages: IResource | None
+        self,
+        errors: ErrorResponses,
+        gate: Gate,
+        store: KeyValueApi | None,
+        interface: IResource,
+        pages: IResource | None,
     ) -> None:
         super().__init__()
-        self._node = node
+        self._errors = errors
         self._gate = gate
         self._store = store
         self._interface = interface
         self._pages = pages
-        self._ui = PageResource()
+        self._ui = PageResource(errors)
 
     def getChildWithDefault(self, path: bytes, request: Any) -> IResource:
         """Choose by the first segment of the path."""
+        head = head_of(request)
         try:
-            visitor = self._gate.admit(Head.of(request))
+            visitor = self._gate.admit(head)
         except ApiError as error:
-            return _Refusal(self._node, error)
+            return ErrorResource(self._errors, error)
         request.setComponent(Visitor, visitor)
         self._gate.follow(request, visitor)
         if path == b"app" and self._pages is not None:
             return self._pages
-        if path == b"ui" or request.path == b"/":
+        if path == b"ui" or head.path == b"/":
             return self._ui
         request.postpath.insert(0, request.prepath.pop())
         return self._interface
@@ -114,7 +123,7 @@ class ClientResource(Resource):
         return None
 
     def _show_error(self, head: Head, error: BaseException | None) -> HttpAnswer:
-        return error_answer(error, self._node, head.method + b" " + head.path)
+        return self._errors.answer(error, head.method + b" " + head.path)
 
     def _serve_key(self, head: Head, value: bytes) -> Deferred[HttpAnswer]:
         """Serve a key without twisted.web."""
@@ -122,29 +131,14 @@ class ClientResource(Resource):
         return self._store.serve_key(head, self._gate.admit(head), value)
 
 
-class _Refusal(Resource):
-    """Answers with an error."""
-
-    isLeaf = True
-
-    def __init__(self, node: ConsensusNode, error: ApiError) -> None:
-        super().__init__()
-        self._node = node
-        self._error = error
-
-    def render(self, request: IRequest) -> bytes:
-        """Return the error."""
-        return error_reply(request, self._node, self._error)
-
-
 class _Interface(Resource):
     """Serves keys, which may be any bytes, and answers requests with paths that would make Klein raise."""
 
     isLeaf = True
 
-    def __init__(self, node: ConsensusNode, store: KeyValueApi | None, routes: IResource) -> None:
+    def __init__(self, errors: ErrorResponses, store: KeyValueApi | None, routes: IResource) -> None:
         super().__init__()
-        self._node = node
+        self._errors = errors
         self._store = store
         self._routes = routes
 
@@ -154,7 +148,7 @@ class _Interface(Resource):
         if self._store is not None and len(path) > 2 and path[0] == b"v1" and path[1] == b"kv":
             return self._render_key(request)
         if not all(path) or not _is_utf8(b"".join(path)):
-            return error_reply(request, self._node, ApiError(404, "not_found", "there is nothing at this path"))
+            return self._errors.reply(request, ApiError(404, "not_found", "there is nothing at this path"))
         # The host is not used from here on, and Werkzeug raises if it is invalid.
         request.requestHeaders.setRawHeaders(b"host", [b"localhost"])
         return self._routes.render(request)
@@ -163,12 +157,12 @@ class _Interface(Resource):
         """Serve a key. Klein does not route them: it refuses paths that are not UTF-8, and merges slashes."""
 
         def show_error(error: BaseException | None) -> bytes:
-            return error_reply(request, self._node, error)
+            return self._errors.reply(request, error)
 
         assert self._store is not None
         try:
             value = request.content.read()
-            waiting = self._store.serve_key(Head.of(request), request.getComponent(Visitor), value)
+            waiting = self._store.serve_key(head_of(request), request.getComponent(Visitor), value)
         except Exception as error:  # the client always gets an answer; defects are logged
             return show_error(error)
         return answer(request, waiting, show_error)

@@ -13,11 +13,10 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import IResource
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
 
-from ...node import ConsensusNode
 from ._access import clients_only, need_administration, need_some_writes, need_to_read_all
 from ._admin import AdminApi
 from ._backup import BackupApi
-from ._errors import error_reply
+from ._errors import ErrorResponses
 from ._http import ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi
@@ -57,14 +56,14 @@ class Routes:
 
     def __init__(
         self,
-        node: ConsensusNode,
+        errors: ErrorResponses,
         admin: AdminApi,
         metrics: MetricsApi,
         backup: BackupApi,
         watch: WatchApi,
         store: KeyValueApi | None,
     ) -> None:
-        self._node = node
+        self._errors = errors
         self._admin = admin
         self._metrics = metrics
         self._backup = backup
@@ -182,8 +181,8 @@ class Routes:
             refusal = ApiError(405, "method_not_allowed", "this path does not support that method", {b"allow": allowed})
         else:
             refusal = ApiError(404, "not_found", "there is nothing at this path")
-        return error_reply(request, self._node, refusal)
+        return self._errors.reply(request, refusal)
 
     @app.handle_errors(Exception)
     def _failed(self, request: IRequest, failure: Failure) -> bytes:
-        return error_reply(request, self._node, failure.value)
+        return self._errors.reply(request, failure.value)

@@ -12,6 +12,7 @@ from ...network import LimitedSite, Traffic
 from .._backups import ScheduledBackups
 from .._config import StorageConfig
 from .._gc import CollectorStats
+from ._errors import ErrorResponses
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls
@@ -25,6 +26,7 @@ class Surroundings:
 
     :param collector_stats: statistics of the process's garbage collector.
     :param site: the clients' site, with its connections and refused requests.
+    :param errors: counts the error responses of the site and of all resources.
     :param certificates: the TLS of both listeners, by ``peer`` and ``client``.
     :param syncs: the durations of syncs, by ``log`` and ``snapshots``.
     :param traffic: the bytes to and from each peer.
@@ -34,6 +36,7 @@ class Surroundings:
 
     collector_stats: CollectorStats | None = None
     site: LimitedSite | None = None
+    errors: ErrorResponses | None = None
     certificates: Mapping[str, ListenerTls] = attrs.field(factory=dict)
     syncs: Mapping[str, Histogram] = attrs.field(factory=dict)
     traffic: Traffic | None = None

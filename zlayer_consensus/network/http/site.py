@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from ipaddress import IPv6Address
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, ClassVar
 
 import attrs
@@ -841,6 +841,11 @@ class LimitedSite(Site):
             return False
         victim.make_room()
         return True
+
+    def abort_connections(self, most: int) -> None:
+        """Abort up to ``most`` connections, busy or not."""
+        for channel in list(islice(chain(self.fresh, self.used, self.busy), most)):
+            channel.make_room()
 
     def opened(self, channel: _Channel) -> None:
         """Add a new connection."""

@@ -1,0 +1,41 @@
+"""A node beside a web site. Start it three times, with the environment variable NODE set to 1, 2 and 3."""
+
+import os
+
+from twisted.application import service, strports
+from twisted.internet import reactor
+from twisted.web.resource import Resource
+from twisted.web.server import Site
+
+import zlayer_consensus as zc
+
+NUMBER = int(os.environ["NODE"])
+MEMBERS = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
+
+
+def increment(state, step):
+    state["count"] += step
+    return state["count"]
+
+
+async def count_starts(node):
+    print("starts so far:", await node.propose(1))
+
+
+def stopped(error):
+    if error is not None:
+        reactor.callWhenRunning(reactor.stop)
+
+
+application = service.Application("shop")
+
+counter = zc.Application({"count": 0}, increment, main=count_starts)
+consensus = zc.node_service(
+    NUMBER, MEMBERS, f"shop{NUMBER}", counter, reactor=reactor, listen={"allow_anonymous": True}
+)
+consensus.setServiceParent(application)
+consensus.when_stopped().addCallback(stopped)
+
+root = Resource()
+root.putChild(b"cluster", consensus.resource())
+strports.service(f"tcp:{9000 + NUMBER}:interface=127.0.0.1", Site(root)).setServiceParent(application)

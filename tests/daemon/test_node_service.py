@@ -1,0 +1,515 @@
+"""Nodes as services of another program: real sockets and files, and all nodes in this process."""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import resource
+import signal
+import socket
+import sys
+import tempfile
+import threading
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from klein import Klein
+from treq.client import HTTPClient
+from twisted.application.service import MultiService
+from twisted.internet import reactor as _reactor
+from twisted.internet.defer import CancelledError, Deferred, gatherResults
+from twisted.internet.task import deferLater
+from twisted.internet.threads import deferToThread
+from twisted.trial.unittest import TestCase
+from twisted.web.client import Agent, ResponseFailed
+from twisted.web.resource import IResource, Resource
+from twisted.web.server import Site
+
+import zlayer_consensus as zc
+from tests import DOCS
+from tests.kits.forked_cluster import ForkedNode
+from tests.kits.node_cluster import log_lines
+from zlayer_consensus.client import ClientTls, ConsensusClient
+from zlayer_consensus.daemon import _node_service
+from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.storage import Identity, RealFileSystem, ThreadExecutor
+from zlayer_consensus.storage.log.identity import write_identity
+from zlayer_consensus.tls import Authority
+
+reactor: Any = _reactor
+
+FAST = zc.ConsensusConfig(election_timeout_min_ms=300, election_timeout_max_ms=600, heartbeat_interval_ms=50)
+TOKENS = {"operator": "correct-horse-battery-staple", "reader": "wrong-horse-battery-staple"}
+
+
+def increment(state: dict[str, int], step: int) -> int:
+    if step < 0:
+        raise zc.DomainError("negative", "the counter only grows")
+    state["count"] += step
+    return state["count"]
+
+
+def pages(node: zc.ConsensusNode) -> IResource:
+    app = Klein()
+
+    @app.route("/<int(signed=True):step>", methods=["POST"])
+    def add(request: Any, step: int) -> Any:
+        return node.propose(step).addCallback(str)
+
+    return app.resource()
+
+
+COUNTER: zc.Application = zc.Application({"count": 0}, increment, resource=pages)
+
+
+def members(count: int, *, clients: bool = True) -> list[zc.InitialMember]:
+    addresses = iter(f"127.0.0.1:{port}" for port in free_ports(2 * count))
+    return [zc.InitialMember(n, next(addresses), next(addresses) if clients else "") for n in range(1, count + 1)]
+
+
+def place(address: str) -> tuple[str, int]:
+    host, _, port = address.rpartition(":")
+    return host, int(port)
+
+
+async def ask(address: str, method: str = "GET", token: str = "", **options: Any) -> tuple[int, bytes]:
+    headers: Any = {"Authorization": f"Bearer {TOKENS[token]}"} if token else {}
+    http = HTTPClient(Agent(reactor))
+    response: Any = await http.request(method, f"http://{address}", headers=headers, **options)
+    return response.code, await response.content()
+
+
+class Case(TestCase):
+    timeout = 60
+
+    def setUp(self) -> None:
+        temporary = tempfile.TemporaryDirectory()
+        self.addCleanup(temporary.cleanup)
+        self.directory = Path(temporary.name)
+
+    def service(
+        self,
+        cluster: Sequence[zc.InitialMember],
+        node_id: int = 1,
+        application: zc.Application = COUNTER,
+        **options: Any,
+    ) -> zc.NodeService:
+        directory = self.directory / f"data{node_id}"
+        service = zc.node_service(node_id, cluster, directory, application, reactor=reactor, config=FAST, **options)
+        self.addCleanup(service.stopService)
+        return service
+
+    async def ready(self, *services: zc.NodeService) -> None:
+        parent = MultiService()
+        for service in services:
+            service.setServiceParent(parent)
+        parent.privilegedStartService()
+        parent.startService()
+        await gatherResults([service.node.wait.ready() for service in services], consumeErrors=True)
+
+    def assert_released(self, member: zc.InitialMember) -> None:
+        """The ports and the data directory are free."""
+        for address in filter(None, (member.peer_address, member.client_address)):
+            socket.create_server(place(address)).close()
+        if (directory := self.directory / f"data{member.node_id}").exists():
+            RealFileSystem().lock(str(directory / "LOCK")).release()
+
+    def clients(self) -> dict[str, dict[str, Any]]:
+        for name, token in TOKENS.items():
+            (self.directory / name).touch(0o600)
+            (self.directory / name).write_text(token)
+        return {
+            "operator": {"token": str(self.directory / "operator"), "read": [""], "write": [""], "administer": True},
+            "reader": {"token": str(self.directory / "reader"), "read": [""]},
+        }
+
+
+class ClusterTests(Case):
+    async def test_three_services_in_one_process(self) -> None:
+        """Each has its own state, status and metrics. A member that stops can be created again."""
+        cluster = members(3)
+        services = [self.service(cluster, each.node_id) for each in cluster]
+        await self.ready(*services)
+        self.assertEqual([await each.node.propose(1) for each in services], [1, 2, 3])
+        self.assertEqual(await ask(f"{cluster[0].client_address}/app/4", "POST"), (200, b"7"))
+        self.assertEqual((await ask(f"{cluster[0].client_address}/nothing"))[0], 404)
+        for member in cluster:
+            _, status = await ask(f"{member.client_address}/v1/status")
+            self.assertEqual(json.loads(status)["id"], member.node_id)
+            _, metrics = await ask(f"{member.client_address}/metrics")
+            self.assertIn(b'name="node-%d"' % member.node_id, metrics)
+            self.assertEqual(b'zconsensus_errors_total{code="not_found"} 1' in metrics, member.node_id == 1)
+            self.assertRegex(metrics, rb'etcd_network_peer_received_bytes_total{From="\d"} [1-9]')
+
+        [leader] = [each for each in services if each.node.is_leader]
+        await leader.stopService()
+        self.assertIsNone(await leader.when_stopped())
+        again = self.service(cluster, leader.node.node_id)
+        await self.ready(again)
+        self.assertEqual(await again.node.propose(1), 8)
+
+    async def test_tls_tokens_and_backups(self) -> None:
+        cluster = members(2)
+        folders = Authority(str(self.directory / "ca")).issue({"node-1": ["127.0.0.1"], "node-2": ["127.0.0.1"]})
+        services = []
+        for member, folder in zip(cluster, folders, strict=True):
+            own = {name: f"{folder}/{name}.pem" for name in ("certificate", "key")}
+            tls = {"peer": own | {"authority": f"{folder}/authority.pem"}, "client": own}
+            backup = {"directory": str(self.directory / "backups")}
+            services.append(self.service(cluster, member.node_id, tls=tls, clients=self.clients(), backup=backup))
+        await self.ready(*services)
+        self.assertEqual(await services[1].node.propose(2), 2)
+        trust = ClientTls(f"{folders[0]}/authority.pem")
+        client = ConsensusClient(reactor, [cluster[0].client_address], tls=trust, token=TOKENS["operator"])
+        self.addCleanup(client.close)
+        status = (await client.status()).plain
+        self.assertEqual((set(status["certificates"]), status["open"]), ({"peer", "client"}, False))
+        self.assertIsNotNone(status["backup"])
+
+    async def test_a_node_joins(self) -> None:
+        first, second = members(2, clients=False)
+        founder, joiner = self.service([first]), self.service([second], 2, join=[first.peer_address])
+        joiner.startService()
+        await self.ready(founder)
+        await founder.node.propose(5)
+        await joiner.node.start()
+        await founder.node.add_voter(2, second.peer_address)
+        self.assertEqual(await joiner.node.read_state(lambda state: state["count"]), 5)
+
+
+class GuestTests(Case):
+    def process(self) -> list[object]:
+        handlers = [signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)]
+        collector = [gc.get_threshold(), gc.get_freeze_count(), list(gc.callbacks)]
+        patched = {name for name in vars(reactor) if callable(getattr(type(reactor), name, None))}
+        return [handlers, collector, patched, sys.getswitchinterval(), resource.getrlimit(resource.RLIMIT_NOFILE)]
+
+    async def test_the_process_stays_as_it_is(self) -> None:
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self.addCleanup(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (1000, limits[1]))
+        await deferLater(reactor, 0)  # the reactor installs its own signal handlers
+        cluster, before = members(1), self.process()
+        with mock.patch.object(ThreadExecutor, "wait") as wait, mock.patch("os.umask") as umask:
+            service = self.service(cluster)
+            await self.ready(service)
+            for _ in range(20):
+                await service.node.propose(1)
+        self.assertEqual((self.process(), wait.called, umask.called), (before, False, False))
+        _, status = await ask(f"{cluster[0].client_address}/v1/status")
+        self.assertLess(json.loads(status)["clients"]["limit"], 500, "the host keeps half of the descriptors")
+
+    async def test_the_reactor_does_not_touch_the_data_directory(self) -> None:
+        """A slow disk must not stop the host."""
+        cluster, touched = members(1), set[tuple[str, bool]]()
+        service = self.service(cluster, backup={"directory": str(self.directory / "backups")})
+
+        def watched(name: str, call: Any, *args: Any, **options: Any) -> Any:
+            if isinstance(args[0], int) or str(self.directory) in str(args[0]):
+                touched.add((name, threading.current_thread() is threading.main_thread()))
+            return call(*args, **options)
+
+        for name in ("open", "stat", "lstat", "mkdir", "listdir", "rename", "unlink", "statvfs", "pread", "pwrite"):
+            self.patch(os, name, partial(watched, name, getattr(os, name)))
+        await self.ready(service)
+        for _ in range(3):
+            await service.node.propose(1)
+            for path in ("/v1/backup", "/v1/status", "/metrics"):
+                self.assertEqual((await ask(cluster[0].client_address + path))[0], 200)
+        await service.stopService()
+        self.assertIn(("pwrite", False), touched)
+        self.assertEqual([name for name, in_reactor in touched if in_reactor], [])
+
+    async def test_nothing_happens_before_the_start(self) -> None:
+        """twistd may still fork. The node exists already, and a subscriber sees it load its data."""
+        cluster, threads = members(1), set(threading.enumerate())
+        service = self.service(cluster)
+        self.assertEqual((os.listdir(self.directory), reactor.getDelayedCalls()[1:]), ([], []))
+        self.assertLessEqual(set(threading.enumerate()), threads)
+        self.assert_released(cluster[0])
+        await self.assertFailure(service.node.propose(1), zc.NodeStopped)
+        await self.ready(service)
+        await service.node.propose(3)
+        await service.stopService()
+
+        again, changes = self.service(cluster), list[Any]()
+        again.node.on_state_change(changes.append)
+        await self.ready(again)
+        self.assertEqual([change.command for change in changes], [3])
+
+    async def test_a_stop_leaves_nothing_behind(self) -> None:
+        """Not even idle connections, which a process of its own would close by ending."""
+        [member] = members(1)
+        service, threads = self.service([member]), set(threading.enumerate())
+        await self.ready(service)
+        with (
+            socket.create_connection(place(member.peer_address), 30) as peer,
+            socket.create_connection(place(member.client_address), 30) as client,
+        ):
+            await service.stopService()
+            for connection in (peer, client):
+                self.assertRaises(ConnectionResetError, connection.recv, 1)
+        self.assert_released(member)
+        for thread in set(threading.enumerate()) - threads:
+            if "PoolThread" not in thread.name:
+                await deferToThread(thread.join)
+
+    async def test_it_starts_only_once(self) -> None:
+        service = self.service(members(1))
+        await service.stopService()
+        self.assertRaises(RuntimeError, service.privilegedStartService)
+        self.assertRaises(RuntimeError, service.startService)
+
+
+class StopTests(Case):
+    async def test_at_every_step_of_the_start(self) -> None:
+        """The other member never comes, so the start never ends."""
+        cluster = members(2)
+        for turns in (0, 1, 2, 4, 8, 16, 200):
+            service = self.service(cluster)
+            ready = service.node.wait.ready()
+            service.startService()
+            for _ in range(turns):
+                await deferLater(reactor, 0.001)
+            await service.stopService()
+            self.assertIsNone(await service.when_stopped())
+            await self.assertFailure(ready, zc.NodeStopped)
+            self.assert_released(cluster[0])
+
+    async def test_main_is_cancelled(self) -> None:
+        begun, work = Deferred[None](), Deferred[None]()
+        ended: list[type] = []
+
+        async def main(node: zc.ConsensusNode) -> None:
+            begun.callback(None)
+            try:
+                await work
+            except CancelledError as error:
+                ended.append(type(error))
+                raise
+
+        service = self.service(members(1), application=zc.Application({}, increment, main=main))
+        service.startService()
+        await begun
+        await service.stopService()
+        self.assertEqual((ended, service.error), ([CancelledError], None))
+
+    async def test_from_main(self) -> None:
+        cluster = members(1, clients=False)
+        application: zc.Application = zc.Application({}, increment, main=lambda _: service.stopService())
+        service: zc.NodeService = self.service(cluster, application=application)
+        service.startService()
+        self.assertIsNone(await service.when_stopped())
+        self.assert_released(cluster[0])
+
+    async def test_through_the_node(self) -> None:
+        cluster = members(1)
+        service = self.service(cluster)
+        await self.ready(service)
+        await service.node.shutdown()
+        self.assertIsNone(await service.when_stopped())
+        self.assert_released(cluster[0])
+
+
+class FailureTests(Case):
+    """The service stops alone, says why once, and frees what it has."""
+
+    async def failure(self, service: zc.NodeService) -> Any:
+        lines = log_lines(self)
+        service.startService()
+        error = await service.when_stopped()
+        self.assertEqual((service.error, service.running), (error, False))
+        self.assertEqual(sum("node 1 stops: " in line for line in lines), 1, lines)
+        return error
+
+    async def test_a_port_is_in_use(self) -> None:
+        [member] = members(1)
+        for name, address in (("peer", member.peer_address), ("client", member.client_address)):
+            with socket.create_server(place(address)):
+                service = self.service([member])
+                error = await self.failure(service)
+            self.assertEqual((type(error), error.field), (zc.AddressInUse, f"listen.{name}"))
+            await self.assertFailure(service.node.wait.ready(), zc.NodeStopped)
+            self.assertEqual(os.listdir(self.directory), [])
+            self.assert_released(member)
+
+    async def test_the_directory_is_in_use(self) -> None:
+        first, [member] = self.service(members(1)), members(1)
+        await self.ready(first)
+        self.assertIsInstance(await self.failure(self.service([member])), zc.StorageLocked)
+        socket.create_server(place(member.peer_address)).close()
+        self.assertEqual(await first.node.propose(1), 1)
+
+    async def test_apply_fails(self) -> None:
+        cluster = members(1)
+        service = self.service(cluster, application=zc.Application({}, increment, main=lambda node: node.propose(1)))
+        self.assertIsInstance(await self.failure(service), zc.ApplyFailed)
+        self.flushLoggedErrors(KeyError)
+        self.assert_released(cluster[0])
+
+    async def test_main_fails(self) -> None:
+        cluster = members(1)
+        service = self.service(cluster, application=zc.Application({}, increment, main=lambda _: int("x")))
+        self.assertIsInstance(await self.failure(service), zc.MainFailed)
+        self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
+        self.assert_released(cluster[0])
+
+    async def test_the_resource_cannot_be_created(self) -> None:
+        broken: Any = lambda _: None  # noqa: E731
+        service = self.service(members(1), application=zc.Application({}, increment, resource=broken))
+        self.assertIn("must return a web resource", str(await self.failure(service)))
+
+    async def test_a_volume_is_mounted_late(self) -> None:
+        """The node stops, so that the next start finds the data."""
+        self.patch(_node_service, "_REFRESH_SECONDS", 0.01)
+        service = self.service(members(2))
+        service.startService()
+        await service.node.wait(lambda metrics: bool(metrics.incarnation))
+        await deferLater(reactor, 0.1)
+        self.assertIsNone(service.error)
+        write_identity(RealFileSystem(), str(self.directory / "data1"), Identity(1, b"b" * 16, b"c" * 16))
+        self.assertIn("a volume was mounted there after the start", str(await service.when_stopped()))
+
+    def test_wrong_arguments_are_raised_at_once(self) -> None:
+        [member], [bare] = members(1), members(1, clients=False)
+        cases: list[tuple[zc.InitialMember, dict[str, Any], str]] = [
+            (member, {"listen": {"per": "tcp:1"}}, 'listen.per: unknown key; did you mean "peer"?'),
+            (member, {"listen": {"peer": "tcp:7001"}}, "would let everybody who reaches it control the cluster"),
+            (member, {"backup": {"keep": 3}}, "backup.directory: is missing"),
+            (bare, {"listen": {"client": "tcp:8001"}}, 'client_address of member 1 = ""'),
+            (bare, {"tls": {"client": {"key": "key.pem"}}}, "tls.client: needs a listener for clients"),
+        ]
+        for each, options, problem in cases:
+            error = self.assertRaises(zc.ConfigError, self.service, [each], **options)
+            self.assertIn(problem, str(error))
+            self.assertIn("zlayer_consensus.node_service", str(error))
+        self.assertRaises(TypeError, self.service, [member], application=increment)
+
+    async def test_the_directory_of_another_member(self) -> None:
+        [member] = members(1)
+        service = self.service([zc.InitialMember(1, member.peer_address, name="anna")])
+        await self.ready(service)
+        await service.stopService()
+        other = zc.InitialMember(1, member.peer_address, name="bert")
+        self.assertRaises(zc.WrongIdentity, self.service, [other], join=["127.0.0.1:1"])
+
+
+class MountTests(Case):
+    """The resource in a plain site of the host, two levels below its root."""
+
+    def mount(
+        self,
+        service: zc.NodeService,
+    ) -> str:
+        root, inner = Resource(), Resource()
+        root.putChild(b"health", inner)  # a name that needs no token at the root of the node's own site
+        inner.putChild(b"cluster", service.resource())
+        port = reactor.listenTCP(0, Site(root, timeout=None), interface="127.0.0.1")
+        self.addCleanup(port.stopListening)
+        self.addCleanup(deferLater, reactor, 0.05)  # connections end
+        return f"127.0.0.1:{port.getHost().port}/health/cluster"
+
+    async def test_rights_are_checked_by_the_path_below_the_resource(self) -> None:
+        service = self.service(members(1, clients=False), clients=self.clients())
+        base = self.mount(service)
+        await self.ready(service)
+        for method, path, token, status in (
+            ("GET", "/ready", "", 200),
+            ("GET", "/ui/page.js", "", 200),
+            ("GET", "/v1/status", "", 401),
+            ("GET", "/metrics", "", 401),
+            ("GET", "/v1/backup", "", 401),
+            ("POST", "/%61pp/1", "", 401),
+            ("POST", "/app/1", "reader", 403),
+            ("POST", "/app/1", "operator", 200),
+            ("GET", "/v1/status", "reader", 200),
+            ("GET", "/v1/status?colour=red", "reader", 400),
+            ("GET", "/metrics", "reader", 200),
+            ("GET", "/v1/backup", "reader", 200),
+            ("DELETE", "/v1/members/1", "reader", 403),
+            ("POST", "/v1/snapshot", "operator", 415),
+            ("GET", "/nothing", "reader", 404),
+        ):
+            self.assertEqual((await ask(base + path, method, token))[0], status, (method, path, token))
+        self.assertEqual((await ask(f"{base}/v1/snapshot", "POST", "operator", json={}))[0], 200)
+
+    async def test_the_page_and_the_application(self) -> None:
+        service = self.service(members(1, clients=False), listen={"allow_anonymous": True})
+        base = self.mount(service)
+        await self.ready(service)
+        status, page = await ask(base)
+        self.assertEqual((status, page), await ask(f"{base}/ui/"))
+        self.assertIn(b"<html", page)
+        status, body = await ask(f"{base}/app/-1", "POST")
+        self.assertEqual((status, json.loads(body)["code"]), (zc.DomainError.http_status, "negative"))
+        client = ConsensusClient(reactor, [f"http://{base}"])
+        self.addCleanup(client.close)
+        self.assertEqual((await client.status()).plain["role"], "leader")
+
+    async def test_before_the_start_and_after_the_stop(self) -> None:
+        service = self.service(members(1, clients=False), listen={"allow_anonymous": True})
+        base = self.mount(service)
+        status, body = await ask(f"{base}/v1/status")
+        self.assertEqual((status, json.loads(body)["code"]), (503, "recovering"))
+        await self.ready(service)
+        stream: Any = await HTTPClient(Agent(reactor)).get(f"http://{base}/v1/events")
+        await service.stopService()
+        await self.assertFailure(stream.content(), ResponseFailed)
+        status, body = await ask(f"{base}/health")
+        self.assertEqual((status, json.loads(body)["code"]), (503, "node_stopped"))
+
+    async def test_certificates_identify_nobody(self) -> None:
+        """The host's site may accept certificates that anybody can make."""
+        [folder] = Authority(str(self.directory / "ca")).issue({"node-1": ["127.0.0.1"]})
+        tls = {"client": {name: f"{folder}/{name}.pem" for name in ("certificate", "key", "authority")}}
+        service = self.service(members(1), tls=tls, clients={"admin": {"certificate": "admin", "administer": True}})
+        base = self.mount(service)
+        await self.ready(service)
+        with mock.patch("zlayer_consensus.daemon.api._access._certified", lambda wire: "admin" if wire else ""):
+            self.assertEqual((await ask(f"{base}/v1/status"))[0], 401)
+
+    def test_it_is_not_open_by_accident(self) -> None:
+        error = self.assertRaises(zc.ConfigError, self.service(members(1)).resource)
+        self.assertIn("allow_anonymous", str(error))
+
+
+class TacTests(Case):
+    """The documentation's file, in real ``twistd`` processes."""
+
+    def start(self, number: int) -> ForkedNode:
+        log = str(self.directory / f"log{number}")
+        # The process is forked from one that does not have this one's environment.
+        text = (DOCS / "examples" / "counter.tac").read_text().replace('os.environ["NODE"]', str(number))
+        for shown, ports in (("7000 + n", self.peers), ("8000 + n", self.operators), ("9000 + NUMBER", self.sites)):
+            text = text.replace(shown, f"{ports}[{shown[7:]} - 1]")
+        (self.directory / f"{number}.tac").write_text(text)
+        process = ForkedNode(str(self.directory), ["--pidfile=", "-ny", f"{number}.tac"], log, log)
+        self.addCleanup(process.wait)
+        self.addCleanup(process.kill)
+        return process
+
+    def log(self, number: int) -> str:
+        path = self.directory / f"log{number}"
+        return path.read_text() if path.exists() else ""
+
+    async def test_it_serves_and_ends_with_its_node(self) -> None:
+        ports = free_ports(9)
+        self.peers, self.operators, self.sites = ports[:3], ports[3:6], ports[6:]
+        with socket.create_server(("127.0.0.1", self.peers[0])):
+            self.assertEqual(self.start(1).wait(60), 0)
+        self.assertIn("node 1 stops: cannot listen on", self.log(1))
+
+        processes = [self.start(number) for number in (1, 2, 3)]
+        while "starts so far: 3" not in "".join(map(self.log, (1, 2, 3))):
+            await deferLater(reactor, 0.05)
+        for address in (f"127.0.0.1:{self.operators[1]}", f"127.0.0.1:{self.sites[1]}/cluster"):
+            _, status = await ask(f"{address}/v1/status")
+            self.assertEqual(json.loads(status)["id"], 2)
+        processes[1].terminate()
+        processes[1].wait(60)
+        self.assertIn("node 2 has stopped", self.log(2))
+        self.assertNotIn("Traceback", self.log(1) + self.log(2))

@@ -1,0 +1,64 @@
+"""The HTTP interface as a part of another program's site, at any path."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+from urllib.parse import quote
+
+from twisted.python.failure import Failure
+from twisted.web.resource import IResource, Resource
+
+from ...errors import NodeStopped
+from ...network import Head
+from ._access import IMountedHead
+from ._errors import ErrorResource, ErrorResponses
+from ._http import reply
+
+__all__ = ["MountedResource"]
+
+
+class MountedResource(Resource):
+    """Passes each request on to ``target``, as if that were the root of a site.
+
+    :param target: serves the requests; replace the attribute when the node has started.
+    """
+
+    def __init__(self, target: IResource, errors: ErrorResponses) -> None:
+        super().__init__()
+        self.target = target
+        self._errors = errors
+        self._unfinished: set[Any] = set()
+
+    def getChildWithDefault(self, path: bytes, request: Any) -> IResource:
+        """Attach a :class:`Head` with the path below this resource to the request, and return the target."""
+        request.postpath.insert(0, request.prepath.pop())
+        # From the segments that decide the route, not from the URL: the site may have rewritten it.
+        below = "".join(f"/{quote(segment, safe='')}" for segment in request.postpath).encode()
+        query = b"".join(request.uri.partition(b"?")[1:])
+        # Without the transport, no certificate identifies a client: this site may trust any CA, or verify nothing.
+        head = Head.of(request)._replace(path=below, target=below + query, transport=None)
+        request.setComponent(IMountedHead, head)
+        request.processingFailed = partial(self._failed, request)
+        self._unfinished.add(request)
+        request.notifyFinish().addBoth(lambda _: self._unfinished.discard(request))
+        return self.target
+
+    def render(self, request: Any) -> bytes:
+        """Redirect to the web page."""
+        location = f"./{quote(request.prepath[-1], safe='')}/ui/".encode()
+        return reply(request, 307, b"", b"text/plain", {b"location": location})
+
+    def _failed(self, request: Any, reason: Failure) -> None:
+        """Respond to an exception in the application's resource, as the node's own site does."""
+        if request.startedWriting:
+            type(request).processingFailed(request, reason)
+        else:
+            request.write(self._errors.reply(request, reason.value))
+            request.finish()
+
+    def close(self) -> None:
+        """Abort unfinished requests, such as the web page's stream, and refuse new ones."""
+        self.target = ErrorResource(self._errors, NodeStopped())
+        for request in list(self._unfinished):
+            request.transport.abortConnection()
