@@ -175,7 +175,7 @@ class ProcessTests(SynchronousTestCase):
     def test_configuration(self) -> None:
         node = self.node()
         node.write(1, "colour = 3\n")
-        self.refused(node.run(), 2, "node.toml: raft.colour = 3: unknown key")
+        self.refused(node.run(), 2, "node.toml: raft.colour: unknown key")
         self.assertEqual(os.listdir(node.directory), ["node.toml"])
 
     def test_another_reactor(self) -> None:
@@ -188,7 +188,7 @@ class ProcessTests(SynchronousTestCase):
             ("kv", "", [], False),
             ("kv", "[tls.peer]\ninsecure = true\n", [], False),
             ("kv", "", ["--logger=twisted.logger.LogPublisher"], True),
-            ("tests.kits.application:Total", "", [], True),
+            ("tests.kits.application:total", "", [], True),
         ):
             node = self.node()
             node.write(1, extra, application)
