@@ -175,11 +175,11 @@ groups:
           runbook: "By schedule (docs/backup.rst)"
 
       - alert: ZconsensusStatesDiffer
-        expr: increase(zconsensus_state_alarms_total[1h]) > 0
+        expr: zconsensus_state_alarm == 1 or increase(zconsensus_state_alarms_total[1h]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "The members of {{ $labels.job }} have different states, and no majority agrees"
-          runbook: "A node whose state diverged (docs/troubleshooting.rst)"
+          summary: "The members of {{ $labels.job }} have different states"
+          runbook: "Members whose states differ (docs/troubleshooting.rst)"
 
       - alert: ZconsensusDamagedFiles
         expr: zconsensus_scrub_damaged_files > 0

@@ -57,6 +57,14 @@ class DumpTests(CliTestCase):
         files = [line["file"] for line in self.of_kind("segment", "dump", self.data)]
         self.assertEqual([f"wal/{path.name}" for path in segments(self.data)], files)
 
+    def test_digest_entries_are_shown_and_counted(self) -> None:
+        make_log(self.data, 3)
+        with log_in(self.data) as log:
+            write(log, Entry.make(4, 1, EntryKind.DIGEST))
+        [entry] = self.of_kind("entry", "dump", self.data, "--type", "digest")
+        self.assertEqual((4, "digest"), (entry["index"], entry["type"]))
+        self.assertEqual(1, self.of_kind("totals", "stat", self.data, "--full")[0]["digest"])
+
     def test_timer_entries_are_shown_and_counted(self) -> None:
         make_log(self.data, 3)
         with log_in(self.data) as log:

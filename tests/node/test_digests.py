@@ -19,7 +19,7 @@ from zlayer_consensus.node._digest_comparison import Findings, Verdict, compare
 from zlayer_consensus.raft import Member, Membership
 from zlayer_consensus.storage import ApplyContext, IStateDigest, IStateMachine, MemStateMachine
 
-from ..kits.node_cluster import NodeCluster, NodeTestCase, envelope_from, log_lines, parts
+from ..kits.node_cluster import NodeCluster, NodeTestCase, Pieces, envelope_from, log_lines, parts
 
 
 @implementer(IStateMachine, IStateDigest)
@@ -408,6 +408,28 @@ class TwoNodesTests(DigestCase):
         self.compare()
         self.assertEqual(self.lead.metrics().digest.alarm, "")  # type: ignore[union-attr]
 
+    def test_the_version_does_not_rise_while_they_differ(self) -> None:
+        self.cluster.version = 2
+        self.cluster.crash(self.follower.node_id)
+        [other] = {1, 2} - self.cluster.nodes.keys()
+        self.cluster.make(other)
+        self.cluster.crash(3 - other)
+        held = self.cluster.make(3 - other, hold_feature_levels=True)
+        self.lead = self.cluster.leader()
+        if self.lead is held:
+            self.cluster.result(held.transfer_leadership(other))
+            self.lead = self.cluster.leader()
+        self.lead.machine.total += 1
+        self.work()
+        self.compare()
+        self.cluster.crash(held.node_id)
+        self.cluster.make(held.node_id)
+        self.cluster.run(25.0)
+        self.assertEqual((self.lead.is_leader, self.lead.metrics().membership.levels.application), (True, 1))
+        self.cluster.crash(other)
+        self.cluster.make(other)
+        self.cluster.until(lambda: self.cluster.leader().metrics().membership.levels.application == 2)
+
     def test_learner_cannot_decide(self) -> None:
         learner = self.cluster.make(3)
         self.cluster.result(self.lead.add_learner(3, learner.address))
@@ -424,6 +446,7 @@ class OtherApplicationsTests(DigestCase):
         """Nothing is asked, and nothing is shown."""
         cluster = NodeCluster(self)
         cluster.network.watch = self.see
+        cluster.make_machine = lambda: MemStateMachine(Pieces())
         lead = cluster.begin(1, 2, 3)
         cluster.result(lead.propose_many([["time"]] * 70))
         cluster.run(25.0)

@@ -22,7 +22,7 @@ class MoveTestCase(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.lines = log_lines(self)
-        self.cluster = NodeCluster(self)
+        self.cluster = NodeCluster(self, digest_interval=0)  # so that every entry after a move is one of its addresses
         self.cluster.begin(1, 2, 3)
         self.write("before")
 

@@ -272,7 +272,7 @@ class FullDiskTests(SynchronousTestCase):
         self.assertGreater(leader.metrics().purged, 100)
         c.limit(late, room=100_000)
         c.dead.pop().shutdown()  # type: ignore[unused-awaitable]
-        c.run(1.0)
+        c.run(15.0, 0.05)  # past the entry for a digest, which would lead to another snapshot of the same size
         events = EventLoggingObserver.createWithCleanup(self, globalLogPublisher)  # type: ignore[arg-type]
         node = c.make(late, low_space_bytes=1)
         c.run(20.0, 0.05)

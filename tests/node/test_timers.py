@@ -58,7 +58,7 @@ class TimersTestCase(SynchronousTestCase):
 
 class FiringTests(TimersTestCase):
     def test_state_and_functions(self) -> None:
-        self.fires_in_an_idle_cluster(self.begin())
+        self.fires_in_an_idle_cluster(self.begin(digest_interval=0))  # else one entry asks for a digest
 
     def test_class(self) -> None:
         self.fires_in_an_idle_cluster(self.begin(lambda: MemStateMachine(Alarms())))

@@ -457,8 +457,8 @@ def _agreement(cluster: _Cluster) -> Iterator[Finding]:
             ExitCode.BROKEN_INVARIANT,
             "The cluster",
             f"disagrees about its state: {agreement['alarm']}",
-            "Answers may depend on the member.",
-            "keep data and logs, and find the cause before you replace a member",
+            "Results may depend on the member, and the cluster's version does not rise.",
+            'keep data and logs, and see "Members whose states differ" in the troubleshooting guide',
         )
 
 

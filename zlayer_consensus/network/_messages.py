@@ -259,10 +259,12 @@ class DigestReply:
 
     :param kind: their kind, or empty if there are none.
     :param digests: at most :data:`MAX_DIGESTS`.
+    :param applied: the last entry that it has applied, and for which it is not still computing a digest.
     """
 
     kind: str
     digests: tuple[DigestAt, ...]
+    applied: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,7 +308,8 @@ class StatusReply:
 
     :param leader_id: the leader that it knows, or 0.
     :param snapshot: the index of its newest snapshot, or 0.
-    :param problem: why it is not ready, cannot take snapshots, or a background task fails, as text; else empty.
+    :param problem: why it is not ready, has found different states, cannot take snapshots, or a background task fails,
+        as text; else empty.
     :param free_bytes, needed_bytes: free disk space, and the space below which the disk counts as full. Both are 0 if
         the stores are in memory.
     :param writes: how many writes it has carried out as the leader, since its start.

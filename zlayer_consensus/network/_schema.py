@@ -521,6 +521,7 @@ _ENDPOINTS = (
             _digests,
             kind=_KIND_OF_DIGEST,
             digests=_rows("digests", DigestAt, 0, MAX_DIGESTS, index=_INDEX, digest=_DIGEST),
+            applied=_INDEX,
         ),
         _FRAME,
         # 12 bytes for the index and the CBOR headers of each digest.

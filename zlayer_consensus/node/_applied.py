@@ -34,6 +34,7 @@ class AppliedState:
     __slots__ = (
         "applying",
         "bytes",
+        "changed_at",
         "elapsed_ms",
         "files",
         "holds",
@@ -53,6 +54,8 @@ class AppliedState:
         self.sessions = SessionTable()
         self.index = 0
         """Index of the last applied entry."""
+        self.changed_at = 0
+        """Index of the last entry that may have changed the machine's state."""
         self.term = 0
         self.time_ms = 0
         """The leader's wall-clock time in that entry, in milliseconds since 1970."""
@@ -114,6 +117,7 @@ async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, sta
     state.term, state.index = point.last
     state.time_ms, state.elapsed_ms = point.time_ms, point.elapsed_ms
     state.work_at(point.membership)
+    state.changed_at = point.last.index
     return point
 
 

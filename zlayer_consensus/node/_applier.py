@@ -33,7 +33,7 @@ would otherwise block the reactor together."""
 _LOOK_AT_CLOCK = 4096
 """The clock is read after this much work: the bytes of the entries, plus 256 for each entry."""
 _ENTRY_WORK = 256
-_COMMAND = int(EntryKind.COMMAND)
+_COMMAND, _DIGEST = int(EntryKind.COMMAND), int(EntryKind.DIGEST)
 
 
 class Applier(Part):
@@ -173,13 +173,15 @@ class Applier(Part):
             state.index, state.term = index, term
             if index % DIGEST_EVERY == 0:
                 digests.note(index)
+            if kind == _DIGEST:
+                digests.requested()
             state.bytes += len(raw)
             if self._change is not None:
                 change, self._change = self._change, None
                 self._observers.publish(change)
             if proposals.waits:
                 proposals.settle(index, term, value, as_is)
-            if self._paused or state.holds:  # a callback has stopped the node, or begun a snapshot
+            if self._paused or state.holds:  # a callback has stopped the node, or the state is being encoded
                 return False
             work += len(raw) + _ENTRY_WORK
             if work >= _LOOK_AT_CLOCK:
@@ -226,6 +228,7 @@ class Applier(Part):
         try:
             due_ms = machine.next_timer()
             if due_ms is not None and due_ms <= state.elapsed_ms:
+                state.changed_at = entry.index
                 result = machine.on_timer(ApplyContext(entry.index, state.time_ms, state.elapsed_ms, state.version))
                 if self._observers.subscribers:
                     self._change = TimerFired(entry.index, result)
@@ -255,7 +258,7 @@ class Applier(Part):
     def _execute(self, entry: Entry, payload: bytes) -> tuple[Any, bool]:
         """Have the application apply a command; return the result, and whether it must not be converted."""
         state = self._state
-        state.applying = True
+        state.applying, state.changed_at = True, entry.index
         command = None
         try:
             command = self._types.decode_request(payload)

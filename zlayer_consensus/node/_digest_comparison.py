@@ -41,10 +41,12 @@ class Findings:
     disputed: tuple[int, dict[int, bytes]] | None = None
 
 
-def compare(membership: Membership, reports: Mapping[int, DigestReply]) -> Findings:
+def compare(membership: Membership, reports: Mapping[int, DigestReply], *, majority_decides: bool = True) -> Findings:
     """Compare the members' reports. Learners are compared, but do not count towards a majority; others are ignored.
 
     Digests of different kinds are neither compared nor counted together.
+
+    :param majority_decides: whether a majority contradicts the others. If not, every difference is a dispute.
     """
     findings = Findings()
     members = {node: report for node, report in reports.items() if node in membership.members}
@@ -58,7 +60,7 @@ def compare(membership: Membership, reports: Mapping[int, DigestReply]) -> Findi
             verdict = Verdict(kind, index, agreed)
             findings.agreed.setdefault(kind, verdict)
             for digest, nodes in table[index].items():
-                if digest != agreed:
+                if digest != agreed and majority_decides:
                     for node in nodes:
                         findings.contradicted.setdefault(node, (verdict, digest))
     return Findings(findings.agreed, findings.contradicted, _dispute(tables, findings.contradicted))

@@ -2,7 +2,7 @@
 
 A member stops if a majority of the voters has another digest. It does not take anybody's word for that, but asks the
 voters itself. If members differ and no majority agrees, nobody knows which state is right. Then the leader only raises
-an alarm.
+an alarm. The feature levels do not rise while members differ.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from twisted.internet.interfaces import IDelayedCall
 
 from ..errors import StateDiverged
 from ..network import MAX_DIGEST_BYTES, MAX_DIGEST_KIND, DigestAt, DigestReply, DigestRequest
-from ..raft import RaftCore, Role
+from ..raft import MAX_INDEX, RaftCore, Role
 from ..storage.interfaces import IStateDigest
 from ._applied import AppliedState
 from ._context import NodeContext, Part
@@ -60,7 +60,7 @@ class Digests(Part):
         self._agreed = 0
         self._alarm = ""
         self.alarms = 0
-        """How often members have begun to differ without a majority."""
+        """How often members have begun to differ, and none was told to stop."""
         self._contradicted: tuple[int, ...] = ()
 
     # This node's digests.
@@ -73,6 +73,9 @@ class Digests(Part):
                 for step, ladder in self._ladders:
                     if index % step == 0:
                         ladder.append(DigestAt(index, digest))
+
+    def requested(self) -> None:
+        """Handle a ``DIGEST`` entry that was just applied. An application with a digest of its own needs none."""
 
     def _digest(self) -> bytes:
         """Return the digest of the state. If the application fails to compute it, return nothing and stop comparing."""
@@ -89,6 +92,7 @@ class Digests(Part):
             )
         self._kind = ""
         self.forget()
+        self._core.states_agree(MAX_INDEX)
         return b""
 
     def forget(self) -> None:
@@ -108,7 +112,7 @@ class Digests(Part):
             self._reported = dict(recent[1 - _REPORTED :])
             self._reported[applied] = digest
         kept |= self._reported
-        return DigestReply(self._kind, tuple(DigestAt(*each) for each in kept.items()) if self._kind else ())
+        return DigestReply(self._kind, tuple(DigestAt(*each) for each in kept.items()) if self._kind else (), applied)
 
     def answer(self, request: DigestRequest) -> DigestReply:
         """Return this node's digests. If one of them contradicts the sender's verdict, ask all members who is right.
@@ -161,6 +165,7 @@ class Digests(Part):
         if self._core.role is not Role.LEADER:
             self._alarm, self._contradicted = "", ()
             self._verdicts.clear()
+            self._core.states_agree(MAX_INDEX)
         elif self._comparing is None:
             self._begin(self._compare())
 
@@ -212,13 +217,16 @@ class Digests(Part):
             if node != self._me.node_id:
                 _ = self._ask(node).addErrback(lambda _: None)  # it is told again with each comparison
         self._contradicted = tuple(sorted(findings.contradicted))
-        self._sound(findings.disputed)
+        self._sound(findings.disputed, "no majority says which is right")
+        self._core.states_agree(0 if self._kind and (findings.contradicted or findings.disputed) else MAX_INDEX)
         self._stop_if_wrong(findings)
         _ = self._contradicts(self._latest)  # notes how far this node agrees
 
-    def _sound(self, disputed: tuple[int, dict[int, bytes]] | None) -> None:
-        """Raise an alarm if members differ, and log it once; clear it if they do not."""
+    def _sound(self, disputed: tuple[int, dict[int, bytes]] | None, remark: str) -> None:
+        """Raise an alarm if members differ, and log it once with ``remark``; clear it if they do not."""
         if disputed is None:
+            if self._alarm:
+                self._log.info("The latest comparison has found no members whose states differ")
             self._alarm = ""
             return
         index, digests = disputed
@@ -227,14 +235,21 @@ class Digests(Part):
         self._alarm = f"after entry {index} the members' states have different digests: {each}"
         if not told:
             self.alarms += 1
-            self._log.critical("{alarm}; no majority says which is right", alarm=self._alarm)
+            self._log.critical(
+                "{alarm}; {remark}. Results may depend on the member, and the cluster's version does not rise",
+                alarm=self._alarm,
+                remark=remark,
+            )
 
     def metrics(self) -> DigestMetrics | None:
         """Return how the state compares with the other members', or None if the application has no digest."""
         if not self._kind:
             return None
-        index = max((at.index for _, ladder in self._ladders for at in ladder), default=0)
+        index = self._newest_index()
         return DigestMetrics(self._kind, index, self._agreed, self._alarm, self.alarms, self._contradicted)
+
+    def _newest_index(self) -> int:
+        return max((at.index for _, ladder in self._ladders for at in ladder), default=0)
 
 
 def digest_kind_of(machine: Any) -> str:

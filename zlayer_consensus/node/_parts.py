@@ -15,7 +15,8 @@ from twisted.python.failure import Failure
 from ..errors import ConsensusError, NodeStopped, PeerUnreachable, TransferFailed, TypesChanged
 from ..network import IdentifyRequest, INetwork
 from ..raft import Membership, RaftCore, RecoveredState, Role, StateChange
-from ..storage.interfaces import ILogStore, IStateMachineStore, IStateTimers
+from ..storage import FunctionStateMachine
+from ..storage.interfaces import ILogStore, IStateDigest, IStateMachineStore, IStateTimers
 from ..types import RaftTypes
 from ._address_book import AddressBook
 from ._admin import Admin
@@ -26,6 +27,7 @@ from ._changes import SnapshotRestored
 from ._command_check import CommandCheck
 from ._context import NodeContext
 from ._deadlines import Deadlines
+from ._default_digests import DefaultDigests
 from ._digests import Digests
 from ._driver import Driver, Outlets
 from ._forward_client import ForwardClient
@@ -123,7 +125,11 @@ class Parts:
         )
         self.forwards = ForwardClient(node, core, self.driver, types, self.book, self.peers, self.proposals)
         pauses = Pauses(node, applied, resume=lambda: self.applier.pump_later())
-        self.digests = Digests(node, core, self.peers, applied)
+        self.digests = (
+            DefaultDigests(node, core, self.driver, self.peers, applied, pauses)
+            if isinstance(applied.machine, FunctionStateMachine) and not IStateDigest.providedBy(applied.machine)
+            else Digests(node, core, self.peers, applied)
+        )
         self.applier = Applier(
             node, core, log_store, store, types, applied, replies, self.proposals, self.digests, observers
         )

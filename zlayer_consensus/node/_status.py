@@ -42,6 +42,7 @@ class StatusReports(Part):
         now = self._metrics()
         followers = sorted(now.replication.items())[:MAX_FOLLOWERS]
         failing = "; ".join(f"{name} fails: {problem}" for name, problem in now.failing_tasks.items())
+        alarm = now.digest.alarm if now.digest else ""
         return StatusReply(
             role=now.role,
             term=now.term,
@@ -51,7 +52,7 @@ class StatusReports(Part):
             applied=now.applied,
             commit=now.commit,
             last=now.last.index,
-            problem=one_line(now.not_ready or now.snapshot_problem or failing),
+            problem=one_line(now.not_ready or alarm or now.snapshot_problem or failing),
             full=now.full,
             free_bytes=now.free_bytes or 0,
             needed_bytes=now.needed_bytes,

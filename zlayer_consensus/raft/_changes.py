@@ -124,7 +124,10 @@ def raise_levels(s: State, leader: LeaderState) -> None:
 
     The toolkit level rises to the lowest that a member offers. The application's version rises only to one that all
     members offer with the same schema, since that schema is recorded with it.
+
+    The driver may hold the levels until the members' states have been compared; see ``RaftCore.states_agree``.
     """
+    waiting, leader.rise_waits_since = leader.rise_waits_since, None
     settled = leader.ready and leader.transfer is None and s.log.membership_index <= s.commit
     if not settled or s.membership.joint or s.offered_levels == s.membership.levels:
         return
@@ -140,8 +143,13 @@ def raise_levels(s: State, leader: LeaderState) -> None:
     if version > now.application:
         schema = s.schema
     levels = FeatureLevels(max(now.toolkit, toolkit), max(now.application, version))
-    if levels != now:
+    if levels == now:
+        return
+    since = s.log.last.index if waiting is None else waiting
+    if s.states_agree_at > since:
         _append_config(s, replace(s.membership, levels=levels, schema=schema))
+    else:
+        leader.rise_waits_since = since
 
 
 def holding_back(s: State, leader: LeaderState) -> tuple[int, ...]:

@@ -187,6 +187,19 @@ class RaftCore:
         return _changes.holding_back(self._s, self._s.leader) if self._s.leader is not None else ()
 
     @property
+    def rise_waits_since(self) -> int | None:
+        """At a leader whose feature levels wait only for :meth:`states_agree`, its last index when that began."""
+        return self._s.leader.rise_waits_since if self._s.leader is not None else None
+
+    def states_agree(self, index: int) -> None:
+        """Record that all members had the same state after entry ``index``. The call has no effects.
+
+        The feature levels rise only if that is greater than :attr:`rise_waits_since`. So 0 holds them, and
+        ``MAX_INDEX``, which applies until the first call, never does.
+        """
+        self._s.states_agree_at = index
+
+    @property
     def repair(self) -> bytes:
         """The id of a repair, while the log may lack acknowledged entries and this member does not vote; else empty."""
         return self._s.repair

@@ -198,6 +198,8 @@ class LeaderState:
     """``(round, read index, reads)`` that wait for a quorum's acknowledgement of that round."""
     change: PendingChange | None = None
     transfer: Transfer | None = None
+    rise_waits_since: int | None = None
+    """The last index when the feature levels could first have risen, while they wait for a comparison of states."""
     hand_over_at: float = 0.0
     """When a leader with a full disk may next try to transfer its leadership."""
     confirmed: int = 0

@@ -86,6 +86,8 @@ class State:
     ) -> None:
         self.node_id = node_id
         self.levels = levels
+        self.states_agree_at = MAX_INDEX
+        """See ``RaftCore.states_agree``."""
         """The feature levels that this member understands."""
         self.initial_state = initial_state
         self.schema = schema

@@ -79,6 +79,8 @@ class EntryKind(enum.IntEnum):
     """Registers a client session; the session's id is the entry's index."""
     TIMER = 4
     """Carries only the cluster time. Every replica runs the application's timers that are due by then."""
+    DIGEST = 5
+    """Asks every replica to hash its state at this index, so that the leader can compare them."""
     INITIAL = 6
     """The application's initial state. The first leader appends it in place of its no-op, so it is always entry 2."""
 

@@ -342,7 +342,8 @@ class IStateMachineFiles(IStateMachine):
 class IStateDigest(Interface):
     """Lets nodes detect replicas whose states differ (J-92). Optional, provided in addition to :class:`IStateMachine`.
 
-    Nodes compare their digests of the same log index. A node that a majority contradicts stops.
+    Nodes compare their digests of the same log index. A node that a majority contradicts stops. A state with a function
+    has another digest by default; see :ref:`replicas-that-differ`.
     """
 
     digest_kind: str = Attribute(

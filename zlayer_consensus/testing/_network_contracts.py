@@ -112,7 +112,7 @@ REPLIES: dict[str, Any] = {
     "propose": ProposeReply((ForwardedOutcome("", b"result", 12), ForwardedOutcome("not_leader", b"attributes", 0))),
     "operate": OperateReply("", b"result"),
     "identify": IdentifyReply(2, b"2" * 16, b"c" * 16, b"m", b"ms", 1, "b", "b:7001", ""),
-    "digest": DigestReply("store 1", (DigestAt(64, b"d" * 16), DigestAt(70, b"e"))),
+    "digest": DigestReply("store 1", (DigestAt(64, b"d" * 16), DigestAt(70, b"e")), 71),
     "status": StatusReply(
         role="leader",
         term=5,

@@ -376,9 +376,10 @@ def _agreement(m: Metrics) -> Iterator[Metric]:
     if m.digest is not None:
         yield _counter(
             "zconsensus_state_alarms_total",
-            "How often members had different states, and no majority agreed.",
+            "How often this node, as the leader, has raised the alarm that members have different states.",
             m.digest.alarms,
         )
+        yield _gauge("zconsensus_state_alarm", "1 at the leader while that alarm lasts.", bool(m.digest.alarm))
         yield _gauge(
             "zconsensus_state_agreed_index",
             "After this entry, the node is known to have had the same state as a majority.",
