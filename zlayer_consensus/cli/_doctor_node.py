@@ -21,7 +21,6 @@ from twisted.python.failure import Failure
 from twisted.web.client import Agent
 from twisted.web.iweb import IResponse
 
-from .._outgoing import Endpoints, cause_of, reason_of
 from ..daemon._advertised import bound_to
 from ..daemon._config import NodeConfig, load_config
 from ..daemon._descriptors import connection_limits
@@ -33,6 +32,7 @@ from ..storage.log.identity import read_identity
 from ..storage.log.index import LogIndex
 from ..storage.log.scan import walk_entries
 from ..tls import PeerTls
+from ..web import Endpoints, cause_of, reason_of
 from ._directory import DataDirectory, as_owner, logs_in
 from ._finding import NEW_MEMBER, Finding, clocks_differ
 from ._init import members_table

@@ -19,7 +19,9 @@ from twisted.web.client import Agent, ResponseDone
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IResponse
 
-from .._outgoing import (
+from ..errors import ClientClosed, PeerUnreachable
+from ..tls import ClientTls, refuses_certificate
+from ..web import (
     NO_COOKIES,
     BytesProducer,
     Endpoints,
@@ -29,8 +31,6 @@ from .._outgoing import (
     make_pool,
     reason_of,
 )
-from ..errors import ClientClosed, PeerUnreachable
-from ..tls import ClientTls, refuses_certificate
 from ._answers import Answer
 
 __all__ = ["BrokenOff", "Caller", "Request", "reply_margin"]

@@ -11,7 +11,6 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from .._outgoing import base_url, ready_url
 from ..errors import (
     ClientClosed,
     ClusterUnreachable,
@@ -23,6 +22,7 @@ from ..errors import (
     ResultUnavailable,
     WrongCluster,
 )
+from ..web import base_url, ready_url
 from ._answers import Answer
 from ._caller import BrokenOff, Caller, Request, reply_margin
 

@@ -13,9 +13,10 @@ from twisted.web.resource import Resource
 from ..admission import Turns
 from ..application import Application
 from ..kv import KeyValueMachineBase
-from ..network import Head, HttpAnswer, INetwork, LimitedSite, SiteLimits, header_lines, limited_site
+from ..network import INetwork, LimitedSite, SiteLimits, limited_site
 from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
+from ..web import Head, HttpResponse, header_lines
 from ._application import application_resource
 from ._clients import Clients
 from ._config import NodeConfig
@@ -170,8 +171,8 @@ class Recovering(Resource):
     """Answers all requests until recovery is done. The web page works, and tells people to wait."""
 
     isLeaf = True
-    _LIVE = HttpAnswer(200, header_lines({b"content-type": b"application/json"}), b'{"status":"recovering"}\n')
-    _WAIT = HttpAnswer(
+    _LIVE = HttpResponse(200, header_lines({b"content-type": b"application/json"}), b'{"status":"recovering"}\n')
+    _WAIT = HttpResponse(
         503,
         header_lines({b"content-type": b"application/json", b"retry-after": b"1"}),
         _error_body("recovering", "the node is recovering its data", {}),
@@ -188,6 +189,6 @@ class Recovering(Resource):
             return self._page.render(request)
         return (self._LIVE if request.postpath == [b"health"] else self._WAIT).set_up(request)
 
-    def check(self, _head: Head) -> HttpAnswer:
+    def check(self, _head: Head) -> HttpResponse:
         """Read no bodies."""
         return self._WAIT

@@ -14,9 +14,9 @@ from twisted.python.failure import Failure
 from twisted.web.client import Agent
 from twisted.web.http_headers import Headers
 
-from .._outgoing import Endpoints, reason_of
 from ..node import ConsensusNode
 from ..node._reach import until_right
+from ..web import Endpoints, reason_of
 from ._clients import Client
 from ._config import NodeConfig
 

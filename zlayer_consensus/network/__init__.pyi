@@ -47,11 +47,6 @@ from ._schema import (
 from .http._client import (
     HttpNetwork as HttpNetwork,
 )
-from .http._headers import (
-    Head as Head,
-    HttpAnswer as HttpAnswer,
-    header_lines as header_lines,
-)
 from .http._service import (
     raft_body_limit as raft_body_limit,
     raft_service_resource as raft_service_resource,

@@ -20,7 +20,7 @@ from zlayer_consensus.daemon._clients import Client, Clients, Right
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._routes import Routes
 from zlayer_consensus.errors import ConfigError
-from zlayer_consensus.network import Head
+from zlayer_consensus.web import Head
 
 JSON = "application/json"
 ALL = (b"",)

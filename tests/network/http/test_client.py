@@ -21,7 +21,6 @@ from twisted.web.pages import notFound
 from twisted.web.resource import Resource
 from zope.interface import implementer
 
-from zlayer_consensus._outgoing import base_url
 from zlayer_consensus.errors import (
     InvalidMessage,
     NodeStopped,
@@ -56,6 +55,7 @@ from zlayer_consensus.raft import (
     VoteRequest,
 )
 from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS, RecordingService
+from zlayer_consensus.web import base_url
 
 VOTE = VoteRequest(5, LogId(4, 10), 3)
 GRANTED = VoteReply(5, 3, False, True)

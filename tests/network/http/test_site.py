@@ -20,7 +20,8 @@ from twisted.web.server import NOT_DONE_YET, Request
 
 from tests.kits.turns import turn
 from zlayer_consensus.admission import Kind
-from zlayer_consensus.network import Head, HttpAnswer, LimitedSite, SiteLimits, limited_site
+from zlayer_consensus.network import LimitedSite, SiteLimits, limited_site
+from zlayer_consensus.web import Head, HttpResponse
 
 
 class Echo(Resource):
@@ -55,7 +56,7 @@ class LeanRequest:
     def __init__(self, head: Head, body: bytes) -> None:
         self.content = BytesIO(body)
         self.uri, self.path, self.getHeader = head.target, head.path, head.header
-        self.answer: Deferred[HttpAnswer] = Deferred(self._cancelled)
+        self.answer: Deferred[HttpResponse] = Deferred(self._cancelled)
         self._gone: list[Deferred[None]] = []
         self._body = b""
 
@@ -74,7 +75,7 @@ class LeanRequest:
         self._body += data
 
     def finish(self) -> None:
-        self.answer.callback(HttpAnswer(200, b"", self._body))
+        self.answer.callback(HttpResponse(200, b"", self._body))
 
 
 class Wire(StringTransport):
@@ -109,10 +110,10 @@ class Case(SynchronousTestCase):
             self.site.serve_lean, self.site.lean = self.serve_lean, self.lean
         self.wire, self.channel = self.connect()
 
-    def serve_lean(self, head: Head, body: bytes) -> Deferred[HttpAnswer]:
+    def serve_lean(self, head: Head, body: bytes) -> Deferred[HttpResponse]:
         request: Any = LeanRequest(head, body)
         answer = self.echo.render(request)
-        return succeed(HttpAnswer(200, b"", answer)) if isinstance(answer, bytes) else request.answer
+        return succeed(HttpResponse(200, b"", answer)) if isinstance(answer, bytes) else request.answer
 
     def body_limit(self, method: bytes, path: bytes) -> int:
         return {b"/large": 10 << 20}.get(path.split(b"?")[0], 100)
@@ -271,10 +272,10 @@ class StrangerTests(Case):
         self.heads: list[Head] = []
         self.site.serve(self.echo, self.check)
 
-    def check(self, head: Head) -> HttpAnswer | None:
+    def check(self, head: Head) -> HttpResponse | None:
         self.heads.append(head)
         known = head.header(b"Name") == b"friend"
-        return None if known else HttpAnswer(401, b"Why: unknown\r\n", b"go away")
+        return None if known else HttpResponse(401, b"Why: unknown\r\n", b"go away")
 
     def test_body_of_a_stranger(self) -> None:
         """Nothing of it is kept, whatever has come with the head; and it is not asked for."""

@@ -18,8 +18,8 @@ from zope.interface import Interface
 
 from ...admission import Kind, RefusalLog
 from ...errors import WrongCluster
-from ...network import Head
 from ...node import ConsensusNode
+from ...web import Head
 from .._clients import NOBODY, Client, Clients, Right
 from ._browsers import BrowserRules
 from ._http import ApiError, bad

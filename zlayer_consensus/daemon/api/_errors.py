@@ -12,8 +12,8 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import Resource
 
 from ... import errors
-from ...network import HttpAnswer, header_lines
 from ...node import ConsensusNode
+from ...web import HttpResponse, header_lines
 from ._http import ApiError, Headers, to_json
 
 __all__ = ["ErrorResource", "ErrorResponses"]
@@ -54,7 +54,7 @@ class ErrorResponses:
         """Set up the response for an error, and return its body."""
         return self.answer(error, request.method + b" " + request.path).set_up(request)
 
-    def answer(self, error: BaseException | None, target: bytes) -> HttpAnswer:
+    def answer(self, error: BaseException | None, target: bytes) -> HttpResponse:
         """Return the response for an error.
 
         :param target: method and path of the request, for the log if the error is a defect.
@@ -81,7 +81,7 @@ class ErrorResource(Resource):
         return self._responses.reply(request, self._error)
 
 
-def _answer_for(error: ApiError | errors.ConsensusError, node: ConsensusNode | None) -> HttpAnswer:
+def _answer_for(error: ApiError | errors.ConsensusError, node: ConsensusNode | None) -> HttpResponse:
     if isinstance(error, ApiError):
         return _answer(error.status, error.code, error.message, error.attributes, error.headers)
     if isinstance(error, errors.NotLeader):
@@ -93,7 +93,7 @@ def _answer_for(error: ApiError | errors.ConsensusError, node: ConsensusNode | N
     return _answer(error.http_status, error.code, str(error), error.attributes(), headers)
 
 
-def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> HttpAnswer:
+def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> HttpResponse:
     # The address comes from the configuration, never from another node's message (A-30).
     leader = None if node is None else node.leader_member()
     if leader is None:
@@ -109,7 +109,7 @@ def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> HttpAnsw
 
 def _answer(
     status: int, code: str, message: str, attributes: Mapping[str, Any], headers: Headers | None = None
-) -> HttpAnswer:
+) -> HttpResponse:
     value = {"code": code, "message": message, "attributes": dict(attributes)}
     lines = header_lines({b"content-type": b"application/json", **(headers or {})})
-    return HttpAnswer(status, lines, to_json(value))
+    return HttpResponse(status, lines, to_json(value))

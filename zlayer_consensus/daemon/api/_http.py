@@ -15,7 +15,7 @@ from twisted.web.http import parse_qs
 from twisted.web.iweb import IRequest
 from twisted.web.server import NOT_DONE_YET
 
-from ...network import HttpAnswer
+from ...web import HttpResponse
 
 __all__ = [
     "MAX_JSON_BYTES",
@@ -96,7 +96,7 @@ def _plain(value: Any) -> Any:
     return str(value)
 
 
-def answer(request: Any, waiting: Deferred[HttpAnswer], show_error: Callable[[BaseException | None], bytes]) -> int:
+def answer(request: Any, waiting: Deferred[HttpResponse], show_error: Callable[[BaseException | None], bytes]) -> int:
     """Answer a request when ``waiting`` fires; return the result for ``render``.
 
     If the client disconnects, ``waiting`` is cancelled. That ends the wait only, and does not undo the operation
@@ -108,7 +108,7 @@ def answer(request: Any, waiting: Deferred[HttpAnswer], show_error: Callable[[Ba
         hung_up.append(reason)
         waiting.cancel()
 
-    def finish(result: HttpAnswer | Failure) -> None:
+    def finish(result: HttpResponse | Failure) -> None:
         if not hung_up:
             request.write(show_error(result.value) if isinstance(result, Failure) else result.set_up(request))
             request.finish()

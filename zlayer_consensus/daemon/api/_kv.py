@@ -25,8 +25,8 @@ from ...kv import (
     prefix_end,
 )
 from ...kv import RangeResult as _RangeResult
-from ...network import Head, HttpAnswer, header_lines
 from ...node import Applied, ConsensusNode
+from ...web import Head, HttpResponse, header_lines
 from .._clients import ANYBODY, Client, Right
 from ._access import Visitor, client_of, need
 from ._http import (
@@ -111,7 +111,7 @@ class KeyValueApi:
         self._clock = clock
         self._read_timeout = read_timeout
 
-    def serve_key(self, head: Head, visitor: Visitor, value: bytes) -> Deferred[HttpAnswer]:
+    def serve_key(self, head: Head, visitor: Visitor, value: bytes) -> Deferred[HttpResponse]:
         """Serve ``/v1/kv/{key}``. A key may have slashes.
 
         :param value: the body.
@@ -162,7 +162,7 @@ class KeyValueApi:
         waiting = checking.addCallback(propose)
         return waiting
 
-    def _get(self, head: Head, key: bytes) -> Deferred[HttpAnswer]:
+    def _get(self, head: Head, key: bytes) -> Deferred[HttpResponse]:
         if not key:
             raise DomainError("empty_key", "a key has at least one byte")
         options = Options(head.target, _READ_OPTIONS) if b"?" in head.target else None
@@ -262,25 +262,25 @@ def _check_rights(request: IRequest, txn: Txn) -> None:
         need(request, right, operation.key, operation.key + b"\0")
 
 
-def _show_put(applied: Applied) -> HttpAnswer:
+def _show_put(applied: Applied) -> HttpResponse:
     _, revision, created, version = applied.result  # see decode_result, which would take longer
     headers = _PUT_HEADERS % (revision, created, revision, version, applied.index)
     body = b'{"revision":%d,"create_revision":%d,"version":%d}\n' % (revision, created, version)
-    return HttpAnswer(200, headers, body)
+    return HttpResponse(200, headers, body)
 
 
-def _show_delete(applied: Applied) -> HttpAnswer:
+def _show_delete(applied: Applied) -> HttpResponse:
     result: Any = decode_result(applied.result)
     headers = _NO_KEY_HEADERS % (result.revision, applied.index)
-    return HttpAnswer(200, headers, to_json({"deleted": bool(result.deleted), "revision": result.revision}))
+    return HttpResponse(200, headers, to_json({"deleted": bool(result.deleted), "revision": result.revision}))
 
 
-def _show_key(found: tuple[KeyValue | None, int, int]) -> HttpAnswer:
+def _show_key(found: tuple[KeyValue | None, int, int]) -> HttpResponse:
     kv, revision, index = found
     if kv is None:
-        return HttpAnswer(404, _NO_KEY_HEADERS % (revision, index), _NO_KEY)
+        return HttpResponse(404, _NO_KEY_HEADERS % (revision, index), _NO_KEY)
     headers = _KEY_HEADERS % (revision, kv.create_revision, kv.mod_revision, kv.version, index)
-    return HttpAnswer(200, headers, kv.value)
+    return HttpResponse(200, headers, kv.value)
 
 
 def _bounds(options: Options) -> tuple[bytes, bytes | None]:

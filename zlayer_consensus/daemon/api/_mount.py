@@ -10,7 +10,7 @@ from twisted.python.failure import Failure
 from twisted.web.resource import IResource, Resource
 
 from ...errors import NodeStopped
-from ...network import Head
+from ...web import Head
 from ._access import IMountedHead
 from ._errors import ErrorResource, ErrorResponses
 from ._http import reply

@@ -11,8 +11,9 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import IResource, Resource
 
 from ...kv import KeyValueMachineBase
-from ...network import Head, HttpAnswer, LimitedSite
+from ...network import LimitedSite
 from ...node import ConsensusNode
+from ...web import Head, HttpResponse
 from .._clients import Clients
 from ._access import Gate, Visitor, head_of
 from ._admin import AdminApi
@@ -114,7 +115,7 @@ class ClientResource(Resource):
         lean = (b"GET /v1/kv/", b"PUT /v1/kv/", b"DELETE /v1/kv/") if self._store is not None else ()
         site.serve(self, self.check, self._show_error, self._serve_key, lean)
 
-    def check(self, head: Head) -> HttpAnswer | None:
+    def check(self, head: Head) -> HttpResponse | None:
         """Decide whether a request's body is worth reading; see :meth:`LimitedSite.serve`."""
         try:
             self._gate.admit_body(head)
@@ -122,10 +123,10 @@ class ClientResource(Resource):
             return self._show_error(head, error)
         return None
 
-    def _show_error(self, head: Head, error: BaseException | None) -> HttpAnswer:
+    def _show_error(self, head: Head, error: BaseException | None) -> HttpResponse:
         return self._errors.answer(error, head.method + b" " + head.path)
 
-    def _serve_key(self, head: Head, value: bytes) -> Deferred[HttpAnswer]:
+    def _serve_key(self, head: Head, value: bytes) -> Deferred[HttpResponse]:
         """Serve a key without twisted.web."""
         assert self._store is not None
         return self._store.serve_key(head, self._gate.admit(head), value)

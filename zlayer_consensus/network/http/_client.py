@@ -18,7 +18,8 @@ from twisted.web.iweb import IAgent, IResponse
 from zope.interface import implementer
 
 from ..._clock import monotonic
-from ..._outgoing import (
+from ...errors import ConsensusError, PeerUnreachable
+from ...web import (
     NO_COOKIES,
     BytesProducer,
     Endpoints,
@@ -28,7 +29,6 @@ from ..._outgoing import (
     ready_url,
     reason_of,
 )
-from ...errors import ConsensusError, PeerUnreachable
 from .._codec import PROTOCOL_VERSION, UNDERSTOOD, decode_answer, encode_request
 from .._errors import MAX_ERROR_BYTES
 from .._schema import ENDPOINTS, Endpoint

@@ -1,17 +1,8 @@
-"""What a request says before its body, above all the headers in which nodes name each other.
-
-Nothing here depends on the library that parses HTTP.
-"""
+"""The headers in which nodes name each other, and the version of their protocol."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
-from typing import Any, NamedTuple
-
-from twisted.web.http_headers import Headers
-from twisted.web.iweb import IRequest
 
 from ...raft import NO_LIFE
 from ..interfaces import Envelope
@@ -23,10 +14,7 @@ __all__ = [
     "PROTOCOL_HEADER",
     "STREAM",
     "TO_HEADER",
-    "Head",
-    "HttpAnswer",
     "format_versions",
-    "header_lines",
     "identity_headers",
     "parse_identities",
     "parse_versions",
@@ -44,85 +32,6 @@ _NONE = "-"
 _CLUSTER = re.compile(rb"[0-9a-f]{32}|-")
 _NODE = re.compile(rb"(0|[1-9][0-9]{0,18}):([0-9a-f]{32}|-)")
 _VERSIONS = re.compile(rb"([1-9][0-9]{0,3})-([1-9][0-9]{0,3})")
-
-
-class HttpAnswer(NamedTuple):
-    """An answer that is complete. Any server of HTTP can send it."""
-
-    status: int
-    headers: bytes
-    """Complete lines; see :func:`header_lines`. The length of the body is not among them."""
-    body: bytes
-
-    def set_up(self, request: IRequest) -> bytes:
-        """Set status and headers of the answer to a twisted.web request, and return its body."""
-        request.setResponseCode(self.status)
-        # Without a length the answer is sent in chunks, which is slower on both sides.
-        request.setHeader(b"Content-Length", b"%d" % len(self.body))
-        for line in self.headers.splitlines():
-            name, _, value = line.partition(b": ")
-            request.setHeader(name, value)
-        return b"" if request.method == b"HEAD" else self.body
-
-
-def header_lines(headers: Mapping[bytes, bytes]) -> bytes:
-    """Return headers as they are sent, each with the end of its line, and its name in twisted.web's capitals.
-
-    :raises ValueError: if the value of a header has more than one line.
-    """
-    lines = _lines_of(tuple(headers)) % tuple(headers.values())
-    if not lines.count(b"\r") == lines.count(b"\n") == len(headers):
-        raise ValueError("the value of a header has more than one line")
-    return lines
-
-
-@lru_cache(256)
-def _lines_of(names: tuple[bytes, ...]) -> bytes:
-    """Return the lines of these headers, to be formatted with the values."""
-    return b"".join(b"%b: %%b\r\n" % name for name, _ in Headers({each: [b""] for each in names}).getAllRawHeaders())
-
-
-class Head(NamedTuple):
-    """A request line and headers. From these alone it can be decided whether the body is worth reading.
-
-    :param target: the raw path with its query.
-    :param path: the raw path.
-    :param header: returns the last value of a header by its name in lower case, or None if it is missing.
-    :param values: returns all values of a header by its name, or an empty sequence.
-    :param transport: the connection's transport, which knows the caller's certificate.
-    :param address: the caller's address, for the log.
-    """
-
-    method: bytes
-    target: bytes
-    path: bytes
-    header: Callable[[bytes], bytes | None]
-    values: Callable[[bytes], Sequence[bytes]]
-    transport: Any
-    address: Any
-
-    @classmethod
-    def of(cls, request: IRequest, method: bytes = b"", target: bytes = b"") -> Head:
-        """Return the head of a twisted.web request, which has no method and target yet while it arrives."""
-        headers: Any = request.requestHeaders
-
-        def values(name: bytes) -> Sequence[bytes]:
-            found: Sequence[bytes] = headers.getRawHeaders(name, ())
-            return found
-
-        def header(name: bytes) -> bytes | None:
-            found = values(name)
-            return found[-1] if found else None
-
-        transport = getattr(request, "transport", None)
-        target = target or request.uri
-        path = target.partition(b"?")[0]
-        return cls(method or request.method, target, path, header, values, transport, request.getClientAddress())
-
-    @property
-    def caller(self) -> str:
-        """The caller's host."""
-        return getattr(self.address, "host", "unknown")
 
 
 def identity_headers(envelope: Envelope) -> tuple[tuple[bytes, bytes], ...]:

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from twisted.web.http import RESPONSES, datetimeToString
 from twisted.web.server import version
 
-from ._headers import HttpAnswer
+from ...web import HttpResponse
 
 __all__ = ["HOST", "ParsedRequest", "parse_request", "render_answer"]
 
@@ -109,7 +109,7 @@ def _parse_headers(block: bytes) -> tuple[HeaderValues, int] | None:
     return (headers, int(length)) if ordinary else None
 
 
-def render_answer(answer: HttpAnswer) -> bytes:
+def render_answer(answer: HttpResponse) -> bytes:
     """Return an answer with the headers that twisted.web would send."""
     status, headers, body = answer
     return b"%bContent-Length: %d\r\n%b\r\n%b" % (_beginning(status, int(time())), len(body), headers, body)

@@ -13,8 +13,9 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import IResource
 from zope.interface import implementer
 
+from ...web import Head, HttpResponse
 from .._schema import ENDPOINTS
-from ._headers import STREAM, Head, HttpAnswer
+from ._headers import STREAM
 from ._server import Refused, RpcServer
 
 __all__ = ["RpcResource"]
@@ -55,7 +56,7 @@ class RpcResource:
             return self._server.refuse(head, error).set_up(request)
         return self._klein.render(request)  # type: ignore[return-value]  # Klein's word for NOT_DONE_YET is wider
 
-    def check(self, head: Head) -> HttpAnswer | None:
+    def check(self, head: Head) -> HttpResponse | None:
         """Decide whether a request's body is worth reading; see :meth:`LimitedSite.serve`."""
         return self._server.refusal(head)
 

@@ -23,6 +23,7 @@ from ...admission import RefusalLog, Turns
 from ...errors import ConsensusError, PeerRefused, SenderUnconfirmed
 from ...raft import VoteRequest
 from ...tls import certified_name
+from ...web import Head, HttpResponse, header_lines
 from .._codec import UNDERSTOOD, Frame, decode_request, encode_reply
 from .._errors import encode_error, error_body
 from .._schema import ENDPOINTS
@@ -36,10 +37,7 @@ from ._headers import (
     PROTOCOL_HEADER,
     STREAM,
     TO_HEADER,
-    Head,
-    HttpAnswer,
     format_versions,
-    header_lines,
     identity_headers,
     parse_identities,
 )
@@ -93,7 +91,7 @@ class RpcServer:
         self._frames = request_frame_limits(limits)
         self._refusals = RefusalLog(_log, clock.seconds)
 
-    def refusal(self, head: Head) -> HttpAnswer | None:
+    def refusal(self, head: Head) -> HttpResponse | None:
         """Return the answer to a request whose body is not worth reading, or None; see :meth:`LimitedSite.serve`."""
         name = head.path.rpartition(b"/")[2].decode("ascii", "replace")
         try:
@@ -165,7 +163,7 @@ class RpcServer:
         Klein cancels the Deferred when the client has gone. That drops the answer, but does not cancel the node's work,
         which may be shared with other requests or half written to disk.
         """
-        waiter: Deferred[HttpAnswer] = Deferred()
+        waiter: Deferred[HttpResponse] = Deferred()
         head = Head.of(request)
         body = None
         try:
@@ -177,7 +175,7 @@ class RpcServer:
             return succeed(self.refuse(head, error, body).set_up(request))
         self._traffic.received[caller.sender_id] += len(body)
 
-        def send(answer: HttpAnswer) -> bytes:
+        def send(answer: HttpResponse) -> bytes:
             self._traffic.sent[caller.sender_id] += len(answer.body)
             return answer.set_up(request)
 
@@ -187,7 +185,7 @@ class RpcServer:
         _ = replied.addCallback(waiter.callback)
         return waiter.addCallback(send)
 
-    def refuse(self, head: Head, error: Refused | ConsensusError, body: bytes | None = None) -> HttpAnswer:
+    def refuse(self, head: Head, error: Refused | ConsensusError, body: bytes | None = None) -> HttpResponse:
         """Return the answer to a request that is refused, and log it.
 
         :param body: the request's, if it was read.
@@ -204,7 +202,7 @@ class RpcServer:
             self._tell(head, status, str(error), body)
         return _reply(status, answer, headers)
 
-    def _failed(self, failure: Failure, head: Head, name: str, body: bytes | None) -> HttpAnswer:
+    def _failed(self, failure: Failure, head: Head, name: str, body: bytes | None) -> HttpResponse:
         error = failure.value
         if isinstance(error, ConsensusError):
             answer = self.refuse(head, error, body)
@@ -243,16 +241,16 @@ class RpcServer:
         )
 
 
-def _encode(reply: RpcReply, name: str, frame: Frame) -> HttpAnswer:
+def _encode(reply: RpcReply, name: str, frame: Frame) -> HttpResponse:
     answered, body = encode_reply(frame.envelope, reply, frame.rpc, frame.version)
     if answered != name:
         raise TypeError(f"the service answered {name} with {type(reply).__name__}")
     return _reply(200, body)
 
 
-def _reply(status: int, body: bytes, headers: Mapping[bytes, bytes] | None = None) -> HttpAnswer:
+def _reply(status: int, body: bytes, headers: Mapping[bytes, bytes] | None = None) -> HttpResponse:
     retry = {b"Retry-After": _RETRY_AFTER[status]} if status in _RETRY_AFTER else {}
-    return HttpAnswer(status, header_lines({b"Content-Type": CBOR, **retry, **(headers or {})}), body)
+    return HttpResponse(status, header_lines({b"Content-Type": CBOR, **retry, **(headers or {})}), body)
 
 
 def _check_body(head: Head) -> None:

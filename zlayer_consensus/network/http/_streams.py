@@ -14,7 +14,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from ..._outgoing import reason_of
+from ...web import reason_of
 from .._messages import IdentifyRequest
 from .._schema import ENDPOINT_OF
 from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest

@@ -14,10 +14,11 @@ from twisted.python.failure import Failure
 from twisted.web.client import URI
 from twisted.web.iweb import IRequest
 
+from ...web import Head
 from ..interfaces import Envelope
 from ..stream._client import ClientStream
 from ..stream._server import ServerStream
-from ._headers import PROTOCOL_HEADER, Head, identity_headers
+from ._headers import PROTOCOL_HEADER, identity_headers
 
 __all__ = ["ClientUpgrade", "asks_for_stream", "hand_over"]
 

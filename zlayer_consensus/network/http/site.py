@@ -32,14 +32,14 @@ from zope.interface import implementer
 
 from ..._histogram import Histogram
 from ...admission import Admission, Kind, RefusalLog, Turns
+from ...web import Head, HttpResponse, header_lines
 from .._sending import send_now
-from ._headers import Head, HttpAnswer, header_lines
 from ._lean import HOST, KnownHeaders, parse_request, render_answer
 
 __all__ = ["LeanRoute", "LimitedSite", "SiteLimits", "limited_site"]
 
-LeanRoute = Callable[[Head, bytes], Deferred[HttpAnswer]]
-ShowError = Callable[[Head, BaseException | None], HttpAnswer]
+LeanRoute = Callable[[Head, bytes], Deferred[HttpResponse]]
+ShowError = Callable[[Head, BaseException | None], HttpResponse]
 
 _TLS_HELLO = b"\x16\x03"
 """How a client begins that speaks TLS. No HTTP request does."""
@@ -206,7 +206,7 @@ class _Channel(HTTPChannel):
     """When the last lean request was answered."""
     _asked: Head | None = None
     """The head of the lean request that is being answered."""
-    _answering: Deferred[HttpAnswer] | None = None
+    _answering: Deferred[HttpResponse] | None = None
     _lean_begun = False
     """Whether the buffer has the head of a lean request, whose small body should be in the next packet."""
     _place: Kind | None = None
@@ -479,7 +479,7 @@ class _Channel(HTTPChannel):
         else:
             super().allHeadersReceived()
 
-    def _refusal_by_head(self) -> HttpAnswer | None:
+    def _refusal_by_head(self) -> HttpResponse | None:
         """Ask whether the body is worth reading. If it is here already, the resource is asked just as soon."""
         request = self.requests[-1]
         here = self.length is not None and self.length <= len(self._buffer)
@@ -628,9 +628,9 @@ class _Channel(HTTPChannel):
         self.site.told(self, status, message)
         content_type, body = self.limits.refusal(status, message, limits)
         headers = {b"Content-Type": content_type} | ({b"Retry-After": b"1"} if status == 503 else {})
-        self._answer_and_close(HttpAnswer(status, header_lines(headers), body))
+        self._answer_and_close(HttpResponse(status, header_lines(headers), body))
 
-    def _answer_and_close(self, refusal: HttpAnswer) -> None:
+    def _answer_and_close(self, refusal: HttpResponse) -> None:
         self.refused = True
         self._buffer = b""
         if self._in_body and self.requests[-1].content is not None:
@@ -748,7 +748,7 @@ class LimitedSite(Site):
         self._networks: Counter[str] = Counter()
         """The number of connections from each network."""
         self.admission = Admission(turns or Turns(reactor), limits.places(), limits.memory)
-        self.check: Callable[[Head], HttpAnswer | None] = lambda _head: None
+        self.check: Callable[[Head], HttpResponse | None] = lambda _head: None
         self.show_error: ShowError | None = None
         self.lean: tuple[bytes, ...] = ()
         """How the requests begin that :attr:`serve_lean` serves."""
@@ -769,7 +769,7 @@ class LimitedSite(Site):
     def serve(
         self,
         resource: IResource,
-        check: Callable[[Head], HttpAnswer | None],
+        check: Callable[[Head], HttpResponse | None],
         show_error: ShowError | None = None,
         serve_lean: LeanRoute | None = None,
         lean: tuple[bytes, ...] = (),

@@ -13,8 +13,8 @@ from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from ..._outgoing import reason_of
 from ...errors import ConsensusError, InvalidMessage, NodeStopped, PeerUnreachable
+from ...web import reason_of
 from .._codec import decode_answer, encode_request
 from .._schema import ENDPOINTS
 from .._sending import send_now

@@ -18,8 +18,8 @@ from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
-from zlayer_consensus._outgoing._names import NamedEndpoint, Names
 from zlayer_consensus.demo._local_cluster import child_environment
+from zlayer_consensus.web._resolver import NamedEndpoint, Names
 
 
 def entry(address: str, family: int = socket.AF_INET) -> tuple[Any, ...]:

@@ -26,7 +26,7 @@ from twisted.web.iweb import IAgentEndpointFactory, IClientRequest, IResponse
 from zope.interface import implementer
 
 from ..tls import is_tls_error, secured
-from ._names import NamedEndpoint, Names
+from ._resolver import NamedEndpoint, Names
 
 if TYPE_CHECKING:
     from ..tls import ClientTls, PeerTls
