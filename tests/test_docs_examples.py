@@ -17,12 +17,11 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientTestCase
 from zlayer_consensus.errors import ConversionError, DomainError
-from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, MemStateMachine
-from zlayer_consensus.testing import restore_snapshot
+from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
+from zlayer_consensus.testing import Cluster, restore_snapshot
 from zlayer_consensus.testing.simulation import Application, simulate
 
 from . import DOCS
-from .kits.node_cluster import NodeCluster
 
 EXAMPLES = DOCS / "examples"
 
@@ -74,23 +73,12 @@ class LeasesTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.leases = runpy.run_path(str(EXAMPLES / "leases.py"))["leases"]
 
-    def test_a_lock_ends_by_the_time_that_passed_in_the_cluster(self) -> None:
-        cluster = NodeCluster(self)
-        cluster.make_machine = lambda: MemStateMachine(self.leases.make_machine())
-        node = cluster.begin(1, 2, 3)
-
-        def take(owner: str) -> Any:
-            return cluster.result(node.propose(["door", owner, 1000]))
-
-        first = take("anna")
-        for _ in range(2):
-            cluster.run(0.9)
-            self.assertEqual(take("bert"), first)
-            self.assertEqual(take("anna"), first, "it is renewed")
-        cluster.run(1.2)
-        self.assertEqual(cluster.states(), [{}] * 3)
-        owner, token = take("bert")
-        self.assertEqual((owner, token > first[1]), ("bert", True))
+    def test_the_token_changes_only_with_the_owner(self) -> None:
+        with Cluster(self.leases) as cluster:
+            first = cluster.propose(["door", "anna", 1000])
+            self.assertEqual(cluster.propose(["door", "anna", 1000]), first)
+            cluster.advance(1.2)
+            self.assertGreater(cluster.propose(["door", "bert", 1000])[1], first[1])
 
     def test_it_passes_the_simulator(self) -> None:
         application = Application(
@@ -104,19 +92,13 @@ class LeasesTests(SynchronousTestCase):
 class RemindersTests(SynchronousTestCase):
     def test_a_reminder_outlives_its_leader(self) -> None:
         reminders = runpy.run_path(str(EXAMPLES / "reminders.py"))["reminders"]
-        cluster = NodeCluster(self)
-        cluster.make_machine = lambda: MemStateMachine(reminders.make_machine())
-        lead = cluster.begin(1, 2, 3)
-        for node in cluster.nodes.values():
-            node.while_leader(reminders.while_leader)
-            reminders.main(node)
-        with contextlib.redirect_stdout(io.StringIO()) as printed:
-            number, _ = cluster.result(lead.propose_with_index(["remind", "tea", 5000]))
-            cluster.crash(lead.node_id)
-            cluster.run(20.0)
-        sent = f"sending reminder {number} in term {cluster.leader().metrics().term}: tea"
+        with Cluster(reminders) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
+            number, _ = cluster.wait(cluster.node().propose_with_index(["remind", "tea", 5000]))
+            cluster.crash(cluster.leader())
+            cluster.advance(20.0)
+            sent = f"sending reminder {number} in term {cluster.node().metrics().term}: tea"
+            self.assertEqual(cluster.read(dict), {"waiting": [], "outbox": {}})
         self.assertEqual(sorted(printed.getvalue().splitlines()), ["due: tea", "due: tea", sent])
-        self.assertEqual(cluster.states(), [{"waiting": [], "outbox": {}}] * 2)
 
 
 class JobsTests(SynchronousTestCase):
@@ -168,3 +150,4 @@ class RefusalsTests(SynchronousTestCase):
 
 with patch.object(sys, "path", [str(EXAMPLES), *sys.path]):
     TransportTests: Any = runpy.run_path(str(EXAMPLES / "test_transport.py"))["TcpNetworkTests"]
+    LeaseTests: Any = runpy.run_path(str(EXAMPLES / "test_leases.py"))["LeaseTests"]

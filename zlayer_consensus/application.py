@@ -147,3 +147,20 @@ class Application(Generic[Request, Response, State]):
         :raises TypeError: if the application's class does not provide ``IStateMachine``.
         """
         return as_state_machine(self._make())
+
+    def make_node(self, **arguments: Any) -> ConsensusNode[Request, Response, State]:
+        """Return a node with this application's types, version and work for the leader. It is not started.
+
+        Running ``main`` and serving ``resource`` is up to the caller.
+
+        :param arguments: all other arguments of :class:`~zlayer_consensus.node.ConsensusNode`. The ``state_machine``
+            must be a store for a machine from :meth:`make_machine`.
+        """
+        from .node import ConsensusNode  # a program that only inspects an application does not load a node
+
+        node: ConsensusNode[Request, Response, State] = ConsensusNode(
+            types=self.types, version=self.version, command_version=self.command_version, **arguments
+        )
+        if self.while_leader is not None:
+            node.while_leader(self.while_leader)
+        return node

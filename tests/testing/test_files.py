@@ -11,8 +11,8 @@ from zlayer_consensus.kv.disk._compaction import Compactor
 from zlayer_consensus.kv.disk._files import _Open
 from zlayer_consensus.kv.disk._log import NamedFiles, ValueLog
 from zlayer_consensus.storage import IStateMachineFiles, StateFile
-from zlayer_consensus.testing import SimulatedFileSystem
-from zlayer_consensus.testing.simulation import Application, Disk, run_seed, values_on_disk
+from zlayer_consensus.testing import Disk, SimulatedFileSystem
+from zlayer_consensus.testing.simulation import Application, run_seed, values_on_disk
 from zlayer_consensus.testing.simulation._chain import chained
 from zlayer_consensus.testing.simulation._checker import Checker
 from zlayer_consensus.testing.simulation._ledger import Ledger

@@ -67,7 +67,7 @@ def build_node(
     machine, check = stores[1].machine, None
     if isinstance(machine, KeyValueMachineBase):
         check = partial(machine.check_quota, limit=config.storage.quota_bytes)
-    node: ConsensusNode = ConsensusNode(
+    return application.make_node(
         node_id=config.node_id,
         address=config.peer_address,
         client_address=config.client_address,
@@ -78,15 +78,9 @@ def build_node(
         network=network,
         clock=reactor,
         turns=turns,
-        types=application.types,
-        version=application.version,
-        command_version=application.command_version,
         check_command=check,
         wall_clock=time.time,
     )
-    if application.while_leader is not None:
-        node.while_leader(application.while_leader)
-    return node
 
 
 def initial_members(config: NodeConfig) -> list[InitialMember]:

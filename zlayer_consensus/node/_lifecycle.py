@@ -208,8 +208,12 @@ class Lifecycle:
         if self.state == "starting":
             raise error
         self.cause = error
-        self.state = "stopping"
         self._tell_why(error)
+        self.abort()
+
+    def abort(self) -> None:
+        """Stop a running node like :meth:`fail`, but log nothing."""
+        self.state = "stopping"
         self._halt()
         self._clock.callLater(0, self._end)
 

@@ -1,6 +1,8 @@
-"""The public test kit: contract suites for stores, state machines and transports, a disk and a network in memory."""
+"""The public test kit: a cluster, a disk and a network in memory, and contract suites for the replaceable parts."""
 
+from ._cluster import Cluster
 from ._contracts import LogStoreContract
+from ._disk import Disk
 from ._machine_contracts import StateMachineContract, restore_snapshot
 from ._machine_files_contracts import StateMachineFilesContract
 from ._memory_network import Link, MemoryNetwork
@@ -9,6 +11,8 @@ from ._simfs import SimulatedFileSystem
 from ._snapshot_contracts import StateMachineStoreContract
 
 __all__ = [
+    "Cluster",
+    "Disk",
     "Link",
     "LogStoreContract",
     "MemoryNetwork",

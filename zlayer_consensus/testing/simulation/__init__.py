@@ -15,12 +15,10 @@ from ._plan_file import PlanFileError, dump_plan, load_plan
 from ._report import Report
 from ._run import Outcome, run_plan, run_seed
 from ._simulate import SimulationFailed, simulate
-from ._with_files import Disk
 
 __all__ = [
     "Action",
     "Application",
-    "Disk",
     "Fault",
     "Knobs",
     "Outcome",

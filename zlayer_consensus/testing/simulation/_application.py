@@ -12,9 +12,9 @@ from twisted.internet.defer import Deferred
 from ...node import ConsensusNode
 from ...storage import IFileSystem, IStateMachine, IStateMachineFiles
 from ...types import RaftTypes, declare_raft_types
+from .._disk import Disk, inline_disk
 from . import _store
 from ._actions import Action, Propose, Query
-from ._with_files import Disk
 
 __all__ = ["Application", "values_on_disk"]
 
@@ -35,7 +35,7 @@ class Application:
     :param machine: makes the state machine of a new process, in its initial state. None: the key-value store, with
         clients of its own; no other argument is needed then.
     :param files_machine: replaces ``machine`` for a state machine with files of its own: ``files_machine(disk)`` is
-        given a :class:`~zlayer_consensus.testing.simulation.Disk`, and must use it for all access to the files.
+        given a :class:`~zlayer_consensus.testing.Disk`, and must use it for all access to the files.
         Without ``commands``, the machine has to understand the commands of the simulator's key-value store.
     :param next_release: makes the state machine of the next release, and is called like ``machine`` or
         ``files_machine``. In some runs, the nodes are upgraded to it and back, and clients may propose the commands of
@@ -113,7 +113,7 @@ class Application:
         :param file_system: where it has its files, if it has any.
         :param directory: the directory of these files.
         """
-        machine: Any = self.make(lambda: Disk.at_once(file_system, directory), upgraded=True)
+        machine: Any = self.make(lambda: inline_disk(file_system, directory), upgraded=True)
         if IStateMachineFiles.providedBy(machine):
             opened: Deferred[None] = machine.open()
             assert opened.called, "a machine with files must work at once, if its executor does"

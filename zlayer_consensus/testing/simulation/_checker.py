@@ -26,8 +26,8 @@ from ...raft import (
     VoteReply,
     VoteRequest,
 )
+from .._inside import Inside
 from ._evidence import Evidence, quorum
-from ._inside import Inside
 from ._mirror import Copy, Mark, Mirror, mark, positions
 
 __all__ = ["Checker", "Violation"]

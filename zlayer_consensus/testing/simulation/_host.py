@@ -14,6 +14,8 @@ from twisted.python.failure import Failure
 from ...kv._machine import KeyValueMachineBase
 from ...node import ConsensusNode, InitialMember, PieceSizes
 from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor, IStateTimers
+from .._disk import Disk
+from .._inside import Inside
 from .._memory_network import MemoryNetwork
 from .._simfs import Interrupted, Keep, SimulatedFileSystem
 from ._application import Application
@@ -21,12 +23,10 @@ from ._chain import ChainTypes, chained
 from ._checker import Checker
 from ._context import Context
 from ._executor import SimulatedExecutor
-from ._inside import Inside
 from ._ledger import Ledger
 from ._quorums import Quorums
 from ._time import ProcessClock
 from ._watch import WatchedLogStore
-from ._with_files import Disk
 
 __all__ = ["LATENESS", "LOG", "OPERATIONS", "STATE", "Fuse", "Host", "Process", "node_at"]
 

@@ -26,9 +26,9 @@ from ...kv import (
 )
 from ...kv.disk import FileKeyValueMachine
 from ...storage import ApplyContext
+from .._disk import Disk
 from ..linearizability import VersionedRegister
 from ._actions import Action, Propose, Query, Record
-from ._with_files import Disk
 
 __all__ = [
     "TYPES",

@@ -12,8 +12,8 @@ from twisted.python.failure import Failure
 
 from ...network import SnapshotChunk
 from ...raft import AppendReply, AppendRequest, Entry, LogId, VoteReply
+from .._inside import Inside
 from .._simfs import SimulatedFileSystem
-from ._inside import Inside
 from ._time import Timeline
 
 __all__ = ["Line", "Recorder"]

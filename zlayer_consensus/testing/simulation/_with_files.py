@@ -1,53 +1,17 @@
-"""What wrappers of state machines have in common, and the disk that a machine with files is given."""
+"""What wrappers of state machines have in common."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from random import Random
 from typing import Any
 
-import attrs
 from twisted.internet.defer import Deferred
-from twisted.internet.task import Clock
 from zope.interface import alsoProvides
 
 from ...errors import ConsensusError
-from ...storage import ApplyContext, IExecutor, IFileSystem, InlineExecutor, IStateTimers, StateFile
+from ...storage import ApplyContext, IStateTimers, StateFile
 
-__all__ = ["Disk", "ForwardsFiles", "forward_timers"]
-
-
-@attrs.frozen(kw_only=True)
-class Disk:
-    """The disk for the files of a state machine.
-
-    :param file_system: the file system.
-    :param directory: the directory for the files of the machine. Its parent exists, and also holds the snapshots.
-    :param executor: runs the writes.
-    :param read_executor: runs the reads, for which clients are waiting.
-    :param clock: an ``IReactorTime``.
-    :param random: for settings that may differ between replicas. The effect of a command must not depend on it.
-    """
-
-    file_system: IFileSystem
-    directory: str
-    executor: IExecutor
-    read_executor: IExecutor
-    clock: Any
-    random: Random
-
-    @classmethod
-    def at_once(cls, file_system: IFileSystem, directory: str) -> Disk:
-        """Return a disk whose operations complete at once, for a machine outside the cluster. Its clock never moves."""
-        inline = InlineExecutor()
-        return cls(
-            file_system=file_system,
-            directory=directory,
-            executor=inline,
-            read_executor=inline,
-            clock=Clock(),
-            random=Random(0),
-        )
+__all__ = ["ForwardsFiles", "forward_timers"]
 
 
 def forward_timers(wrapper: Any, inner: Any, on_timer: Callable[[ApplyContext], object]) -> None:

@@ -1,16 +1,16 @@
-"""The private state of a node that the simulator reads. No other module of the simulator looks into a node."""
+"""The private state of a node that the simulator and ``Cluster`` use. No other module of theirs looks into a node."""
 
 from __future__ import annotations
 
-from ...node import ConsensusNode
-from ...raft import RaftCore
-from ...storage import Manifest
+from ..node import ConsensusNode
+from ..raft import RaftCore
+from ..storage import Manifest
 
 __all__ = ["Inside"]
 
 
 class Inside:
-    """A view of a running node. Only :meth:`age` and :meth:`check_timers` change it.
+    """A view of a running node. Only :meth:`age`, :meth:`check_timers` and :meth:`abort` change it.
 
     :param node: the node to look into.
     """
@@ -68,6 +68,11 @@ class Inside:
         """Let a leader ask its machine for the next timer, as it does after an entry."""
         if self._node._parts is not None and self._node._parts.timers is not None:
             self._node._parts.timers.update()
+
+    def abort(self) -> None:
+        """Stop the node at once, without a word to its peers or its log."""
+        if self.running:
+            self._node._life.abort()
 
     def newest_snapshot(self) -> Manifest | None:
         """Return the manifest of the newest snapshot, if there is one."""

@@ -1,0 +1,297 @@
+"""The cluster in which users test their applications."""
+
+from __future__ import annotations
+
+import runpy
+import warnings
+from functools import partial
+from typing import Any, assert_type
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock, deferLater
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus import Application, ApplyContext, ConsensusNode, Leadership, kv
+from zlayer_consensus.errors import ConsensusError, DomainError, OutcomeUnknown, TypesChanged, VersionTooOld
+from zlayer_consensus.kv.disk import FileKeyValueMachine
+from zlayer_consensus.testing import Cluster, Disk
+
+from .. import DOCS
+from ..kits.alarms import next_alarm, ring, set_alarm
+from ..test_typing import TYPES, Add, Basket, change
+
+
+def add(state: dict[str, int], step: int) -> int:
+    if step < 0:
+        raise DomainError("negative")
+    state["count"] += 100 // step
+    return state["count"]
+
+
+def count(state: dict[str, int]) -> int:
+    return state["count"]
+
+
+COUNTER = Application({"count": 0}, add)
+ALARMS: Application = Application({}, set_alarm, next_timer=next_alarm, on_timer=ring)
+
+
+class ClusterTestCase(SynchronousTestCase):
+    def cluster(self, application: Any = COUNTER, *arguments: Any, **named: Any) -> Cluster:
+        cluster: Cluster = Cluster(application, *arguments, **named)
+        self.addCleanup(cluster.close)
+        return cluster
+
+
+class ClientTests(ClusterTestCase):
+    def test_every_node_serves_commands_and_reads(self) -> None:
+        for size in (1, 3, 5):
+            cluster = self.cluster(COUNTER, size)
+            ids = range(1, size + 1)
+            self.assertEqual([cluster.propose(100, at=node_id) for node_id in ids], list(ids))
+            self.assertEqual({cluster.read(count, at=node_id) for node_id in ids}, {size})
+            self.assertRaises(DomainError, cluster.propose, -1)
+
+    def test_it_has_the_types_of_the_application(self) -> None:
+        """The ignored errors are checked by mypy."""
+        with Cluster(Application(Basket(), change, types=TYPES)) as cluster:
+            self.assertEqual(assert_type(cluster.propose(Add("tea")), int), 1)
+            self.assertEqual(assert_type(cluster.read(lambda basket: basket.items), list[str]), ["tea"])
+            with self.assertRaises(ConsensusError):
+                cluster.propose("nonsense")  # type: ignore[arg-type]
+
+    def test_it_waits_for_a_coroutine(self) -> None:
+        cluster = self.cluster()
+
+        async def twice(node: ConsensusNode) -> list[int]:
+            return [await node.propose(100), await node.propose(100)]
+
+        self.assertEqual(cluster.wait(twice(cluster.node(2))), [1, 2])
+
+    def test_waiting_in_vain_ends(self) -> None:
+        cluster = self.cluster()
+        self.assertRaises(TimeoutError, cluster.wait, Deferred(), 1)
+        self.assertRaises(TimeoutError, cluster.wait_until, lambda: False, 1)
+        cluster.crash(1)
+        cluster.partition([2])
+        error = self.assertRaises(TimeoutError, cluster.propose, 1)
+        self.assertEqual(str(error), "no node leads a majority after 60 s; the running nodes are [2] | [3]")
+
+    def test_the_seed_decides_the_run(self) -> None:
+        def run(seed: int) -> tuple[int, float]:
+            cluster = self.cluster(seed=seed)
+            return cluster.leader(), cluster.clock.seconds()
+
+        self.assertEqual(run(1), run(1))
+        self.assertNotEqual(run(1), run(2))
+
+    def test_bad_arguments_are_named(self) -> None:
+        cluster = self.cluster()
+        cluster.crash(2)
+        calls: list[tuple[Any, str]] = [
+            (partial(cluster.crash, 4), "4 is not the id of a node"),
+            (partial(cluster.restart, 0), "0 is not the id of a node"),
+            (partial(cluster.partition, [1, 2], [2]), "in two of the groups"),
+            (partial(cluster.propose, 1, at=2), "node 2 does not run"),
+            (partial(cluster.advance, -1), "seconds must be"),
+            (partial(self.cluster, COUNTER, 0), "size must be"),
+        ]
+        for call, text in calls:
+            self.assertIn(text, str(self.assertRaises(ValueError, call)))
+        wrong: Any
+        for wrong in (kv.KeyValueMachine, {}, lambda disk: None):
+            self.assertIn("zlayer_consensus.Application", str(self.assertRaises(TypeError, self.cluster, wrong)))
+
+
+class TimeTests(ClusterTestCase):
+    def test_a_timer_fires_when_its_time_has_passed(self) -> None:
+        cluster = self.cluster(ALARMS)
+        cluster.propose(["tea", 10_000])
+        cluster.advance(9.9)
+        self.assertEqual(cluster.read(list), ["tea"])
+        cluster.advance(0.2)
+        self.assertEqual(cluster.read(list), [])
+
+    def test_a_year_can_be_skipped_and_outlives_the_leader(self) -> None:
+        year = 365 * 86_400
+        cluster = self.cluster(ALARMS)
+        cluster.propose(["sooner", 1000 * year])
+        cluster.propose(["later", 2000 * year])
+        cluster.skip(year)
+        self.assertEqual(cluster.read(list), ["later"])
+        cluster.skip(year - 60)
+        cluster.crash(cluster.leader())
+        self.assertEqual(cluster.read(list), ["later"])
+        cluster.advance(70)
+        self.assertEqual(cluster.read(list), [])
+
+    def test_the_wall_clock_is_skipped_too(self) -> None:
+        def now(_state: list[int], _command: None, context: ApplyContext) -> int:
+            return context.time_ms
+
+        cluster = self.cluster(Application([], now))
+        before = cluster.propose(None)
+        cluster.skip(3600)
+        self.assertEqual((cluster.propose(None) - before) // 1000, 3601)
+
+
+class FaultTests(ClusterTestCase):
+    def test_the_leader_is_never_one_that_is_cut_off(self) -> None:
+        cluster = self.cluster()
+        old = cluster.leader()
+        cluster.partition([old])
+        self.assertTrue(cluster.node(old).is_leader)
+        lost = cluster.node(old).propose(1)
+        new = cluster.leader()
+        self.assertNotEqual(new, old)
+        self.assertEqual(cluster.propose(100, at=6 - old - new), 1)
+        self.assertEqual(cluster.read(count, at=old, linearizable=False), 0)
+        self.assertRaises(ConsensusError, cluster.wait, lost)
+        cluster.heal()
+        self.assertEqual((cluster.leader(), cluster.read(count, at=old)), (new, 1))
+
+    def test_a_partition_replaces_the_one_before(self) -> None:
+        cluster = self.cluster()
+        cluster.partition([1], [2], [3])
+        cluster.partition([3])
+        self.assertEqual(cluster.propose(100), 1)
+
+    def test_log_and_snapshots_survive_a_crash_of_all_nodes(self) -> None:
+        cluster = self.cluster()
+        cluster.propose(100)
+        cluster.wait(cluster.node().trigger("snapshot"))
+        cluster.wait(cluster.node().trigger("purge"))
+        cluster.propose(100)
+        for step in (cluster.crash, cluster.restart):
+            for node_id in (1, 2, 3):
+                step(node_id)
+        cluster.leader()
+        self.assertEqual([cluster.read(count, at=node_id) for node_id in (1, 2, 3)], [2, 2, 2])
+
+    def test_a_crash_ends_the_waiting_calls(self) -> None:
+        cluster = self.cluster()
+        leader = cluster.node()
+        cluster.partition([leader.node_id])
+        waiting = leader.propose(1)
+        cluster.advance(0.1)
+        cluster.crash(leader.node_id)
+        self.failureResultOf(waiting, OutcomeUnknown)
+
+    def test_a_machine_with_files_has_them_on_the_simulated_disk(self) -> None:
+        def store(disk: Disk) -> Application:
+            files: dict[str, Any] = {"executor": disk.executor, "read_executor": disk.read_executor}
+            files |= {"clock": disk.clock, "file_system": disk.file_system}
+            return Application(partial(FileKeyValueMachine, disk.directory, **files), types=kv.TYPES)
+
+        cluster = self.cluster(store, 1)
+        cluster.propose(kv.encode(kv.Put(b"key", b"value" * 1000)))
+        cluster.wait(cluster.node().trigger("snapshot"))
+        cluster.crash(1)
+        cluster.restart(1)
+        found = cluster.wait(cluster.read(lambda machine: machine.get(b"key")))
+        self.assertEqual(found.value, b"value" * 1000)
+
+    def test_a_removed_node_is_no_error(self) -> None:
+        cluster = self.cluster()
+        old = cluster.leader()
+        cluster.wait(cluster.node().remove_voter(old))
+        cluster.advance(10)
+        self.assertEqual(cluster.propose(100), 1)
+        self.assertRaises(ValueError, cluster.node, old)
+
+    def test_a_node_stays_down_if_its_application_does_not_fit(self) -> None:
+        old, new = (runpy.run_path(str(DOCS / "examples" / f"limiter_{number}.py")) for number in (1, 2))
+        cluster = self.cluster(new["limiter"])
+        cluster.advance(1)
+        self.assertRaises(VersionTooOld, cluster.restart, 1, old["limiter"])
+        self.assertRaises(ValueError, cluster.node, 1)
+        self.assertRaises(TypesChanged, cluster.restart, 1, Application({"count": 0}, add, version=2))
+        cluster.restart(1, new["limiter"])
+        self.assertTrue(cluster.propose(new["Take"]("a"), at=1))
+
+
+class BackgroundTests(ClusterTestCase):
+    def test_main_and_the_work_of_the_leader_live_as_long_as_their_node(self) -> None:
+        running: set[tuple[str, int]] = set()
+
+        async def run(name: str, node: ConsensusNode, *_: object) -> None:
+            running.add((name, node.node_id))
+            try:
+                await Deferred()
+            finally:
+                running.remove((name, node.node_id))
+
+        cluster = self.cluster(Application({}, add, main=partial(run, "main"), while_leader=partial(run, "lead")))
+        old = cluster.leader()
+        self.assertEqual(running, {("main", 1), ("main", 2), ("main", 3), ("lead", old)})
+        cluster.crash(old)
+        self.assertEqual(running, {("main", node_id) for node_id in {1, 2, 3} - {old}})
+        new = cluster.leader()
+        cluster.restart(old)
+        cluster.advance(3)
+        self.assertEqual(running, {("main", 1), ("main", 2), ("main", 3), ("lead", new)})
+        cluster.close()
+        self.assertEqual(running, set())
+
+    def test_background_work_can_share_the_clock(self) -> None:
+        clock = Clock()
+
+        async def tick(_node: ConsensusNode, leadership: Leadership) -> None:
+            while True:
+                await deferLater(clock, 10)
+                await leadership.propose(100)
+
+        cluster = self.cluster(Application({"count": 0}, add, while_leader=tick), clock=clock)
+        cluster.advance(35)
+        self.assertEqual(cluster.read(count), 3)
+        cluster.close()
+        clock.advance(1)  # messages that are on their way
+        self.assertEqual(clock.getDelayedCalls(), [])
+
+    def test_an_exception_in_apply_is_raised_itself(self) -> None:
+        self.assertRaises(ZeroDivisionError, self.cluster().propose, 0)
+        self.flushLoggedErrors(ZeroDivisionError)
+
+    def test_an_exception_in_background_work_is_raised(self) -> None:
+        """A node only logs some of these, which pytest would not notice."""
+
+        async def fail(node: ConsensusNode, *_: object) -> None:
+            await node.wait_until(count)
+            raise KeyError("in the background")
+
+        def subscribe(node: ConsensusNode) -> None:
+            node.on_state_change(lambda change: count({}))
+
+        works: list[dict[str, Any]] = [{"main": fail}, {"while_leader": fail}, {"main": subscribe}]
+        for work in works:
+            self.assertRaises(KeyError, self.cluster(Application({"count": 0}, add, **work)).propose, 1)
+        self.flushLoggedErrors(KeyError)
+
+
+class NewStateTests(SynchronousTestCase):
+    def warnings(self, state: Any, apply: Any, *commands: Any) -> list[str]:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", UserWarning)
+            with Cluster(Application(state, apply)) as cluster:
+                for command in commands:
+                    cluster.propose(command)
+        return [str(each.message) for each in caught if each.category is UserWarning]
+
+    def test_an_apply_that_returns_a_new_state_is_pointed_out(self) -> None:
+        for state, apply in (
+            ({"count": 0}, lambda state, step: {"count": state["count"] + step}),
+            ({}, lambda state, key: ({**state, key: True}, "added")),
+            ([], lambda state, item: [*state, item]),
+        ):
+            [warning] = self.warnings(state, apply, 1, 2)
+            self.assertIn("apply must change its first argument in place", warning)
+
+    def test_results_of_the_type_of_the_state_are_fine(self) -> None:
+        def toggle(state: dict[str, bool], key: str) -> dict[str, bool]:
+            if key:
+                state[key] = True
+            return {"done": bool(key)}
+
+        self.assertEqual(self.warnings({}, toggle, "", "a", ""), [])
+        self.assertEqual(self.warnings({"a": True}, toggle, ""), [])
+        self.assertEqual(self.warnings({}, lambda state, _: dict(state), 1), [])

@@ -1,0 +1,346 @@
+"""``Cluster``: the nodes of an application in memory and on a manual clock, for the application's tests."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Awaitable, Callable, Iterable
+from random import Random
+from typing import Any, Generic, Self, TypeVar
+
+import attrs
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.task import Clock
+from twisted.logger import ILogObserver, LogEvent, LogLevel, globalLogPublisher
+from twisted.python.failure import Failure
+from zope.interface import provider
+
+from ..config import ConsensusConfig
+from ..errors import NodeRemoved
+from ..node import ConsensusNode, InitialMember
+from ..storage import FileLogStore, FileStateMachine, InlineExecutor
+from ..types import Request, Response, State
+from ._disk import Testable, application_on, inline_disk
+from ._in_place import InPlaceCheck
+from ._inside import Inside
+from ._memory_network import MemoryNetwork
+from ._simfs import SimulatedFileSystem
+
+__all__ = ["Cluster"]
+
+T = TypeVar("T")
+
+_START_OF_TIME = 1_700_000_000.0
+_LEAST_STEP = 0.001
+"""The clock moves by at least so many seconds. A timer that is due within a rounding error would else never end."""
+_SEGMENT_BYTES = 64 << 10
+"""The simulated disk keeps every byte in memory, also those of reserved space."""
+
+
+class Cluster(Generic[Request, Response, State]):
+    """A cluster of an application for tests: real nodes, with a simulated network, simulated disks and a manual clock.
+
+    The cluster is ready when the constructor returns. Its nodes have the ids 1, 2, 3 and so on, and run the
+    application's ``main`` and ``while_leader``. No reactor is needed: time passes only within the methods, which return
+    plain results. The same calls have the same effects in every run. Use the cluster in a ``with`` statement, or call
+    :meth:`close`.
+
+    An exception in ``apply``, ``on_timer``, ``main``, ``while_leader`` or a subscriber is raised by the method during
+    which it happens. So is the error with which a node stops by itself. A method that waits in vain raises
+    ``TimeoutError``.
+
+    :param application: an :class:`~zlayer_consensus.Application`; see :class:`Disk` if its machine has files.
+    :param size: the number of nodes.
+    :param config: the settings of all nodes; by default all defaults.
+    :param clock: the clock to use, if the application's background work needs it, too.
+    :param seed: decides election timeouts and the delays of messages, and so which node leads.
+    :ivar clock: the clock. Move it with :meth:`advance`: a leap would look like an outage to the nodes.
+    :raises TypeError: if ``application`` is not an application.
+    """
+
+    def __init__(
+        self,
+        application: Testable[Request, Response, State],
+        size: int = 3,
+        *,
+        config: ConsensusConfig | None = None,
+        clock: Clock | None = None,
+        seed: int = 0,
+    ) -> None:
+        if size < 1:
+            raise ValueError(f"size must be at least 1, not {size!r}")
+        self.clock = clock or Clock()
+        # The probe would learn nothing from a manual clock, and take half of all the time.
+        self._config = attrs.evolve(config or ConsensusConfig(), loop_probe_interval_ms=0)
+        self._epoch = _START_OF_TIME
+        """What the wall clocks show when the clock is at 0."""
+        self._random = Random(seed)
+        self._network = MemoryNetwork(self.clock, self._random)
+        self._network.default.delay = (0.001, 0.003)
+        ids = range(1, size + 1)
+        self._applications: dict[int, Testable[Any, Any, Any]] = dict.fromkeys(ids, application)
+        self._disks = {node_id: SimulatedFileSystem() for node_id in ids}
+        self._groups = [set(ids)]
+        """The sets of nodes that can reach each other."""
+        self._nodes: dict[int, ConsensusNode[Request, Response, State]] = {}
+        """The running nodes."""
+        self._failures: list[Failure] = []
+        self._in_place = InPlaceCheck(application_on(application).make_machine())
+        for node_id in ids:
+            self._start(node_id)
+        self.wait_until(lambda: all(not node.metrics().not_ready for node in self._nodes.values()))
+
+    def __enter__(self) -> Self:
+        """Return the cluster."""
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        """Call :meth:`close`."""
+        self.close()
+
+    def close(self) -> None:
+        """Stop all nodes, and cancel their background work. Repeated calls are harmless.
+
+        Issues a ``UserWarning`` if ``apply`` seems to return a new state instead of changing the old one.
+        """
+        for node_id in list(self._nodes):
+            self.crash(node_id)
+        problem, self._in_place.problem = self._in_place.problem, ""
+        if problem:
+            warnings.warn(problem, stacklevel=2)
+
+    # Clients
+
+    def propose(self, command: Request, *, at: int | None = None) -> Response:
+        """Propose a command, and return its result. Raises the errors of ``ConsensusNode.propose``.
+
+        :param at: the id of the node to ask; by default the :meth:`leader`.
+        """
+        return self.wait(self.node(at).propose(command))
+
+    def read(self, read: Callable[[State], T], *, at: int | None = None, linearizable: bool = True) -> T:
+        """Return ``read(state)``, as ``ConsensusNode.read_state`` does, and raise its errors.
+
+        :param at: the id of the node to ask; by default the :meth:`leader`.
+        :param linearizable: False reads what the node has at this moment, even if it is cut off.
+        """
+        return self.wait(self.node(at).read_state(read, linearizable=linearizable))
+
+    def node(self, node_id: int | None = None) -> ConsensusNode[Request, Response, State]:
+        """Return a running node; by default the :meth:`leader`. Pass the Deferreds of its methods to :meth:`wait`.
+
+        :raises ValueError: if there is no such node, or it does not run.
+        """
+        node_id = self.leader() if node_id is None else self._checked(node_id)
+        if node_id not in self._nodes:
+            raise ValueError(f"node {node_id} does not run; restart it first")
+        return self._nodes[node_id]
+
+    def leader(self) -> int:
+        """Wait until a node leads that a majority can reach, and all nodes that can reach it know that; return its id.
+
+        So it is never a leader that was cut off and has not noticed yet.
+
+        :raises TimeoutError: if there is none within a minute.
+        """
+        return self._run_until(self._find_leader, 60.0, "no node leads a majority")
+
+    def _find_leader(self) -> int:
+        for group in self._groups:
+            nodes = {node_id: node for node_id, node in self._nodes.items() if node_id in group}
+            for leader_id, leader in nodes.items():
+                if leader.is_leader and (own := leader.metrics()).leads:
+                    members = [node.metrics() for node_id, node in nodes.items() if node_id in own.membership.members]
+                    known = all((each.leader_id, each.term) == (leader_id, own.term) for each in members)
+                    if known and 2 * len(own.membership.voters & nodes.keys()) > len(own.membership.voters):
+                        return leader_id
+        return 0
+
+    # Time
+
+    def advance(self, seconds: float) -> None:
+        """Let time pass, with all its heartbeats, elections and timers. An hour takes several seconds to compute."""
+        self._run(lambda: None, _duration(seconds))
+
+    def skip(self, seconds: float) -> None:
+        """Add hours or years to the cluster time and the wall clocks at once; then :meth:`advance` by a second.
+
+        Timers that have become due fire in that second, and leases and sessions expire. :attr:`clock` does not leap.
+
+        :raises TimeoutError: if there is no :meth:`leader`.
+        """
+        leader = self.node()
+        self._epoch += _duration(seconds)
+        Inside(leader).age(seconds)
+        self.wait(leader.check_writes())  # time that no entry records would be lost with this leader
+        self.advance(1)
+
+    def wait(self, work: Awaitable[T], timeout: float = 60.0) -> T:
+        """Let time pass until a Deferred or a coroutine is done; return its result, or raise its exception.
+
+        :raises TimeoutError: if it is not done after ``timeout`` seconds.
+        """
+        results: list[T | Failure] = []
+
+        async def await_work() -> T:
+            return await work
+
+        _ = Deferred.fromCoroutine(await_work()).addBoth(results.append)
+        [result] = self._run_until(lambda: results, timeout, "there is no result")
+        if isinstance(result, Failure):
+            result.raiseException()
+        return result
+
+    def wait_until(self, condition: Callable[[], T], timeout: float = 60.0) -> T:
+        """Let time pass until ``condition()`` returns a true value; return that value.
+
+        :raises TimeoutError: if it has not after ``timeout`` seconds.
+        """
+        return self._run_until(condition, timeout, "the condition does not hold")
+
+    def _run_until(self, condition: Callable[[], T], timeout: float, problem: str) -> T:
+        if value := self._run(condition, timeout):
+            return value
+        groups = " | ".join(str(sorted(group & self._nodes.keys())) for group in self._groups)
+        raise TimeoutError(f"{problem} after {timeout:g} s; the running nodes are {groups}")
+
+    def _run(self, condition: Callable[[], T], seconds: float) -> T:
+        """Move the clock from one call to the next, until the condition holds or the time is up; return its value."""
+
+        @provider(ILogObserver)
+        def observe(event: LogEvent) -> None:
+            ours = event.get("log_namespace") == "zlayer_consensus.node"
+            if ours and event.get("log_level") is LogLevel.critical and "log_failure" in event:
+                self._failures.append(event["log_failure"])
+
+        clock, end = self.clock, self.clock.seconds() + seconds
+        # A node survives an exception in its background work, and only logs it.
+        globalLogPublisher.addObserver(observe)
+        try:
+            clock.advance(0)
+            while not self._failures and not (value := condition()) and (left := end - clock.seconds()) > 0:
+                step = clock.calls[0].getTime() - clock.seconds() if clock.calls else left
+                clock.advance(min(max(step, _LEAST_STEP), left))
+            if self._failures:
+                clock.advance(0)  # a failed node reports its end, which is the same failure
+        finally:
+            globalLogPublisher.removeObserver(observe)
+        if self._failures:
+            first, self._failures = self._failures[0], []
+            first.raiseException()
+        return value
+
+    # Faults
+
+    def partition(self, *groups: Iterable[int]) -> None:
+        """Split the network: nodes reach only the nodes of their own group. This replaces an earlier partition.
+
+        :param groups: node ids. All other nodes form one more group, so ``partition([1])`` cuts node 1 off.
+        :raises ValueError: if there is no such node, or it is in two groups.
+        """
+        sets = [{self._checked(node_id) for node_id in group} for group in groups]
+        named = set().union(*sets)
+        if sum(map(len, sets)) > len(named):
+            raise ValueError(f"a node is in two of the groups {sets}")
+        self._groups = [group for group in (*sets, self._disks.keys() - named) if group]
+        self._network.heal()
+        self._network.partition(*([_address(node_id) for node_id in group] for group in self._groups))
+
+    def heal(self) -> None:
+        """End the partition."""
+        self.partition()
+
+    def crash(self, node_id: int) -> None:
+        """Cut the power of a node: it stops without telling the others, and its disk keeps only what was synced.
+
+        Its waiting calls fail, and its background work is cancelled. Nothing happens if the node does not run.
+        """
+        node = self._nodes.pop(self._checked(node_id), None)
+        if node is not None:
+            self._disks[node_id] = self._disks[node_id].crash()
+            self._network.detach(_address(node_id))
+            Inside(node).abort()
+            self.clock.advance(0)
+
+    def restart(self, node_id: int, application: Testable[Any, Any, Any] | None = None) -> None:
+        """Start a node again from its disk. If it is still running, shut it down in order first.
+
+        :param application: another version, which the node runs from now on. Commands, results and the state at this
+            node then have the classes of that version.
+        :raises VersionTooOld, TypesChanged: if the application does not fit the cluster's. The node stays down.
+        """
+        if application is not None:
+            self._applications[self._checked(node_id)] = application
+        if node_id in self._nodes:
+            self.wait(self._nodes[node_id].shutdown())
+        self._start(self._checked(node_id))
+
+    def _checked(self, node_id: int) -> int:
+        if node_id not in self._disks:
+            raise ValueError(f"{node_id!r} is not the id of a node; the ids are {sorted(self._disks)}")
+        return node_id
+
+    # The life of a node
+
+    def _start(self, node_id: int) -> None:
+        clock, files = self.clock, self._disks[node_id]
+        application = application_on(self._applications[node_id], lambda: inline_disk(files, "/data/files", clock))
+        machine = application.make_machine()
+        node = application.make_node(
+            node_id=node_id,
+            address=_address(node_id),
+            config=self._config,
+            log_store=FileLogStore(
+                "/data",
+                node_id,
+                reactor=clock,
+                executor=InlineExecutor(),
+                file_system=files,
+                random_bytes=self._random.randbytes,
+                segment_bytes=_SEGMENT_BYTES,
+                reserve_bytes=_SEGMENT_BYTES,
+            ),
+            state_machine=FileStateMachine(
+                "/data", machine, executor=InlineExecutor(), file_system=files, reserve=False
+            ),
+            network=self._network.endpoint(_address(node_id)),
+            clock=clock,
+            wall_clock=lambda: self._epoch + clock.seconds(),
+            random=self._random,
+        )
+        node.on_state_change(lambda change: self._in_place.applied(machine, getattr(change, "result", None)))
+        self._nodes[node_id] = node
+        self._network.attach(_address(node_id), node)
+        work = Deferred.fromCoroutine(self._work(node, application.main))
+        _ = node.when_stopped().addCallback(self._stopped, node, work)
+        self.wait(node.start())
+
+    async def _work(self, node: ConsensusNode[Any, Any, Any], main: Callable[[Any], object] | None) -> None:
+        """Start a node, let it take part in the cluster, and run ``main``."""
+        try:
+            await node.start()
+            await node.bootstrap([InitialMember(node_id, _address(node_id)) for node_id in self._disks])
+            if main is not None:
+                await node.wait.ready()
+                await maybeDeferred(main, node)
+        except Exception:
+            if not node.metrics().stopped:  # else it failed because the node stops, and the node says why
+                self._failures.append(Failure())
+                Inside(node).abort()
+
+    def _stopped(self, cause: BaseException | None, node: ConsensusNode[Any, Any, Any], work: Deferred[None]) -> None:
+        work.cancel()
+        if self._nodes.get(node.node_id) is node:
+            del self._nodes[node.node_id]
+            self._network.detach(node.address)
+            if cause is not None and not isinstance(cause, NodeRemoved):
+                self._failures.append(Failure(cause))
+
+
+def _duration(seconds: float) -> float:
+    if not 0 <= seconds < float("inf"):
+        raise ValueError(f"seconds must be a finite number from 0 on, not {seconds!r}")
+    return seconds
+
+
+def _address(node_id: int) -> str:
+    return f"node{node_id}:7000"
