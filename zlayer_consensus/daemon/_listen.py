@@ -81,7 +81,10 @@ class SiteListener:
             self._port = result
             return result.getHost()
         cause = result.value.socketError if isinstance(result.value, CannotListenError) else result.value
-        raise AddressInUse(self._setting, self._endpoint, getattr(cause, "strerror", None) or str(cause))
+        reason = getattr(cause, "strerror", None) or str(cause)
+        if getattr(cause, "errno", None) == errno.EADDRINUSE:
+            reason += " (by another program, or by a child process that inherited it from an earlier run through fork)"
+        raise AddressInUse(self._setting, self._endpoint, reason)
 
     async def stop_listening(self) -> None:
         """Close the port, if it is open. Connections stay open."""

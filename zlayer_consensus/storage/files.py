@@ -279,11 +279,18 @@ class _RealFile:
 class _RealLock:
     def __init__(self, fd: int) -> None:
         self._fd = fd
+        self._owner = os.getpid()
 
     def release(self) -> None:
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
-            os.close(fd)
+            try:
+                # A forked child shares the lock. Closing alone would leave it to the child, and if the child unlocked
+                # it, the parent would lose it.
+                if os.getpid() == self._owner:
+                    fcntl.flock(fd, fcntl.LOCK_UN)
+            finally:
+                os.close(fd)
 
 
 @implementer(IFileSystem)

@@ -1,0 +1,93 @@
+"""A node whose ``main`` has started a worker process, which outlives it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.errors import StorageLocked
+from zlayer_consensus.storage import RealFileSystem
+
+PROGRAM = """
+import multiprocessing, os, sys
+from concurrent.futures import ProcessPoolExecutor
+import zlayer_consensus as zc
+
+def main(node):
+    global pool
+    pool = ProcessPoolExecutor(1, multiprocessing.get_context(sys.argv[1]))
+    print(pool.submit(os.getpid).result(), flush=True)
+
+if __name__ == "__main__":
+    members = [zc.InitialMember(1, "127.0.0.1:{}", "127.0.0.1:{}")]
+    zc.run(1, members, "data", zc.Application([], list.append, main=main), log_level=None)
+    os._exit(0)  # as twistd does after a signal, without waiting for the worker
+"""
+
+
+class WorkerTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        temporary = tempfile.TemporaryDirectory()
+        self.addCleanup(temporary.cleanup)
+        self.directory = Path(temporary.name)
+        (self.directory / "program.py").write_text(PROGRAM.format(*free_ports(2)))
+
+    def run_until(self, start_method: str, end: signal.Signals) -> int:
+        """Start the program, and send it a signal once it has a worker; return its exit code."""
+        with (
+            (self.directory / "errors").open("w") as errors,
+            subprocess.Popen(
+                [sys.executable, "program.py", start_method],
+                cwd=self.directory,
+                env=child_environment(),
+                stdout=subprocess.PIPE,
+                stderr=errors,
+            ) as process,
+        ):
+            assert process.stdout is not None
+            if worker := process.stdout.readline():
+                self.addCleanup(kill, int(worker))
+                process.send_signal(end)
+            return process.wait(60)
+
+    def test_a_forked_worker(self) -> None:
+        """After an orderly stop, the node starts again. After a crash, both errors name the cause."""
+        self.assertEqual(self.run_until("fork", signal.SIGTERM), 0)
+        self.assertEqual(self.run_until("fork", signal.SIGKILL), -signal.SIGKILL)
+        self.assertEqual(self.run_until("fork", signal.SIGTERM), 3)
+        self.assertRegex((self.directory / "errors").read_text(), "Address already in use.* fork")
+        error = self.assertRaises(StorageLocked, RealFileSystem().lock, str(self.directory / "data" / "LOCK"))
+        self.assertIn("fork", str(error))
+
+    def test_the_recommended_start_methods_inherit_nothing(self) -> None:
+        self.assertEqual(self.run_until("spawn", signal.SIGKILL), -signal.SIGKILL)
+        self.assertEqual(self.run_until("forkserver", signal.SIGKILL), -signal.SIGKILL)
+        self.assertEqual(self.run_until("spawn", signal.SIGTERM), 0)
+
+
+class LockTests(SynchronousTestCase):
+    def test_a_child_cannot_release_the_lock_of_its_parent(self) -> None:
+        """It may run the parent's cleanup code when it ends."""
+        program = (
+            "import os, sys; from zlayer_consensus.storage import RealFileSystem\n"
+            "held = RealFileSystem().lock(sys.argv[1])\n"
+            "if not os.fork(): held.release(); os._exit(0)\n"
+            "os.wait(); RealFileSystem().lock(sys.argv[1])\n"
+        )
+        with tempfile.TemporaryDirectory() as directory:
+            command = [sys.executable, "-c", program, f"{directory}/LOCK"]
+            done = subprocess.run(command, env=child_environment(), capture_output=True, timeout=60, check=False)
+        self.assertIn(b"StorageLocked", done.stderr)
+
+
+def kill(pid: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
