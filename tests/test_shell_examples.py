@@ -218,13 +218,20 @@ class PagesTests(SynchronousTestCase):
         self.follow("http-api", "client", before=f"{PLAIN}cp {DOCS}/examples/numbers.py .")
 
     def test_programs(self) -> None:
-        before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.py {DOCS}/examples/{{embedding.py,counter.tac}} ."
+        before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.py {DOCS}/examples/{{embedding.py,*counter.*}} ."
         fourth = f"""
             echo '{FOURTH}' >fourth.py
             python fourth.py >counter4.log &
             until curl http://127.0.0.1:8004/v1/status >page 2>&1; do sleep 0.2; done
         """
-        self.follow("examples", "embedding", "services", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
+        self.follow(
+            "examples",
+            "embedding",
+            "services",
+            "concurrency",
+            before=before,
+            meanwhile={'curl --json \'{"id": 4': fourth},
+        )
 
     def test_readme(self) -> None:
         """Its blocks are pasted without any help, after its programs are saved under the names that it gives."""

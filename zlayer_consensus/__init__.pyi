@@ -1,5 +1,8 @@
 """The public names. Each is loaded when it is first used."""
 
+from ._asyncio import (
+    asyncio_reactor as asyncio_reactor,
+)
 from .application import (
     Application as Application,
 )

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from unittest import mock
 
 from klein import Klein
@@ -257,6 +257,12 @@ class GuestTests(Case):
         for thread in set(threading.enumerate()) - threads:
             if "PoolThread" not in thread.name:
                 await deferToThread(thread.join)
+
+    async def test_it_cannot_be_stopped_from_another_thread(self) -> None:
+        service = self.service(members(1))
+        await self.ready(service)
+        await self.assertFailure(deferToThread(cast(Any, service.stopService)), RuntimeError)
+        self.assertEqual(await service.node.propose(1), 1)
 
     async def test_it_starts_only_once(self) -> None:
         service = self.service(members(1))

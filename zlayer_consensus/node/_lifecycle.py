@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable
+from threading import current_thread, get_ident
 from typing import Any, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred, maybeDeferred, succeed
@@ -73,6 +74,8 @@ class Lifecycle:
         self._last_call: IDelayedCall | None = None
         self._tasks: set[Deferred[Any]] = set()
         self._tasks_cancelled = False
+        self._thread: int | None = None
+        """The reactor's thread. Until the node runs, the program may still be setting up in another one."""
         self.background_tasks = BackgroundTasks(clock, log)
 
     @property
@@ -94,6 +97,17 @@ class Lifecycle:
     def why_not_running(self) -> str:
         """Why the node does not run, as text for people."""
         return "the node has stopped" if self.over else "the node is starting"
+
+    def check_thread(self) -> None:
+        """Check that the caller is in the reactor's thread.
+
+        :raises RuntimeError: if it is not.
+        """
+        if self._thread is not None and get_ident() != self._thread:
+            raise RuntimeError(
+                f"node {self._me.node_id} was called from the thread {current_thread().name}, and not from the "
+                "reactor's; use twisted.internet.threads.blockingCallFromThread(reactor, node.method, *arguments)"
+            )
 
     def check_running(self) -> None:
         """Check that the node runs.
@@ -183,6 +197,7 @@ class Lifecycle:
     def started(self) -> None:
         """Mark the node as running."""
         self.state = "running"
+        self._thread = get_ident()
 
     def _has_started(self, _: None) -> None:
         starting, self._starting = self._starting, []

@@ -64,6 +64,8 @@ class _Random(Protocol):
 class ConsensusNode(Service, Generic[Request, Response, State]):
     """One member of a Raft cluster. Call its methods only on the reactor's thread.
 
+    Once the node has started, a call from another thread raises ``RuntimeError``; see :doc:`/concurrency`.
+
     Every Deferred that a node returns fires with a result, with a *definite* failure, or with
     :class:`~zlayer_consensus.errors.OutcomeUnknown`. A definite failure means that this call has done nothing, and
     never will. It says nothing about earlier calls with the same command. Cancelling a Deferred ends the wait, not the
@@ -194,6 +196,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :raises VersionTooOld, TypesChanged: if the application does not fit the cluster's; see :doc:`/upgrades`.
         :raises NodeRemoved: if this node was removed from its cluster. The node has then stopped, too (H-47).
         """
+        self._life.check_thread()
         return self._life.start()
 
     def shutdown(self) -> Deferred[None]:
@@ -204,16 +207,19 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         takes longer than ``rpc_timeout`` to close, the node stops without it, and ``stopped`` fires with a
         :class:`~zlayer_consensus.errors.StorageFailed`.
         """
+        self._life.check_thread()
         return self._life.shutdown()
 
     def startService(self) -> None:
         """Start with the parent service. A failure stops the node, and ``stopped`` fires with it."""
+        self._life.check_thread()
         super().startService()
         # Without an errback here, the failure would also be logged as an unhandled error.
         _ = self.start().addErrback(lambda _: None)
 
     def stopService(self) -> Deferred[None]:
         """Shut down with the parent service, which waits for the Deferred."""
+        self._life.check_thread()
         super().stopService()
         return self.shutdown()
 
@@ -312,6 +318,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         :raises NodeStopped: if the node does not run.
         """
+        self._life.check_thread()
         if self._life.state != "running":
             self._life.check_running()
         assert self._parts is not None
@@ -543,6 +550,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             was not read.
         """
         if not linearizable:
+            self._life.check_thread()
             return maybeDeferred(self._read_here, read)
         return self._read(read, timeout, forward)
 
@@ -584,6 +592,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         :raises TypeError: if ``callback`` is a coroutine function.
         """
+        self._life.check_thread()
         return self._observers.on_change(callback)
 
     def wait_until(self, condition: Callable[[State], T], timeout: float | None = None) -> Deferred[T]:
@@ -604,6 +613,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
                 return None
             return parts.reads.call(condition)
 
+        self._life.check_thread()
         what = "a condition on the state"
         return wait_at_most(timeout, self._node.clock, what, lambda: self._observers.until_state(check))
 
@@ -625,6 +635,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :param work: a coroutine function, or a function that returns a Deferred.
         :raises NodeStopped: if the node has stopped.
         """
+        self._life.check_thread()
         if self._life.over:
             raise NodeStopped(self._life.cause)
         task = LeaderWork(self._node, f"running {name_of(work)} as the leader", partial(work, self), self.propose)
@@ -849,6 +860,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
     def metrics(self) -> Metrics:
         """Return the node's state at this moment."""
+        self._life.check_thread()
         rest: dict[str, Any] = {
             "node_id": self._me.node_id,
             "name": self._me.name,
@@ -873,6 +885,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :return: the call, to stop it sooner.
         :raises NodeStopped: if the node has stopped.
         """
+        self._life.check_thread()
         if self._life.over:
             raise NodeStopped(self._life.cause)
         return self._life.background_tasks.repeat(name, work, seconds)
@@ -940,10 +953,12 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         Callbacks run in the order of the changes. Their exceptions are handled as with :meth:`on_state_change`.
         """
+        self._life.check_thread()
         return self._observers.on_leader(callback)
 
     def on_role_change(self, callback: Callable[[str], object]) -> Callable[[], None]:
         """Call ``callback`` with each new role (see :class:`Metrics`); return a function to unsubscribe."""
+        self._life.check_thread()
         return self._observers.on_role(callback)
 
     def when_stopped(self) -> Deferred[BaseException | None]:
@@ -953,9 +968,10 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :class:`~zlayer_consensus.errors.ApplyFailed`, a :class:`~zlayer_consensus.errors.StateDiverged`, another broken
         invariant, or :class:`~zlayer_consensus.errors.NodeRemoved`.
         """
+        self._life.check_thread()
         return self._life.when_stopped()
 
     @property
     def stopped(self) -> Deferred[BaseException | None]:
         """Like :meth:`when_stopped`. Each access returns a new Deferred."""
-        return self._life.when_stopped()
+        return self.when_stopped()

@@ -1,0 +1,56 @@
+"""A node belongs to the reactor's thread."""
+
+from __future__ import annotations
+
+import inspect
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from twisted.application.service import Service
+
+from tests import DOCS
+from tests.kits.node_cluster import NodeTestCase
+from zlayer_consensus import ConsensusNode
+from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+
+LOOKUPS = {"member", "leader_member"}
+"""Like the properties, they only return a value that never changes."""
+ARGUMENTS = {"what": "snapshot", "requests": [1], "voters": [1]}
+
+
+class WrongThreadTests(NodeTestCase):
+    def assert_refused(self, call: Callable[..., object], *args: object, **options: object) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            error = pool.submit(call, *args, **options).exception()
+        self.assertIsInstance(error, RuntimeError, call)
+        self.assertIn("blockingCallFromThread", str(error))
+
+    def test_every_method_raises_and_does_nothing(self) -> None:
+        node: Any = self.lead
+        before = node.metrics().last
+        for name, function in vars(ConsensusNode).items():
+            if inspect.isfunction(function) and not name.startswith("_") and name not in LOOKUPS:
+                parameters = list(inspect.signature(function).parameters.values())[1:]
+                required = {each.name: ARGUMENTS.get(each.name, 1) for each in parameters if each.default is each.empty}
+                self.assert_refused(getattr(node, name), **required)
+        self.assert_refused(node.read_state, len, linearizable=False)
+        self.assert_refused(node.wait.ready)
+        self.assert_refused(lambda: node.stopped)
+        self.cluster.run(1)
+        self.assertEqual((node.metrics().last, node.metrics().stopped, node.running), (before, False, Service.running))
+
+    def test_a_stopped_node_raises_too(self) -> None:
+        self.cluster.result(self.lead.shutdown())
+        self.assert_refused(self.lead.propose, 1)
+
+    def test_the_example_with_threads(self) -> None:
+        """The node is created in one thread, and runs in another."""
+        text = (DOCS / "examples" / "threads.py").read_text().replace("7001", str(*free_ports(1)))
+        with tempfile.TemporaryDirectory() as directory:
+            command, environment = [sys.executable, "-c", text], child_environment()
+            done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, timeout=60, check=False)
+        self.assertEqual((done.returncode, done.stdout, done.stderr), (0, b"count: 100\n", b""))
