@@ -146,12 +146,15 @@ class MainTests(SynchronousTestCase):
     def test_a_node_whose_main_fails_ends_and_says_why(self) -> None:
         """A supervisor would else keep a process that does only half of its work."""
         ended = self.run_program(
+            "import gc, sys\n"
             "async def main(node):\n"
+            "    print('tuned', sys.getswitchinterval() < 0.001, gc.get_freeze_count() > 0)\n"
             "    print('proposed', await node.propose(2), flush=True)\n"
             "    raise LookupError('no such machine')\n"
             "application = zc.Application({}, lambda state, command: 2 * command, main=main)\n"
         )
         self.assertEqual(ended.returncode, 9, ended.stdout)
+        self.assertIn("tuned True True", ended.stdout)
         self.assertIn("proposed 4", ended.stdout)
         self.assertIn("Traceback", ended.stdout)
         self.assertIn("the application's main has failed: LookupError: no such machine", ended.stderr)
