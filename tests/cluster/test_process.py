@@ -25,7 +25,6 @@ from tests.kits.forked_cluster import ForkedNode
 from tests.kits.processes import PATIENCE
 from tests.kits.real_disk import mount
 from zlayer_consensus.demo._local_cluster import TWISTD, child_environment, free_ports
-from zlayer_consensus.tls import Authority
 
 FAST = "[raft]\nelection_timeout_min_ms = 150\nelection_timeout_max_ms = 300\nheartbeat_interval_ms = 50\n"
 
@@ -83,15 +82,6 @@ members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.
             path.write_bytes(b"")
         arguments = ["-n", "zconsensus", "--config", "node.toml", *options]
         return ForkedNode(str(self.directory), arguments, str(self.output), str(self.errors))
-
-    def start_afresh(self, *options: str) -> Popen[bytes]:
-        """Starts the node in a new interpreter, which has only the modules that it imports itself.
-
-        :param options: those of ``twistd`` itself.
-        """
-        with self.output.open("wb") as output, self.errors.open("wb") as errors:
-            command = [*TWISTD, *options, "-n", "zconsensus", "--config", "node.toml"]
-            return Popen(command, cwd=self.directory, env=child_environment(), stdout=output, stderr=errors)
 
     def run(self, *options: str) -> subprocess.CompletedProcess[str]:
         """Runs the node in the foreground; it is expected to end by itself."""
@@ -181,29 +171,6 @@ class ProcessTests(SynchronousTestCase):
     def test_another_reactor(self) -> None:
         """The choice of the reactor is twistd's, also when our modules are what is loaded next."""
         done = self.node().twistd("--reactor=poll", "-n", "zconsensus", "--config", "node.toml", "--check")
-        self.assertEqual((done.returncode, done.stderr), (0, ""))
-
-    def test_pyopenssl_is_loaded_only_if_it_may_be_needed(self) -> None:
-        for application, extra, options, loaded in (
-            ("kv", "", [], False),
-            ("kv", "[tls.peer]\ninsecure = true\n", [], False),
-            ("kv", "", ["--logger=twisted.logger.LogPublisher"], True),
-            ("tests.kits.application:total", "", [], True),
-        ):
-            node = self.node()
-            node.write(1, extra, application)
-            node.twistd("--help")  # the first twistd imports all plugins, to make their cache
-            with node.running(process=node.start_afresh(*options)) as process:
-                for path in ("/v1/status", "/metrics", "/ui/"):
-                    self.assertEqual(node.get(path)[0], 200)
-                self.assertEqual("/cryptography/" in Path(f"/proc/{process.pid}/maps").read_text(), loaded)
-
-    def test_tls_for_clients_alone_needs_pyopenssl(self) -> None:
-        node = self.node()
-        [folder] = Authority(str(node.directory / "certificates")).issue({"node-1": ["127.0.0.1"]})
-        node.write(1, f'[tls.client]\ncertificate = "{folder}/certificate.pem"\nkey = "{folder}/key.pem"\n')
-        node.twistd("--help")
-        done = node.twistd("zconsensus", "--config", "node.toml", "--check")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
 
     def test_address_in_use(self) -> None:

@@ -39,9 +39,7 @@ __all__ = [
     "Sources",
     "StorageConfig",
     "load_config",
-    "may_use_tls",
     "parse_config",
-    "read_config",
     "sample_config",
 ]
 
@@ -60,7 +58,6 @@ _MONSTERS = {
     "a key of more than 50 parts": re.compile(r"(?<![\w-])(?:[\w-]++[ \t]*\.[ \t]*){50}"),
 }
 """Text that tomllib needs minutes for, or refuses without a line number."""
-_WITHOUT_TLS: tuple[object, ...] = ({}, {"peer": {}}, {"peer": {"insecure": True}}, {"peer": {"insecure": False}})
 _SECRET_FILES = ("token", "key")
 """Keys that name a file with a secret. Errors show no other value, which may be the secret in the wrong place."""
 _DEEPEST = 8
@@ -233,14 +230,6 @@ def load_config(path: str, environment: Mapping[str, str] = os.environ, *, with_
     :param with_keys: False if the configuration is only to call nodes. Its listeners then cannot be used.
     :raises ConfigFileError: if the file cannot be read, or a setting has an error.
     """
-    return parse_config(*read_config(path, environment), with_keys=with_keys)
-
-
-def read_config(path: str, environment: Mapping[str, str] = os.environ) -> tuple[dict[str, Any], Sources]:
-    """Return the settings of a file and the environment, for :func:`parse_config` to check.
-
-    :raises ConfigFileError: if the file cannot be read.
-    """
     try:
         with open(path, "rb") as file:
             document = _toml(file.read().decode())
@@ -255,14 +244,7 @@ def read_config(path: str, environment: Mapping[str, str] = os.environ) -> tuple
     variables = _override(document, environment)
     sources = Sources(path, variables)
     _check_extent(sources, "", document, 0)
-    return document, sources
-
-
-def may_use_tls(document: Mapping[str, Any]) -> bool:
-    """Return whether a node with these unchecked settings may use TLS, itself or in an application of its own."""
-    node = document.get("node")
-    has_application = isinstance(node, dict) and node.get("application", "kv") != "kv"
-    return has_application or document.get("tls", {}) not in _WITHOUT_TLS
+    return parse_config(document, sources, with_keys=with_keys)
 
 
 def _toml(text: str) -> dict[str, Any]:

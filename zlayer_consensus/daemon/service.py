@@ -7,7 +7,6 @@ where they are used, and so is Klein, which installs a reactor.
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
@@ -100,16 +99,12 @@ class Options(usage.Options):
         """Read the configuration file, before twistd changes the working directory."""
         if self["config"] is None:
             raise usage.UsageError("no configuration file given: --config FILE")
-        from ._config import may_use_tls, parse_config, read_config
+        from ._config import load_config
         from ._effective_config import effective_config
 
         path = os.fspath(self["config"])
         try:
-            document, sources = read_config(path)
-            # A log observer of the user's own may send its lines over TLS.
-            if self.parent is not None and not self.parent.get("logger") and not may_use_tls(document):
-                _do_without_tls()
-            self.settings = parse_config(document, sources)
+            self.settings = load_config(path)
             if self["check"]:
                 self._check(path)
             effective_config(self.settings)
@@ -167,14 +162,6 @@ def makeService(options: Options) -> IService:
     with exit_on_error():
         application = load_application(options.settings, reactor)
         return ProcessService(options.settings, application, reactor, process, twistd=options.parent)
-
-
-def _do_without_tls() -> None:
-    """Keep Twisted from loading pyOpenSSL, which takes a fifth of an idle node's memory.
-
-    Twisted loads it with its endpoints and its reactor whenever it can, but also works without it.
-    """
-    sys.modules.setdefault("OpenSSL", None)  # type: ignore[arg-type]  # None makes the import fail
 
 
 def _refuse(line: str) -> NoReturn:

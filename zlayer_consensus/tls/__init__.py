@@ -18,8 +18,6 @@
     reads these files, and those with clients' tokens.
 ``_authority``
     makes an authority and certificates, for trials and small clusters.
-
-A node without TLS loads only ``_identity``, ``_transports`` and ``_files``, which need no pyOpenSSL or cryptography.
 """
 
 from lazy_loader import attach_stub

@@ -1,16 +1,14 @@
-"""Questions about any connection, with or without TLS. They can also be asked in a process without pyOpenSSL."""
+"""Questions about any connection, with or without TLS."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from OpenSSL import SSL
 from twisted.internet.defer import Deferred, succeed
-from twisted.python.reflect import requireModule
+from twisted.protocols.tls import TLSMemoryBIOProtocol
 
 __all__ = ["certified_name", "is_tls_error", "secured"]
-
-_SSL: Any = requireModule("OpenSSL.SSL")
-_TLS: Any = requireModule("twisted.protocols.tls")
 
 
 def certified_name(transport: Any) -> str | None:
@@ -20,7 +18,7 @@ def certified_name(transport: Any) -> str | None:
     :return: the name; empty if nobody has proved it with :class:`PeerTls`; None without TLS, where nobody can.
     """
     # The handle is None as soon as the connection is lost.
-    return getattr(transport.getHandle(), "certified", "") if _is_tls(transport) else None
+    return getattr(transport.getHandle(), "certified", "") if isinstance(transport, TLSMemoryBIOProtocol) else None
 
 
 def secured(transport: Any) -> Deferred[None]:
@@ -30,14 +28,10 @@ def secured(transport: Any) -> Deferred[None]:
 
     :param transport: the transport of a protocol, with or without TLS.
     """
-    wait = getattr(transport.getHandle(), "secured", None) if _is_tls(transport) else None
+    wait = getattr(transport.getHandle(), "secured", None) if isinstance(transport, TLSMemoryBIOProtocol) else None
     return succeed(None) if wait is None else wait()
 
 
 def is_tls_error(error: BaseException) -> bool:
     """Return whether TLS itself has failed, and not the connection below it."""
-    return _SSL is not None and isinstance(error, _SSL.Error) and not isinstance(error, _SSL.SysCallError)
-
-
-def _is_tls(transport: object) -> bool:
-    return _TLS is not None and isinstance(transport, _TLS.TLSMemoryBIOProtocol)
+    return isinstance(error, SSL.Error) and not isinstance(error, SSL.SysCallError)

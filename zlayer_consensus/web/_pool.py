@@ -25,7 +25,7 @@ from twisted.web.client import URI, HTTPConnectionPool
 from twisted.web.iweb import IAgentEndpointFactory, IClientRequest, IResponse
 from zope.interface import implementer
 
-from ..tls import is_tls_error, secured
+from ..tls import is_tls_error, secured, tls_reason
 from ._resolver import NamedEndpoint, Names
 
 if TYPE_CHECKING:
@@ -253,8 +253,6 @@ def reason_of(failure: Failure) -> str:
     """Return the reason of a failure, as a clause."""
     error = cause_of(failure)
     if is_tls_error(error):
-        from ..tls import tls_reason
-
         return tls_reason(error)
     if isinstance(error, ConnectError) and error.osError:
         return os.strerror(error.osError)
