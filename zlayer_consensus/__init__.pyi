@@ -65,9 +65,7 @@ from .network import (
     HttpNetwork as HttpNetwork,
     INetwork as INetwork,
     IRaftService as IRaftService,
-    SiteLimits as SiteLimits,
     StreamNetwork as StreamNetwork,
-    limited_site as limited_site,
     raft_service_resource as raft_service_resource,
     raft_site as raft_site,
 )
@@ -102,4 +100,8 @@ from .storage import (
 from .types import (
     RaftTypes as RaftTypes,
     declare_raft_types as declare_raft_types,
+)
+from .web import (
+    SiteLimits as SiteLimits,
+    limited_site as limited_site,
 )

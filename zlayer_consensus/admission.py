@@ -71,15 +71,13 @@ class Turns:
         self._seconds = seconds
         self._end: float | None = None
         """When this turn's budget is used up; None before the first work of a turn."""
-        self.asked = 0.0
-        """When :attr:`over` was asked for last: the present time, for those who need it within a turn only."""
         self._urgent = _Queue()
         self._waiting = _Queue()
 
     @property
     def over(self) -> bool:
         """Whether the budget of this turn is used up. The first question in a turn starts the clock."""
-        now = self.asked = self._clock.seconds()
+        now = self._clock.seconds()
         if self._end is None:
             self._end = now + self._seconds
             self._clock.callLater(0, self._next)

@@ -17,13 +17,10 @@ from twisted.logger import ILogObserver, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from zope.interface import implementer
 
-from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.log_store import entry
 from tests.kits.processes import PATIENCE, ProcessesTestCase
-from tests.network.http.test_site import Case as SiteCase
-from zlayer_consensus.admission import Turns
+from tests.web.test_server import Case as SiteCase
 from zlayer_consensus.client import ConsensusClient
-from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.demo import _local_cluster
 from zlayer_consensus.demo._local_cluster import LocalCluster
@@ -161,16 +158,14 @@ class PeerTests(Case, TestCase):
 
 
 class BodyTests(SiteCase):
-    def test_no_file_for_a_large_body(self) -> None:
-        """It is that request's failure."""
+    def test_large_body_needs_no_file(self) -> None:
         limits = resource.getrlimit(FILES)
         self.addCleanup(resource.setrlimit, FILES, limits)
         self.channel.dataReceived(b"POST /large HTTP/1.1\r\nHost: x\r\nContent-Length: 6000000\r\n\r\n")
         resource.setrlimit(FILES, (0, limits[1]))
-        self.channel.dataReceived(bytes(5_000_000))
+        self.channel.dataReceived(bytes(6_000_000))
         resource.setrlimit(FILES, limits)
-        self.assertIn(b"503 Service Unavailable", self.wire.value())
-        self.assertEqual(self.echo.seen, [])
+        self.assertEqual(self.echo.seen, [bytes(6_000_000)])
         self.wire.loseConnection()
 
 
@@ -195,12 +190,6 @@ class ShareTests(Case):
             self.assertLessEqual(clients + 2 * peers + 64, limit)
             self.assertGreaterEqual(clients, limit // 4)
             self.assertGreaterEqual(peers, min(limit // 8, 1000))
-
-    def test_large_bodies_take_files(self) -> None:
-        """Beyond 4 MiB a body is in a file while it arrives, so there is room for half as many clients."""
-        for largest, clients in ((4 << 20, 100), (8 << 20, 50)):
-            config = parse(BOOTSTRAP, raft__max_proposal_bytes=largest)
-            self.assertEqual(client_site(config, Clock(), 100, Turns(Clock())).limits.connections, clients)
 
 
 class NodeTests(ProcessesTestCase):

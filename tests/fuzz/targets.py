@@ -67,15 +67,7 @@ from zlayer_consensus.kv import (
     encode,
 )
 from zlayer_consensus.kv.disk._files import scan
-from zlayer_consensus.network import (
-    Envelope,
-    IRaftService,
-    LimitedSite,
-    RpcReply,
-    RpcRequest,
-    raft_service_resource,
-    request_limits,
-)
+from zlayer_consensus.network import Envelope, IRaftService, RpcReply, RpcRequest, raft_service_resource, request_limits
 from zlayer_consensus.network._codec import decode_answer, decode_request, encode_reply, encode_request
 from zlayer_consensus.network._errors import decode_forwarded_error, encode_error, encode_forwarded_error
 from zlayer_consensus.network._schema import ENDPOINT_OF
@@ -114,6 +106,7 @@ from zlayer_consensus.storage.snapshots.format import (
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
 from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS
 from zlayer_consensus.types import declare_raft_types
+from zlayer_consensus.web import LimitedSite
 
 from ._logs import open_log, segment_seeds
 
@@ -283,7 +276,7 @@ _peers = cache(lambda clock: raft_service_resource(_Peer(), clock=clock))
 def _serve_peers(site: LimitedSite, clock: Clock) -> None:
     root, raft = Resource(), _peers(clock)
     root.putChild(b"raft", raft)
-    site.serve(root, raft.check)
+    site.serve(root, raft.route)
 
 
 def _serve_clients(site: LimitedSite, clock: Clock) -> None:

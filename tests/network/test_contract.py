@@ -18,7 +18,6 @@ from zlayer_consensus.network import (
     HttpNetwork,
     INetwork,
     IRaftService,
-    LimitedSite,
     RpcReply,
     RpcRequest,
     StreamNetwork,
@@ -29,6 +28,7 @@ from zlayer_consensus.network.http._streams import _Link
 from zlayer_consensus.testing import MemoryNetwork, NetworkContract
 from zlayer_consensus.testing._network_contracts import REPLIES, REQUESTS
 from zlayer_consensus.tls import Authority, PeerTls
+from zlayer_consensus.web import LimitedSite
 
 reactor: Any = _reactor
 
@@ -55,10 +55,8 @@ class HttpNetworkTests(NetworkContract, TestCase):
     async def stop_serving(self, address: str) -> None:
         port, site = self.servers.pop(address)
         await maybeDeferred(port.stopListening)
-        for channel in [*site.fresh, *site.used, *site.busy]:
-            channel.transport.abortConnection()
-        while site.connections:
-            await deferLater(reactor, 0)
+        site.abort_connections(site.connections)
+        await deferLater(reactor, 0)
 
 
 class FallbackTests(HttpNetworkTests):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
-from typing import Any
+from typing import Any, cast
 
 from twisted.internet import reactor as _reactor
 from twisted.internet.defer import Deferred, gatherResults
@@ -141,5 +141,5 @@ class ForgottenStreamTests(RelayedTestCase):
 
     async def test_small_frames_are_not_delayed(self) -> None:
         [stream] = await self.open_streams("append")
-        ends = [stream.transport, *(channel.transport for channel in self.site.used)]
+        ends = [stream.transport, *(cast(Any, each).transport for each in self.site._idle)]
         self.assertTrue(all(end.getTcpNoDelay() for end in ends))

@@ -2,36 +2,32 @@
 
 from __future__ import annotations
 
-import json
+import sys
 import time
-from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from twisted.web.resource import Resource
 
-from ..admission import Turns
+from ..admission import Kind, Turns
 from ..application import Application
 from ..kv import KeyValueMachineBase
-from ..network import INetwork, LimitedSite, SiteLimits, limited_site
+from ..network import INetwork
 from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
-from ..web import Head, HttpResponse, header_lines
+from ..web import Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
 from ._application import application_resource
 from ._clients import Clients
 from ._config import NodeConfig
 from .api._errors import ErrorResponses
+from .api._http import to_json
 from .api._page import PageResource
-from .api._paths import body_limit, kind_of, operation_of
 from .api._surroundings import Surroundings
 
 if TYPE_CHECKING:
     from .api._resource import ClientResource
 
 __all__ = ["Recovering", "build_node", "client_root", "client_site", "initial_members", "make_stores"]
-
-_REFUSALS = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
-"""Error codes for requests that the clients' site refuses by itself. The code of other statuses is ``invalid_http``."""
 
 
 def make_stores(
@@ -98,24 +94,18 @@ def client_site(
     :param errors: counts the requests that the site refuses.
     """
     errors = errors or ErrorResponses(None)
-    largest = config.consensus.max_proposal_bytes
-    # A large body is buffered in a file, which takes a second descriptor.
-    clients = max(1, connections // 2) if largest > LimitedSite.in_memory else connections
     limits = SiteLimits(
-        body=body_limit(largest),
-        connections=clients,
+        connections=connections,
         # The listener may accept a hundred connections in one turn, and each could replace the one before.
-        reserved=min(clients // 4, 256),
-        kind=kind_of,
-        operation=operation_of,
-        memory=max(64 << 20, 8 * largest),
+        reserved=min(connections // 4, 256),
+        memory=max(64 << 20, 8 * config.consensus.max_proposal_bytes),
         # Many clients send no Content-Length when there is no body.
         require_length=False,
-        refusal=partial(_client_refusal, errors),
     )
     recovering = Recovering(errors)
     site = limited_site(recovering, limits=limits, reactor=reactor, turns=turns)
-    site.check = recovering.check
+    site.route = recovering.route
+    site.render_error = errors.response
     return site
 
 
@@ -141,24 +131,12 @@ def client_root(
         node.machine,
         reactor,
         around,
+        max_proposal_bytes=config.consensus.max_proposal_bytes,
         read_timeout=config.consensus.effective_proposal_timeout,
         allowed_hosts=[*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses if address)],
         clients=clients,
         pages=application_resource(application, node, config.sources.of("node.application")),
     )
-
-
-def _error_body(code: str, message: str, attributes: Mapping[str, int]) -> bytes:
-    value = {"code": code, "message": message, "attributes": dict(attributes)}
-    return json.dumps(value, separators=(",", ":")).encode() + b"\n"
-
-
-def _client_refusal(
-    errors: ErrorResponses, status: int, message: str, limits: Mapping[str, int]
-) -> tuple[bytes, bytes]:
-    code = _REFUSALS.get(status, "invalid_http")
-    errors.counts[code] += 1
-    return b"application/json", _error_body(code, message, limits)
 
 
 class Recovering(Resource):
@@ -169,7 +147,7 @@ class Recovering(Resource):
     _WAIT = HttpResponse(
         503,
         header_lines({b"content-type": b"application/json", b"retry-after": b"1"}),
-        _error_body("recovering", "the node is recovering its data", {}),
+        to_json({"code": "recovering", "message": "the node is recovering its data", "attributes": {}}),
     )
 
     def __init__(self, errors: ErrorResponses) -> None:
@@ -183,6 +161,8 @@ class Recovering(Resource):
             return self._page.render(request)
         return (self._LIVE if request.postpath == [b"health"] else self._WAIT).set_up(request)
 
-    def check(self, _head: Head) -> HttpResponse:
-        """Read no bodies."""
-        return self._WAIT
+    def route(self, head: Head) -> Route:
+        """Read no bodies, and refuse none for its size."""
+        if head.method in (b"GET", b"HEAD", b"OPTIONS"):
+            return Route(kind=Kind.PROBE if head.segments == (b"health",) else Kind.DATA)
+        return Route(sys.maxsize, refuse=lambda: self._WAIT)

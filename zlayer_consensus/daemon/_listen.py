@@ -34,8 +34,8 @@ from ..storage import RealFileSystem
 from ..storage.log.recovery import Layout
 
 if TYPE_CHECKING:
-    from ..network import LimitedSite
     from ..tls import ListenerTls
+    from ..web import LimitedSite
 
 __all__ = ["SiteListener", "listen", "remove_stale_pid_file"]
 

@@ -11,15 +11,11 @@ from ..network import (
     HttpNetwork,
     INetwork,
     IRaftService,
-    LimitedSite,
-    SiteLimits,
     StreamNetwork,
     Traffic,
-    limited_site,
-    raft_body_limit,
-    request_limits,
     serve_raft,
 )
+from ..web import LimitedSite, SiteLimits, limited_site
 from ._config import NodeConfig
 from ._listen import SiteListener
 
@@ -54,8 +50,7 @@ def make_transport(config: NodeConfig, reactor: Any, connections: int) -> PeerTr
 
 def peer_site(reactor: Any, connections: int) -> LimitedSite:
     """Return an empty site with the limits for peers."""
-    body = raft_body_limit(request_limits())
-    limits = SiteLimits(body=body, body_rate=0, connections=connections, visitors="peers")
+    limits = SiteLimits(body_rate=0, connections=connections, clients="peers")
     return limited_site(Resource(), limits=limits, reactor=reactor)
 
 

@@ -48,19 +48,12 @@ from .http._client import (
     HttpNetwork as HttpNetwork,
 )
 from .http._service import (
-    raft_body_limit as raft_body_limit,
     raft_service_resource as raft_service_resource,
     raft_site as raft_site,
     serve_raft as serve_raft,
 )
 from .http._streams import (
     StreamNetwork as StreamNetwork,
-)
-from .http.site import (
-    LeanRoute as LeanRoute,
-    LimitedSite as LimitedSite,
-    SiteLimits as SiteLimits,
-    limited_site as limited_site,
 )
 from .interfaces import (
     Envelope as Envelope,

@@ -1,5 +1,13 @@
 """HTTP connections in both directions, and their limits. Routing belongs to twisted.web and Klein.
 
+``_server``
+    an incoming HTTP/1 connection: a state machine that enforces the limits.
+``_parser``
+    takes requests apart with httptools.
+``_channel``
+    runs twisted.web's requests and resources on such a connection.
+``_site``
+    what the connections of a listener share: limits, routes, slots, budgets and counters.
 ``_headers``
     the head of a request, and a complete response.
 ``_pool``

@@ -1,8 +1,12 @@
 """The public names. Each is loaded when it is first used."""
 
+from ._channel import (
+    Channel as Channel,
+)
 from ._headers import (
     Head as Head,
     HttpResponse as HttpResponse,
+    RequestRefused as RequestRefused,
     header_lines as header_lines,
 )
 from ._pool import (
@@ -10,6 +14,14 @@ from ._pool import (
     cause_of as cause_of,
     make_pool as make_pool,
     reason_of as reason_of,
+)
+from ._server import (
+    limited_site as limited_site,
+)
+from ._site import (
+    LimitedSite as LimitedSite,
+    Route as Route,
+    SiteLimits as SiteLimits,
 )
 from ._treq import (
     NO_COOKIES as NO_COOKIES,

@@ -2,28 +2,89 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IRequest
 
-__all__ = ["Head", "HttpResponse", "header_lines"]
+__all__ = ["Head", "HttpResponse", "RequestRefused", "header_lines"]
+
+
+class Head(NamedTuple):
+    """A request line and headers. They are enough to decide whether the body is worth reading.
+
+    :param target: the path and query as the client has sent them.
+    :param segments: the path, split at its slashes and then percent-decoded: ``/a/b%2Fc`` is ``(b"a", b"b/c")``. Decide
+        by these, and never by ``target``, which has many spellings for one path.
+    :param headers: the values of each header, by its name in lower case.
+    :param transport: the connection's transport, which knows the client's certificate.
+    :param address: the client's address, for the log.
+    """
+
+    method: bytes
+    target: bytes
+    segments: tuple[bytes, ...]
+    headers: Mapping[bytes, Sequence[bytes]]
+    transport: Any
+    address: Any
+
+    @classmethod
+    def of(cls, request: Any) -> Head:
+        """Return the head of a twisted.web request, with the segments by which twisted.web finds its resource."""
+        headers = {name.lower(): values for name, values in request.requestHeaders.getAllRawHeaders()}
+        segments = (*request.prepath, *request.postpath)
+        transport = getattr(request, "transport", None)
+        return cls(request.method, request.uri, segments, headers, transport, request.getClientAddress())
+
+    def header(self, name: bytes) -> bytes | None:
+        """Return the last value of a header by its name in lower case, or None if it is missing."""
+        values = self.headers.get(name)
+        return values[-1] if values else None
+
+    def values(self, name: bytes) -> Sequence[bytes]:
+        """Return all values of a header by its name in any case."""
+        return self.headers.get(name.lower(), ())
+
+    @property
+    def raw_path(self) -> bytes:
+        """The target without its query."""
+        return self.target.partition(b"?")[0]
+
+    @property
+    def caller(self) -> str:
+        """The client's host."""
+        return getattr(self.address, "host", "unknown")
+
+
+class RequestRefused(Exception):
+    """A request is not valid HTTP, or exceeds a limit of the site. Nothing was executed.
+
+    :param status: the status of the response: 400, 408, 411, 413, 431 or 503.
+    :param details: for a body that is too large, the ``limit``, and its ``size`` if that is known.
+    """
+
+    def __init__(self, status: int, message: str, **details: int) -> None:
+        super().__init__(message)
+        self.status = status
+        self.details = details
 
 
 class HttpResponse(NamedTuple):
-    """An answer that is complete. Any server of HTTP can send it."""
+    """A complete response.
+
+    :param headers: complete lines, without ``Content-Length``; see :func:`header_lines`.
+    """
 
     status: int
     headers: bytes
-    """Complete lines; see :func:`header_lines`. The length of the body is not among them."""
     body: bytes
 
     def set_up(self, request: IRequest) -> bytes:
-        """Set status and headers of the answer to a twisted.web request, and return its body."""
+        """Set status and headers of the response to a twisted.web request, and return its body."""
         request.setResponseCode(self.status)
-        # Without a length the answer is sent in chunks, which is slower on both sides.
+        # Without a length the response is sent in chunks, which is slower on both sides.
         request.setHeader(b"Content-Length", b"%d" % len(self.body))
         for line in self.headers.splitlines():
             name, _, value = line.partition(b": ")
@@ -46,46 +107,3 @@ def header_lines(headers: Mapping[bytes, bytes]) -> bytes:
 def _lines_of(names: tuple[bytes, ...]) -> bytes:
     """Return the lines of these headers, to be formatted with the values."""
     return b"".join(b"%b: %%b\r\n" % name for name, _ in Headers({each: [b""] for each in names}).getAllRawHeaders())
-
-
-class Head(NamedTuple):
-    """A request line and headers. From these alone it can be decided whether the body is worth reading.
-
-    :param target: the raw path with its query.
-    :param path: the raw path.
-    :param header: returns the last value of a header by its name in lower case, or None if it is missing.
-    :param values: returns all values of a header by its name, or an empty sequence.
-    :param transport: the connection's transport, which knows the caller's certificate.
-    :param address: the caller's address, for the log.
-    """
-
-    method: bytes
-    target: bytes
-    path: bytes
-    header: Callable[[bytes], bytes | None]
-    values: Callable[[bytes], Sequence[bytes]]
-    transport: Any
-    address: Any
-
-    @classmethod
-    def of(cls, request: IRequest, method: bytes = b"", target: bytes = b"") -> Head:
-        """Return the head of a twisted.web request, which has no method and target yet while it arrives."""
-        headers: Any = request.requestHeaders
-
-        def values(name: bytes) -> Sequence[bytes]:
-            found: Sequence[bytes] = headers.getRawHeaders(name, ())
-            return found
-
-        def header(name: bytes) -> bytes | None:
-            found = values(name)
-            return found[-1] if found else None
-
-        transport = getattr(request, "transport", None)
-        target = target or request.uri
-        path = target.partition(b"?")[0]
-        return cls(method or request.method, target, path, header, values, transport, request.getClientAddress())
-
-    @property
-    def caller(self) -> str:
-        """The caller's host."""
-        return getattr(self.address, "host", "unknown")

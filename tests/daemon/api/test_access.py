@@ -16,11 +16,11 @@ from twisted.web.resource import Resource
 from twisted.web.server import Site
 
 from tests.kits.fake_node import FakeNode
+from tests.kits.heads import head_for
 from zlayer_consensus.daemon._clients import Client, Clients, Right
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._routes import Routes
 from zlayer_consensus.errors import ConfigError
-from zlayer_consensus.web import Head
 
 JSON = "application/json"
 ALL = (b"",)
@@ -175,20 +175,8 @@ class BodyTests(AccessCase):
         """Return how a request is refused before its body is read; 0 if it is not."""
         if name:
             headers["Authorization"] = f"Bearer {self.token(name)}"
-        headers = {"host": "127.0.0.1", "content-type": JSON, **{key.lower(): headers[key] for key in headers}}
-
-        def header(name: bytes) -> bytes | None:
-            value = headers.get(name.decode().lower())
-            return None if value is None else value.encode()
-
-        def values(name: bytes) -> list[bytes]:
-            value = header(name)
-            return [] if value is None else [value]
-
-        target = path.encode()
-        head = Head(method.encode(), target, target.partition(b"?")[0], header, values, None, None)
-        answer = self.resource.check(head)
-        return 0 if answer is None else answer.status
+        refuse = self.resource.route(head_for(f"{method} {path}".encode(), content_type=JSON, **headers)).refuse
+        return 0 if refuse is None else refuse().status
 
     def test_bodies(self) -> None:
         self.add("reader", read=ALL)

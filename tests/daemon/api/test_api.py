@@ -39,6 +39,7 @@ from zlayer_consensus.kv import MAX_KEY_BYTES, MAX_TXN_OPERATIONS, KeyValueMachi
 from zlayer_consensus.node import DigestMetrics, LoopMetrics, ScrubMetrics
 from zlayer_consensus.raft import Membership
 from zlayer_consensus.storage import MemStateMachine
+from zlayer_consensus.web import Route
 
 JSON = {"Content-Type": "application/json"}
 
@@ -900,7 +901,7 @@ class SiteTests(SynchronousTestCase):
         """Sends bytes to the client listener's site; returns the status line and the JSON body."""
         clock = Clock()
         site = client_site(parse(BOOTSTRAP), clock, 10, Turns(clock))
-        site.serve(Resource(), lambda _: None)
+        site.serve(Resource(), lambda _: Route(1 << 20))
         wire = StringTransport()
         channel = site.buildProtocol(None)
         channel.makeConnection(wire)

@@ -182,7 +182,7 @@ def families() -> list[Metric]:
     backups: Any = SimpleNamespace(last=None, interval_seconds=60, problem="")
     tls: Any = SimpleNamespace(ends=datetime.now(UTC), problem="")
     errors = ErrorResponses(None)
-    errors.answer(ApiError(404, "not_found", ""), b"")
+    errors.response(ApiError(404, "not_found", ""), None)
     collector = NodeCollector(
         cast(Any, SimpleNamespace(metrics=lambda: present)),
         machine,

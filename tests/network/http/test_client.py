@@ -28,17 +28,14 @@ from zlayer_consensus.errors import (
     PeerUnreachable,
 )
 from zlayer_consensus.network import (
+    MAX_BODY_BYTES,
     Envelope,
     HttpNetwork,
     RpcReply,
     RpcRequest,
-    SiteLimits,
     SnapshotChunk,
     Traffic,
-    limited_site,
-    raft_body_limit,
     raft_service_resource,
-    request_limits,
 )
 from zlayer_consensus.network._codec import decode_request, encode_reply
 from zlayer_consensus.network._errors import encode_error
@@ -55,7 +52,7 @@ from zlayer_consensus.raft import (
     VoteRequest,
 )
 from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS, RecordingService
-from zlayer_consensus.web import base_url
+from zlayer_consensus.web import SiteLimits, base_url, limited_site
 
 VOTE = VoteRequest(5, LogId(4, 10), 3)
 GRANTED = VoteReply(5, 3, False, True)
@@ -82,7 +79,7 @@ class LoopbackCase(TestCase):
         root = Resource()
         self.served = Traffic()
         root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock, traffic=self.served))
-        limits = SiteLimits(body=raft_body_limit(request_limits()))
+        limits = SiteLimits(body=MAX_BODY_BYTES)
         self.site = limited_site(root, limits=limits, reactor=self.reactor)
         self.made = 0
         build = self.site.buildProtocol
@@ -390,9 +387,9 @@ class BadPeerTests(LoopbackCase):
     async def test_kept_connection_that_the_peer_closed(self) -> None:
         """A new one is made; nothing that was sent is sent again."""
         await self.call(VOTE)
-        [channel] = self.site.used
-        channel.loseConnection()
-        while self.site.used:
+        [connection] = self.site._idle
+        cast(Any, connection).close()
+        while self.site.connections:
             await deferLater(self.reactor, 0.001)
         await deferLater(self.reactor, 0.01)
         self.assertEqual(await self.call(VOTE), REPLIES["vote"])

@@ -18,13 +18,13 @@ from twisted.web.resource import Resource
 from twisted.web.server import Site
 from zope.interface import implementer
 
+from tests.kits.heads import head_for
 from zlayer_consensus.errors import ClusterMismatch, NodeRemoved, NodeStopped, Overloaded
 from zlayer_consensus.network import (
     Envelope,
     IRaftService,
     RpcReply,
     RpcRequest,
-    raft_body_limit,
     raft_service_resource,
     request_limits,
 )
@@ -420,12 +420,16 @@ class LimitTests(SynchronousTestCase):
     def test_limits_by_path(self) -> None:
         """What a site of ours allows is what the resource allows; other paths take nothing."""
         limits = request_limits()
-        limit = raft_body_limit(limits)
-        self.assertEqual({name: limit(b"POST", b"/raft/" + name.encode()) for name in limits}, limits)
-        self.assertEqual(limit(b"POST", b"/raft/append?x=y"), limits["append"])
-        for path in (b"/", b"/raft/", b"/raft/other", b"/append", b"/raft/append/", b"/x/raft/append"):
-            self.assertEqual(limit(b"POST", path), 0)
-        self.assertEqual(raft_body_limit(limits, b"/x/raft/")(b"POST", b"/x/raft/vote"), limits["vote"])
+        resource = raft_service_resource(Node(), clock=Clock())
+
+        def limit(path: bytes) -> int:
+            return resource.route(head_for(b"POST " + path)).body_limit
+
+        self.assertEqual({name: limit(b"/raft/" + name.encode()) for name in limits}, limits)
+        self.assertEqual(limit(b"/raft/append?x=y"), limits["append"])
+        for path in (b"/", b"/raft/", b"/raft/other", b"/append", b"/raft/append/", b"/raft%2Fappend"):
+            self.assertEqual(limit(path), 0)
+        self.assertEqual(limit(b"/x/raft/vote"), limits["vote"])
 
 
 class ImportTests(SynchronousTestCase):
@@ -442,7 +446,7 @@ class ImportTests(SynchronousTestCase):
     def test_client_and_site_need_no_global_reactor(self) -> None:
         program = (
             "from twisted.internet.task import Clock\nfrom twisted.web.resource import Resource\n"
-            "from zlayer_consensus.network import *\n"
+            "from zlayer_consensus.network import *\nfrom zlayer_consensus.web import *\n"
             "HttpNetwork(Clock()); limited_site(Resource(), limits=SiteLimits(body=0), reactor=Clock())"
         )
         self.assertEqual(self.run_python(program), "loaded:")

@@ -8,28 +8,22 @@ from twisted.internet.address import IPv4Address
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
+from twisted.logger import capturedLogs
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
-from twisted.web.http import HTTPChannel
 from twisted.web.resource import Resource
 from twisted.web.server import Site
 
 from tests.network.http.test_client import LoopbackCase, Peer, answer
 from tests.network.http.test_service import Node
 from zlayer_consensus.errors import ClusterMismatch, NodeRemoved, NodeStopped
-from zlayer_consensus.network import (
-    LimitedSite,
-    StreamNetwork,
-    encode_reply,
-    encode_request,
-    raft_service_resource,
-    raft_site,
-)
+from zlayer_consensus.network import StreamNetwork, encode_reply, encode_request, raft_service_resource, raft_site
 from zlayer_consensus.network._codec import decode_request
 from zlayer_consensus.network.http._headers import identity_headers
 from zlayer_consensus.network.stream._frames import NUMBERS, PING, PONG, REPLY, REQUEST, frame_header
 from zlayer_consensus.raft import HeartbeatRequest
 from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS
+from zlayer_consensus.web import LimitedSite
 
 VOTE_BODY = encode_request(ENVELOPE, REQUESTS["vote"], 7)[1]
 VOTE = frame_header(REQUEST, NUMBERS["vote"], 0, 7, len(VOTE_BODY)) + VOTE_BODY
@@ -65,23 +59,29 @@ class ListenerCase(SynchronousTestCase):
 
 class ListenerTests(ListenerCase):
     def test_stream(self) -> None:
-        """In the site of the daemon, and in any of twisted.web, whose private method does the work."""
-        self.assertTrue(callable(HTTPChannel._protocolUpgradeForWebsockets))
+        channel, wire = self.ask()
+        self.assertTrue(wire.value().startswith(b"HTTP/1.1 101 "), wire.value())
+        self.assertTrue(wire.value().endswith(b"\r\n\r\n"))
+        wire.clear()
+        for _ in range(2):
+            channel.dataReceived(VOTE + frame_header(PING, 0, 0, 1, 0))
+            self.assertEqual(wire.value(), GRANTED + frame_header(PONG, 0, 0, 1, 0))
+            wire.clear()
+            self.clock.advance(60)  # longer than a request may take
+        channel.connectionLost(Failure(ConnectionDone()))
+        self.clock.advance(1000)
+        self.assertFalse(wire.disconnecting)
+
+    def test_stock_site(self) -> None:
+        """It accepts no stream, and does not log that. POST requests work."""
         root = Resource()
         root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock))
-        for site in (self.site, Site(root, reactor=self.clock)):
-            self.site = site
-            channel, wire = self.ask()
-            self.assertTrue(wire.value().startswith(b"HTTP/1.1 101 "), wire.value())
-            self.assertTrue(wire.value().endswith(b"\r\n\r\n"))
-            wire.clear()
-            for _ in range(2):
-                channel.dataReceived(VOTE + frame_header(PING, 0, 0, 1, 0))
-                self.assertEqual(wire.value(), GRANTED + frame_header(PONG, 0, 0, 1, 0))
-                wire.clear()
-            channel.connectionLost(Failure(ConnectionDone()))
-            self.clock.advance(1000)
-            self.assertFalse(wire.disconnecting)
+        self.site = Site(root, reactor=self.clock)
+        with capturedLogs() as events:
+            self.assertTrue(self.ask()[1].value().startswith(b"HTTP/1.1 501 "))
+        self.assertEqual(events, [])
+        self.headers |= {b"Content-Type": b"application/cbor", b"Content-Length": b"%d" % len(VOTE_BODY)}
+        self.assertTrue(self.ask(b"POST /raft/vote", VOTE_BODY)[1].value().endswith(REPLY_BODY))
 
     def test_refusals_are_those_of_other_requests(self) -> None:
         """The node does not see a caller that one of them refuses."""

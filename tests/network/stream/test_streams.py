@@ -207,67 +207,6 @@ class CallTests(Case):
         self.failureResultOf(calls[1], CancelledError)
 
 
-class SendingTests(Case):
-    """What is sent at once costs a system call of its own; what is only written leaves together in the next turn."""
-
-    def setUp(self) -> None:
-        super().setUp()
-        self.at_once: list[Any] = []
-        for module in (_client, _server):
-            self.patch(module, "send_now", self.send_now)
-
-    def send_now(self, wire: Any, data: bytes) -> None:
-        self.at_once.append(wire)
-        wire.write(data)
-
-    def test_single_call(self) -> None:
-        for _ in range(2):
-            self.at_once.clear()
-            call = self.call(REQUESTS["heartbeat"])
-            self.pump()
-            self.assertEqual(self.successResultOf(call), REPLIES["heartbeat"])
-            self.assertEqual(self.at_once, [self.here, self.there])
-
-    def test_many_calls(self) -> None:
-        self.node.hold()
-        calls = [self.call(REQUESTS["append"]) for _ in range(9)]
-        self.assertEqual(self.at_once, [self.here])
-        self.pump()
-        for _, held in self.node.held:
-            held.callback(REPLIES["append"])
-        self.assertEqual(self.at_once, [self.here, self.there])
-        self.pump()
-        for call in calls:
-            self.successResultOf(call)
-
-    def test_calls_that_arrive_together(self) -> None:
-        calls = [self.call(REQUESTS["heartbeat"]) for _ in range(9)]
-        self.pump()
-        self.assertEqual(self.at_once, [self.here, self.there])
-        for call in calls:
-            self.successResultOf(call)
-
-    def test_after_refusals(self) -> None:
-        def refuse(*_: object) -> None:
-            raise InvalidMessage("no")
-
-        handler = self.node.handler
-        self.patch(Wire, "BUFFER", 2 << 20)
-        self.patch(self.node, "admit", refuse)
-        self.patch(self.node, "handler", refuse)
-        calls = [self.call(REQUESTS["vote"])]
-        self.pump()
-        calls.append(self.call(LARGE))
-        data, self.here.sent = self.here.sent, b""
-        for half in (data[: 1 << 19], data[1 << 19 :]):
-            self.server.dataReceived(half)
-        self.pump()
-        for call in calls:
-            self.failureResultOf(call, InvalidMessage)
-        self.node.handler = handler
-        self.test_single_call()
-
-
 class SlowPeerTests(Case):
     """The peer reads nothing for a while."""
 

@@ -9,11 +9,10 @@ import re
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
-from urllib.parse import unquote_to_bytes
 
 import attrs
+from cryptography.x509.oid import NameOID
 from twisted.logger import Logger, LogLevel
-from twisted.web.iweb import IRequest
 from zope.interface import Interface
 
 from ...admission import Kind, RefusalLog
@@ -23,11 +22,11 @@ from ...web import Head
 from .._clients import NOBODY, Client, Clients, Right
 from ._browsers import BrowserRules
 from ._http import ApiError, bad
-from ._paths import EVENTS, kind_of
 
 __all__ = [
     "Gate",
     "IMountedHead",
+    "Policy",
     "Visitor",
     "client_of",
     "clients_only",
@@ -37,11 +36,10 @@ __all__ = [
     "need_administration",
     "need_some_writes",
     "need_to_read_all",
+    "need_to_write_all",
 ]
 
-_FOR_EVERYBODY: Final = frozenset({b"health", b"ready", b"ui"})
 _CLUSTER_ID: Final = re.compile(rb"[0-9a-f]{32}")
-_READS: Final = frozenset({b"GET", b"HEAD", b"OPTIONS"})
 _VERBS: Final = {
     Right.READ: "read these keys",
     Right.WRITE: "write these keys",
@@ -80,6 +78,27 @@ class Visitor:
         return self.refused(ApiError(403, "forbidden", message, right=right.value))
 
 
+@attrs.frozen
+class Policy:
+    """What a route declares about its requests. All of it applies as soon as the head of a request has arrived.
+
+    :param needs: checks the rights of a known client, and raises :exc:`ApiError`; None if the route is public. Rights
+        for particular keys have to be checked later, with :meth:`Visitor.need`.
+    :param kind: the kind of slot that a request takes, once it has passed this check.
+    :param label: the ``operation`` in the metrics.
+    :param body: the longest body in bytes.
+    :param proposes_body: whether a body may also have the size of a proposal, if that is more.
+    :param for_members_pages: whether the web pages of other members may send requests.
+    """
+
+    needs: Callable[[Visitor], None] | None
+    kind: Kind
+    label: str
+    body: int = 0
+    proposes_body: bool = False
+    for_members_pages: bool = False
+
+
 class Gate:
     """Lets requests in. Every request passes here, so that no path can be forgotten.
 
@@ -99,25 +118,24 @@ class Gate:
         self._refusals = RefusalLog(self._log, seconds)
         self._open: dict[Any, Client] = {}
         """The requests that :meth:`follow` was given and that have not ended, with their clients."""
+        self.revocations = 0
+        """How often tokens were revoked. An earlier admission holds as long as this has not changed."""
         clients.subscribe(self._abort_revoked)
 
-    def admit(self, head: Head) -> Visitor:
-        """Identify the client of a request. Rights for certain keys have to be checked later.
+    def admit(self, head: Head, policy: Policy) -> Visitor:
+        """Identify the client of a request, and check the rights that its route declares.
 
-        :raises ApiError: 401 if the client is unknown, unless the path is for everybody; 400, 403, 415, 421 or 503.
+        :raises ApiError: 401 if the client is unknown, unless the route is public; 400, 403, 415, 421 or 503.
         """
-
-        refused = partial(self._refused, head)
-        first = unquote_to_bytes(head.path[1:].partition(b"/")[0])
+        refused = partial(self._refused, head, policy)
         try:
-            self._browsers.check(head.method, head.path, head.header)
+            self._browsers.check(head, policy.for_members_pages)
             # Before the token, which another cluster does not know: 401 would keep the client from asking elsewhere.
             if (wanted := head.header(b"x-zlayer-cluster")) is not None:
-                self._check_cluster(wanted, head)
+                self._check_cluster(wanted, policy)
         except ApiError as error:
             raise refused(error) from None
-        # A browser asks without a token whether it may send one.
-        if first in _FOR_EVERYBODY or head.path == b"/" or (head.method, head.path) == (b"OPTIONS", EVENTS):
+        if policy.needs is None:
             return Visitor(NOBODY, refused)
         client = self._identify(head)
         if client is None:
@@ -127,8 +145,7 @@ class Gate:
             headers = {b"www-authenticate": b'Bearer realm="zconsensus"'}
             raise refused(ApiError(401, "unauthorized", message, headers))
         visitor = Visitor(client, refused)
-        if first == b"app":  # the application's paths have no keys, so they need a right for all
-            visitor.need(Right.READ if head.method in _READS else Right.WRITE)
+        policy.needs(visitor)
         return visitor
 
     def follow(self, request: Any, visitor: Visitor) -> None:
@@ -141,6 +158,7 @@ class Gate:
         del self._open[request]
 
     def _abort_revoked(self) -> None:
+        self.revocations += 1
         for request, client in list(self._open.items()):
             if request in self._open and self._identify(head_of(request)) is not client:
                 self._log.warn("Aborted a request of client {name}, whose token is revoked", name=client.name)
@@ -149,7 +167,7 @@ class Gate:
     def _identify(self, head: Head) -> Client | None:
         return self._clients.identify(head.header(b"authorization"), lambda: _certified(head.transport))
 
-    def _check_cluster(self, wanted: bytes, head: Head) -> None:
+    def _check_cluster(self, wanted: bytes, policy: Policy) -> None:
         """Refuse a request for another cluster, without telling an unauthenticated client the id of this one."""
         own = self._node.cluster_id
         if own and wanted == own.hex().encode():
@@ -159,26 +177,17 @@ class Gate:
         if own:
             error = WrongCluster(wanted.decode())
             raise ApiError(error.http_status, error.code, str(error), **error.attributes())
-        if kind_of(head.target) is not Kind.PROBE:  # a member that has lost its data still reports its status
+        if policy.kind is not Kind.PROBE:  # a member that has lost its data still reports its status
             raise ApiError(503, "not_ready", "the node belongs to no cluster yet", {b"retry-after": b"1"})
 
-    def _refused(self, head: Head, error: ApiError) -> ApiError:
+    def _refused(self, head: Head, policy: Policy, error: ApiError) -> ApiError:
         # A path may have a key in it, and a query anything.
         text = "Refused a request from {client} with {status}: {reason}"
         # The web page asks without a token at first, to find out whether it needs one.
-        asks = error.status == 401 and head.path == EVENTS and not head.header(b"authorization")
+        asks = error.status == 401 and policy.for_members_pages and not head.header(b"authorization")
         level = LogLevel.info if asks else LogLevel.warn
         self._refusals.tell(text, level, client=head.caller, status=error.status, reason=error.message)
         return error
-
-    def admit_body(self, head: Head) -> None:
-        """Check whether the body of a request is worth reading: its client must be able to do something with it.
-
-        :raises ApiError: as :meth:`admit` does.
-        """
-        visitor = self.admit(head)
-        if head.method not in _READS:
-            visitor.need_somewhere(Right.ADMINISTER if kind_of(head.target) is Kind.ADMINISTRATION else Right.WRITE)
 
 
 class IMountedHead(Interface):
@@ -196,23 +205,28 @@ def need(request: Any, right: Right, start: bytes = b"", end: bytes | None = Non
     request.getComponent(Visitor).need(right, start, end)
 
 
-def clients_only(_request: IRequest) -> None:
-    """Need no right. The client is known, or the path is for everybody."""
+def clients_only(_visitor: Visitor) -> None:
+    """Need no right: it is enough that the client is known."""
 
 
-def need_some_writes(request: Any) -> None:
+def need_some_writes(visitor: Visitor) -> None:
     """Check that the client may write any keys: what it asks for adds to the log."""
-    request.getComponent(Visitor).need_somewhere(Right.WRITE)
+    visitor.need_somewhere(Right.WRITE)
 
 
-def need_to_read_all(request: IRequest) -> None:
+def need_to_read_all(visitor: Visitor) -> None:
     """Check that the client may read all keys."""
-    need(request, Right.READ)
+    visitor.need(Right.READ)
 
 
-def need_administration(request: IRequest) -> None:
+def need_to_write_all(visitor: Visitor) -> None:
+    """Check that the client may write all keys."""
+    visitor.need(Right.WRITE)
+
+
+def need_administration(visitor: Visitor) -> None:
     """Check that the client may administer the cluster."""
-    need(request, Right.ADMINISTER)
+    visitor.need(Right.ADMINISTER)
 
 
 def may(request: Any, right: Right) -> bool:
@@ -232,7 +246,5 @@ def _certified(transport: Any) -> str:
     certificate = getattr(transport, "getPeerCertificate", lambda: None)()
     if certificate is None:
         return ""
-    from cryptography.x509.oid import NameOID
-
     names = certificate.to_cryptography().subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     return str(names[0].value) if len(names) == 1 else ""

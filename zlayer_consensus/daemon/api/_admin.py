@@ -13,7 +13,7 @@ from ..._addresses import address_rule
 from ..._version import VERSION
 from ...errors import TargetMismatch
 from ...kv import KeyValueMachineBase
-from ...network import LimitedSite
+from ...web import LimitedSite
 from .._backups import ScheduledBackups
 from .._clients import Clients, Right
 from .._gc import CollectorStats

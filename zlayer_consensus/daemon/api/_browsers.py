@@ -7,15 +7,14 @@ HTTP library, and apply to every request, the application's own paths included.
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import IPv4Address
 from typing import Any, Final
-from urllib.parse import unquote_to_bytes
 
 from ...node import ConsensusNode
+from ...web import Head
 from ._http import ApiError
-from ._paths import EVENTS
 
 __all__ = ["BrowserRules"]
 
@@ -35,13 +34,13 @@ class BrowserRules:
         names = ("localhost", machine, machine.partition(".")[0], *allowed_hosts)
         self._hosts = frozenset(map(_normal, names))
 
-    def check(self, method: bytes, path: bytes, header: Callable[[bytes], bytes | None]) -> None:
+    def check(self, head: Head, for_members_pages: bool) -> None:
         """Check a request.
 
-        :param path: the raw path, without the query.
-        :param header: returns a header by its name in lower case.
+        :param for_members_pages: whether the web pages of other members may send it.
         :raises ApiError: 421, 403 or 415.
         """
+        header = head.header
         host = header(b"host") or b""
         name = _dns_name(host)
         if name and not (name in self._hosts or name.endswith(".localhost") or name in self._member_hosts()):
@@ -49,7 +48,7 @@ class BrowserRules:
             message = f"this node is not known as {name[:80]}; use its address, or add the name to listen.allowed_hosts"
             raise ApiError(421, "unknown_host", message)
         origin = header(b"origin")
-        if path == EVENTS and origin is not None and self._is_member(origin):
+        if for_members_pages and origin is not None and self._is_member(origin):
             return  # the web page of a member that has stopped goes on here
         if origin is not None and origin.partition(b"://")[2].lower() != host.lower():
             raise _foreign()
@@ -59,7 +58,7 @@ class BrowserRules:
             raise _foreign()
         # Old browsers send forms without an Origin, but no form has this type. PUT and DELETE need no such rule:
         # no form sends them, and for a script the browser asks with OPTIONS first (CORS), which nothing here permits.
-        if method != b"POST" or unquote_to_bytes(path[1:].partition(b"/")[0]) != b"v1":
+        if head.method != b"POST" or head.segments[0] != b"v1":
             return
         if _media_type(header(b"content-type")) != _JSON:
             message = "a POST request needs the header Content-Type: application/json, even without a body"

@@ -13,7 +13,7 @@ from twisted.web.resource import Resource
 
 from ... import errors
 from ...node import ConsensusNode
-from ...web import HttpResponse, header_lines
+from ...web import Head, HttpResponse, RequestRefused, header_lines
 from ._http import ApiError, Headers, to_json
 
 __all__ = ["ErrorResource", "ErrorResponses"]
@@ -36,6 +36,8 @@ _REFUSED: Final = {
     "duplicate_key": 400,
 }
 """Statuses of what the key-value store refuses, by reason."""
+_SITE_CODES: Final = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
+"""Error codes of what the site refuses, by status. The code of other statuses is ``invalid_http``."""
 
 
 class ErrorResponses:
@@ -52,14 +54,19 @@ class ErrorResponses:
 
     def reply(self, request: IRequest, error: BaseException | None) -> bytes:
         """Set up the response for an error, and return its body."""
-        return self.answer(error, request.method + b" " + request.path).set_up(request)
+        return self.response(error, Head.of(request)).set_up(request)
 
-    def answer(self, error: BaseException | None, target: bytes) -> HttpResponse:
+    def response(self, error: BaseException | None, head: Head | None) -> HttpResponse:
         """Return the response for an error.
 
-        :param target: method and path of the request, for the log if the error is a defect.
+        :param head: that of the request, for the log if the error is a defect.
         """
-        if not isinstance(error, ApiError | errors.ConsensusError):
+        if isinstance(error, RequestRefused):
+            headers = {b"retry-after": b"1"} if error.status == 503 else {}
+            code = _SITE_CODES.get(error.status, "invalid_http")
+            error = ApiError(error.status, code, str(error), headers, **error.details)
+        elif not isinstance(error, ApiError | errors.ConsensusError):
+            target = b"a request" if head is None else head.method + b" " + head.raw_path
             _log.failure("{target!r} failed", Failure(error), target=target.decode("latin-1"))
             error = errors.InternalError()
         self.counts[error.code] += 1

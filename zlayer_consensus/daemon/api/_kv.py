@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
-from urllib.parse import unquote_to_bytes
 
 from twisted.internet.defer import Deferred
 from twisted.web.iweb import IRequest
@@ -48,7 +47,6 @@ __all__ = ["KeyValueApi", "write_options"]
 
 T = TypeVar("T")
 
-_ALLOWED: Final = b"GET, HEAD, PUT, DELETE"
 _NO_KEY: Final = to_json({"code": "key_not_found", "message": "there is no such key", "attributes": {}})
 _JSON: Final = b"application/json"
 _OCTETS: Final = b"application/octet-stream"
@@ -111,28 +109,27 @@ class KeyValueApi:
         self._clock = clock
         self._read_timeout = read_timeout
 
-    def serve_key(self, head: Head, visitor: Visitor, value: bytes) -> Deferred[HttpResponse]:
-        """Serve ``/v1/kv/{key}``. A key may have slashes.
+    def get(self, head: Head, visitor: Visitor) -> Deferred[HttpResponse]:
+        """Serve ``GET /v1/kv/{key}``."""
+        key = _key_of(head, visitor, Right.READ)
+        if not key:
+            raise DomainError("empty_key", "a key has at least one byte")
+        options = Options(head.target, _READ_OPTIONS) if b"?" in head.target else None
+        revision = options.number("revision") if options else 0
 
-        :param value: the body.
-        :raises ApiError: if the request is refused. The Deferred fails with any error of the node.
-        """
-        key = head.path.split(b"/", 3)[3]
-        if b"%" in key:
-            if has_broken_escape(key):
-                raise ApiError(400, "invalid_path", "the path has a % that two hexadecimal digits do not follow")
-            key = unquote_to_bytes(key)
-        method = head.method
-        if method in (b"GET", b"HEAD"):
-            visitor.need(Right.READ, key, key + b"\0")
-            return self._get(head, key)
-        if method not in (b"PUT", b"DELETE"):
-            raise ApiError(405, "method_not_allowed", "a key is read, put or deleted", {b"allow": _ALLOWED})
-        visitor.need(Right.WRITE, key, key + b"\0")
-        keywords = write_options(head)
-        if method == b"PUT":
-            return self._propose(visitor.client, encode(Put(key, value)), keywords).addCallback(_show_put)
-        keywords["frees_space"] = True
+        def read(machine: Any) -> tuple[Any, int, int]:
+            return machine.get(key, revision), revision or machine.revision, machine.index
+
+        return self._read(options, read, _show_key)
+
+    def put(self, head: Head, visitor: Visitor, value: bytes) -> Deferred[HttpResponse]:
+        """Serve ``PUT /v1/kv/{key}``."""
+        key, keywords = _key_of(head, visitor, Right.WRITE), write_options(head)
+        return self._propose(visitor.client, encode(Put(key, value)), keywords).addCallback(_show_put)
+
+    def delete(self, head: Head, visitor: Visitor) -> Deferred[HttpResponse]:
+        """Serve ``DELETE /v1/kv/{key}``."""
+        key, keywords = _key_of(head, visitor, Right.WRITE), write_options(head) | {"frees_space": True}
         return self._propose(visitor.client, encode(Delete(key)), keywords).addCallback(_show_delete)
 
     def _propose(self, client: Client, command: bytes, keywords: dict[str, Any]) -> Deferred[Applied]:
@@ -161,17 +158,6 @@ class KeyValueApi:
         waited = not checking.called
         waiting = checking.addCallback(propose)
         return waiting
-
-    def _get(self, head: Head, key: bytes) -> Deferred[HttpResponse]:
-        if not key:
-            raise DomainError("empty_key", "a key has at least one byte")
-        options = Options(head.target, _READ_OPTIONS) if b"?" in head.target else None
-        revision = options.number("revision") if options else 0
-
-        def read(machine: Any) -> tuple[Any, int, int]:
-            return machine.get(key, revision), revision or machine.revision, machine.index
-
-        return self._read(options, read, _show_key)
 
     def _read(self, options: Options | None, read: Callable[[Any], Any], show: Callable[[Any], T]) -> Deferred[T]:
         """Return what ``show`` makes of the tuple that ``read`` returns.
@@ -251,6 +237,18 @@ class KeyValueApi:
         result: Any = decode_result(applied.result)
         value = {"revision": result.revision, "compacted_revision": result.compacted}
         return reply_json(request, value, headers={b"x-zlayer-index": b"%d" % applied.index})
+
+
+def _key_of(head: Head, visitor: Visitor, right: Right) -> bytes:
+    """Return the key in a path, which may have slashes, if the client has a right for it.
+
+    :raises ApiError: 400 or 403.
+    """
+    if b"%" in head.target and has_broken_escape(head.raw_path):
+        raise ApiError(400, "invalid_path", "the path has a % that two hexadecimal digits do not follow")
+    key = b"/".join(head.segments[2:])
+    visitor.need(right, key, key + b"\0")
+    return key
 
 
 def _check_rights(request: IRequest, txn: Txn) -> None:

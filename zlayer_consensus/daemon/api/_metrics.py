@@ -23,9 +23,10 @@ from twisted.web.iweb import IRequest
 from ..._histogram import BOUNDS, Histogram
 from ..._version import VERSION
 from ...kv import KeyValueMachineBase
-from ...network import LimitedSite, Traffic
+from ...network import Traffic
 from ...node import ConsensusNode, Metrics
 from ...raft import Role
+from ...web import LimitedSite
 from .._backups import ScheduledBackups
 from .._gc import CollectorStats
 from ._http import Options, reply

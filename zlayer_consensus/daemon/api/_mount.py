@@ -33,11 +33,8 @@ class MountedResource(Resource):
     def getChildWithDefault(self, path: bytes, request: Any) -> IResource:
         """Attach a :class:`Head` with the path below this resource to the request, and return the target."""
         request.postpath.insert(0, request.prepath.pop())
-        # From the segments that decide the route, not from the URL: the site may have rewritten it.
-        below = "".join(f"/{quote(segment, safe='')}" for segment in request.postpath).encode()
-        query = b"".join(request.uri.partition(b"?")[1:])
         # Without the transport, no certificate identifies a client: this site may trust any CA, or verify nothing.
-        head = Head.of(request)._replace(path=below, target=below + query, transport=None)
+        head = Head.of(request)._replace(segments=tuple(request.postpath), transport=None)
         request.setComponent(IMountedHead, head)
         request.processingFailed = partial(self._failed, request)
         self._unfinished.add(request)

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
-from twisted.internet.defer import Deferred
-from twisted.web.iweb import IRequest
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.web.resource import IResource, Resource
 
+from ...config import ConsensusConfig
 from ...kv import KeyValueMachineBase
-from ...network import LimitedSite
 from ...node import ConsensusNode
-from ...web import Head, HttpResponse
+from ...web import Head, HttpResponse, LimitedSite, Route
 from .._clients import Clients
 from ._access import Gate, Visitor, head_of
 from ._admin import AdminApi
@@ -22,11 +22,15 @@ from ._errors import ErrorResource, ErrorResponses
 from ._http import ApiError, answer
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi, NodeCollector
-from ._page import PageResource
 from ._surroundings import Surroundings
 from ._watch import WatchApi
 
+if TYPE_CHECKING:
+    from ._routes import Endpoint, Routes
+
 __all__ = ["ClientResource", "client_resource"]
+
+_DEFAULTS: Final = ConsensusConfig()
 
 
 def client_resource(
@@ -35,6 +39,7 @@ def client_resource(
     clock: Any = None,
     around: Surroundings | None = None,
     *,
+    max_proposal_bytes: int = _DEFAULTS.max_proposal_bytes,
     read_timeout: float = 5.0,
     allowed_hosts: Iterable[str] = (),
     clients: Clients | None = None,
@@ -47,6 +52,7 @@ def client_resource(
         :class:`~zlayer_consensus.kv.KeyValueMachineBase`.
     :param clock: an ``IReactorTime``, by default the reactor.
     :param around: what the status and the metrics show beside the node.
+    :param max_proposal_bytes: that of the node's settings, which limits the body of a value.
     :param read_timeout: timeout in seconds for values that are read from disk, unless a request sets another.
     :param allowed_hosts: DNS names at which clients reach this node, besides those of members and of this machine.
     :param clients: the clients that the node knows; None if everybody may do anything.
@@ -69,109 +75,74 @@ def client_resource(
     metrics = MetricsApi(NodeCollector(node, machine, around), clock)
     site = around.site
     watch = WatchApi(node, clock) if site is None else WatchApi(node, clock, site.limits.reserved // 4)
-    routes = Routes(errors, admin, metrics, BackupApi(node, machine, clock), watch, store)
-    interface = _Interface(errors, store, routes.resource())
-    gate = Gate(node, clients, allowed_hosts, clock.seconds)
-    return ClientResource(errors, gate, store, interface, pages)
+    routes = Routes(errors, admin, metrics, BackupApi(node, machine, clock), watch, store, pages)
+    return ClientResource(routes, Gate(node, clients, allowed_hosts, clock.seconds), errors, max_proposal_bytes)
 
 
 class ClientResource(Resource):
-    """Checks every request, and passes it on: to the application, to the web page, or to the interface."""
+    """Finds the endpoint of every request, checks its policy, and passes the request on. It works in any site."""
 
-    def __init__(
-        self,
-        errors: ErrorResponses,
-        gate: Gate,
-        store: KeyValueApi | None,
-        interface: IResource,
-        pages: IResource | None,
-    ) -> None:
+    def __init__(self, routes: Routes, gate: Gate, errors: ErrorResponses, max_proposal_bytes: int) -> None:
         super().__init__()
-        self._errors = errors
+        self._routes = routes
         self._gate = gate
-        self._store = store
-        self._interface = interface
-        self._pages = pages
-        self._ui = PageResource(errors)
+        self._errors = errors
+        self._max_proposal_bytes = max_proposal_bytes
 
     def getChildWithDefault(self, path: bytes, request: Any) -> IResource:
-        """Choose by the first segment of the path."""
+        """Return the resource that serves a request, or refuses it."""
         head = head_of(request)
+        endpoint = self._routes.find(head)
         try:
-            visitor = self._gate.admit(head)
+            visitor = self._gate.admit(head, endpoint.policy)
         except ApiError as error:
             return ErrorResource(self._errors, error)
         request.setComponent(Visitor, visitor)
         self._gate.follow(request, visitor)
-        if path == b"app" and self._pages is not None:
-            return self._pages
-        if path == b"ui" or head.path == b"/":
-            return self._ui
-        request.postpath.insert(0, request.prepath.pop())
-        return self._interface
+        if endpoint.resource is not None:
+            return endpoint.resource(self._routes, request)
+        assert endpoint.serve is not None
+        return _DirectResource(partial(endpoint.serve, self._routes, head, visitor), self._errors)
 
     def serve_at(self, site: LimitedSite) -> None:
-        """Have a site serve this resource: all that is checked here, it checks as early as it can."""
-        lean = (b"GET /v1/kv/", b"PUT /v1/kv/", b"DELETE /v1/kv/") if self._store is not None else ()
-        site.serve(self, self.check, self._show_error, self._serve_key, lean)
+        """Have a site serve this resource, and apply the policies before it reads a body."""
+        site.serve(self, self.route)
+        site.render_error = self._errors.response
 
-    def check(self, head: Head) -> HttpResponse | None:
-        """Decide whether a request's body is worth reading; see :meth:`LimitedSite.serve`."""
+    def route(self, head: Head) -> Route:
+        """Return how a site has to treat a request; see :meth:`LimitedSite.serve`."""
+        endpoint = self._routes.find(head)
+        policy = endpoint.policy
+        limit = max(policy.body, self._max_proposal_bytes) if policy.proposes_body else policy.body
         try:
-            self._gate.admit_body(head)
+            visitor = self._gate.admit(head, policy)
         except ApiError as error:
-            return self._show_error(head, error)
-        return None
+            return Route(limit, policy.kind, policy.label, refuse=partial(self._errors.response, error, head))
+        if endpoint.serve is None:
+            return Route(limit, policy.kind, policy.label)
+        serve = partial(self._serve, endpoint, head, visitor, self._gate.revocations)
+        return Route(limit, policy.kind, policy.label, serve)
 
-    def _show_error(self, head: Head, error: BaseException | None) -> HttpResponse:
-        return self._errors.answer(error, head.method + b" " + head.path)
+    def _serve(
+        self, endpoint: Endpoint, head: Head, visitor: Visitor, revocations: int, body: bytes
+    ) -> Deferred[HttpResponse]:
+        if revocations != self._gate.revocations:  # while the request was arriving or waiting
+            visitor = self._gate.admit(head, endpoint.policy)
+        assert endpoint.serve is not None
+        return endpoint.serve(self._routes, head, visitor, body)
 
-    def _serve_key(self, head: Head, value: bytes) -> Deferred[HttpResponse]:
-        """Serve a key without twisted.web."""
-        assert self._store is not None
-        return self._store.serve_key(head, self._gate.admit(head), value)
 
-
-class _Interface(Resource):
-    """Serves keys, which may be any bytes, and answers requests with paths that would make Klein raise."""
+class _DirectResource(Resource):
+    """Serves a direct endpoint in a site that does not call it by itself."""
 
     isLeaf = True
 
-    def __init__(self, errors: ErrorResponses, store: KeyValueApi | None, routes: IResource) -> None:
+    def __init__(self, serve: Callable[[bytes], Deferred[HttpResponse]], errors: ErrorResponses) -> None:
         super().__init__()
+        self._serve = serve
         self._errors = errors
-        self._store = store
-        self._routes = routes
 
-    def render(self, request: IRequest) -> Any:
+    def render(self, request: Any) -> int:
         """Serve a request."""
-        path = request.postpath
-        if self._store is not None and len(path) > 2 and path[0] == b"v1" and path[1] == b"kv":
-            return self._render_key(request)
-        if not all(path) or not _is_utf8(b"".join(path)):
-            return self._errors.reply(request, ApiError(404, "not_found", "there is nothing at this path"))
-        # The host is not used from here on, and Werkzeug raises if it is invalid.
-        request.requestHeaders.setRawHeaders(b"host", [b"localhost"])
-        return self._routes.render(request)
-
-    def _render_key(self, request: Any) -> Any:
-        """Serve a key. Klein does not route them: it refuses paths that are not UTF-8, and merges slashes."""
-
-        def show_error(error: BaseException | None) -> bytes:
-            return self._errors.reply(request, error)
-
-        assert self._store is not None
-        try:
-            value = request.content.read()
-            waiting = self._store.serve_key(head_of(request), request.getComponent(Visitor), value)
-        except Exception as error:  # the client always gets an answer; defects are logged
-            return show_error(error)
-        return answer(request, waiting, show_error)
-
-
-def _is_utf8(text: bytes) -> bool:
-    try:
-        text.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
+        waiting = maybeDeferred(self._serve, request.content.read())
+        return answer(request, waiting, partial(self._errors.reply, request))

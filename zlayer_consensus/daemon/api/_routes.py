@@ -1,55 +1,117 @@
-"""The routes that Klein serves. Importing this module imports Klein, which installs a reactor."""
+"""All routes of the client listener. Importing this module imports Klein, which installs a reactor.
+
+Each route is one method of :class:`Routes`, whose decorator gives its methods, its path and its policy.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import wraps
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NamedTuple, TypeVar
 
+import attrs
 from klein import Klein
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
 from twisted.web.resource import IResource
-from werkzeug.exceptions import HTTPException, MethodNotAllowed
+from werkzeug.exceptions import MethodNotAllowed, NotFound
 
-from ._access import clients_only, need_administration, need_some_writes, need_to_read_all
+from ...admission import Kind
+from ...web import Head, HttpResponse
+from ._access import (
+    Policy,
+    Visitor,
+    clients_only,
+    need_administration,
+    need_some_writes,
+    need_to_read_all,
+    need_to_write_all,
+)
 from ._admin import AdminApi
 from ._backup import BackupApi
-from ._errors import ErrorResponses
-from ._http import ApiError
+from ._errors import ErrorResource, ErrorResponses
+from ._http import MAX_JSON_BYTES, ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi
+from ._page import PageResource
 from ._watch import WatchApi
 
-__all__ = ["Routes"]
+__all__ = ["Endpoint", "Routes"]
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+_SMALL: Final = 16 << 10
+"""Longest JSON body of a request that has few fields, in bytes."""
+_HEALTH: Final = Policy(None, Kind.PROBE, "probe")
+_STATUS: Final = Policy(clients_only, Kind.PROBE, "probe")
+_ADMINISTER: Final = Policy(need_administration, Kind.ADMINISTRATION, "administration", _SMALL)
+_PAGE: Final = Policy(None, Kind.DATA, "ui", _SMALL)
+_UNKNOWN: Final = Policy(clients_only, Kind.DATA, "other", _SMALL)
+_OTHERS: Final = "*"
+"""Stands for all methods that have no route of their own."""
+_REST: Final = b"..."
+"""As the last segment of a path, stands for one or more segments."""
+_REST_DEPTH: Final = 2
+"""How many segments may come before it."""
+
+
+class Endpoint(NamedTuple):
+    """What serves a request, and under which policy. Exactly one of the two functions is set."""
+
+    policy: Policy
+    serve: Callable[[Routes, Head, Visitor, bytes], Deferred[HttpResponse]] | None = None
+    resource: Callable[[Routes, Any], IResource] | None = None
 
 
 _app = Klein()
+_klein_policies: dict[str, Policy] = {}
+"""By the name of Klein's endpoint."""
+_outside_klein: dict[tuple[bytes, ...], dict[str, Endpoint]] = {}
+"""By the segments of the path, and by the method."""
 
 
-def _route(method: str, path: str, needs: Callable[[IRequest], None]) -> Callable[[Callable[..., Any]], Any]:
-    """Serve a path with a method of :class:`Routes`.
+def _route(methods: str, path: str, policy: Policy) -> Callable[[_F], _F]:
+    """Serve a path with Klein. The function gets a twisted.web request, and may stream its response."""
 
-    :param needs: checks the client's rights, and raises :exc:`ApiError`. If they depend on keys, the method itself has
-        to call :func:`~zlayer_consensus.daemon.api._access.need` for each of them.
+    def declare(function: _F) -> _F:
+        _klein_policies[function.__name__] = policy
+        _app.route(path, methods=methods.split())(function)
+        return function
+
+    return declare
+
+
+def _direct(methods: str, path: str, policy: Policy) -> Callable[[_F], _F]:
+    """Serve a path without twisted.web's request and Klein. The function gets head, client and body.
+
+    That is for the hot routes, where it saves most of the processor time, and for paths that Klein cannot route.
     """
+    return lambda function: _add(methods, path, Endpoint(policy, serve=function), function)
 
-    def decorate(serve: Callable[..., Any]) -> Any:
-        @wraps(serve)
-        def checked(routes: Routes, request: IRequest, **parts: str) -> Any:
-            needs(request)
-            return serve(routes, request, **parts)
 
-        return _app.route(path, methods=[method])(checked)
+def _child(methods: str, path: str, policy: Policy) -> Callable[[_F], _F]:
+    """Serve a path with the resource that the function returns; also all paths below it, unless it is the root."""
 
-    return decorate
+    def declare(function: _F) -> _F:
+        if path != "/":
+            _add(methods, f"{path}/...", Endpoint(policy, resource=function), function)
+        return _add(methods, path, Endpoint(policy, resource=function), function)
+
+    return declare
+
+
+def _add(methods: str, path: str, endpoint: Endpoint, function: _F) -> _F:
+    segments = tuple(path.encode().split(b"/")[1:])
+    assert _REST not in segments[_REST_DEPTH + 1 :], path
+    _outside_klein.setdefault(segments, {}).update(dict.fromkeys(methods.split(), endpoint))
+    return function
 
 
 class Routes:
     """Maps paths to methods.
 
     :param store: the key-value interface, or None if the node runs another application.
+    :param pages: the application's own resource, if it has one.
     """
 
     app = _app
@@ -62,6 +124,7 @@ class Routes:
         backup: BackupApi,
         watch: WatchApi,
         store: KeyValueApi | None,
+        pages: IResource | None,
     ) -> None:
         self._errors = errors
         self._admin = admin
@@ -69,102 +132,145 @@ class Routes:
         self._backup = backup
         self._watch = watch
         self._store = store
+        self._pages = ErrorResource(errors, _not_found()) if pages is None else pages
+        self._ui = PageResource(errors)
+        self._klein: IResource = self.app.resource()
+        self._klein_paths = _app.url_map.bind("localhost")
 
-    def resource(self) -> IResource:
-        """Return the resource."""
-        resource: IResource = self.app.resource()
-        return resource
+    def find(self, head: Head) -> Endpoint:
+        """Return the endpoint of a request. For an unknown path or method, it responds with 404 or 405."""
+        segments, method = head.segments, head.method.decode()
+        found = _outside_klein.get(segments)
+        depth = min(len(segments) - 1, _REST_DEPTH)
+        while found is None and depth:
+            found = _outside_klein.get((*segments[:depth], _REST))
+            depth -= 1
+        if found is not None:
+            return found.get(method) or found.get(_OTHERS) or _refusal(_not_allowed(found))
+        # Klein joins the segments again, so it must not get any that would then read differently.
+        if not all(segments) or any(b"/" in segment for segment in segments):
+            return _refusal(_not_found())
+        try:
+            name, _ = self._klein_paths.match("/" + b"/".join(segments).decode(), method)
+        except MethodNotAllowed as error:
+            return _refusal(_not_allowed(sorted(error.valid_methods or ())))
+        except (NotFound, UnicodeDecodeError):
+            return _refusal(_not_found())
+        return Endpoint(_klein_policies[name], resource=Routes._enter_klein)
 
-    @_route("GET", "/health", clients_only)
+    def _enter_klein(self, request: Any) -> IResource:
+        request.postpath.insert(0, request.prepath.pop())
+        # The host is not used from here on, and Werkzeug raises if it is invalid.
+        request.requestHeaders.setRawHeaders(b"host", [b"localhost"])
+        return self._klein
+
+    @_direct("GET HEAD", "/v1/kv/...", Policy(clients_only, Kind.DATA, "get"))
+    def _get(self, head: Head, visitor: Visitor, _body: bytes) -> Deferred[HttpResponse]:
+        return self._key_values().get(head, visitor)
+
+    @_direct("PUT", "/v1/kv/...", Policy(need_some_writes, Kind.DATA, "put", proposes_body=True))
+    def _put(self, head: Head, visitor: Visitor, body: bytes) -> Deferred[HttpResponse]:
+        return self._key_values().put(head, visitor, body)
+
+    @_direct("DELETE", "/v1/kv/...", Policy(need_some_writes, Kind.DATA, "delete"))
+    def _delete(self, head: Head, visitor: Visitor, _body: bytes) -> Deferred[HttpResponse]:
+        return self._key_values().delete(head, visitor)
+
+    # The application's paths have no keys, so they need a right for all.
+    @_child("GET HEAD OPTIONS", "/app", Policy(need_to_read_all, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
+    @_child(_OTHERS, "/app", Policy(need_to_write_all, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
+    def _application(self, _request: IRequest) -> IResource:
+        return self._pages
+
+    @_child(_OTHERS, "/", _PAGE)
+    @_child(_OTHERS, "/ui", _PAGE)
+    def _page(self, _request: IRequest) -> IResource:
+        return self._ui
+
+    # HAProxy checks with OPTIONS, unless it is told otherwise.
+    @_route("GET OPTIONS", "/health", _HEALTH)
     def _health(self, request: IRequest) -> bytes:
         return self._admin.health(request)
 
-    @_route("GET", "/ready", clients_only)
+    @_route("GET OPTIONS", "/ready", _HEALTH)
     def _ready(self, request: IRequest) -> bytes:
         return self._admin.ready(request)
 
-    # HAProxy checks with OPTIONS, unless it is told otherwise.
-    @_route("OPTIONS", "/health", clients_only)
-    def _check_health(self, request: IRequest) -> bytes:
-        return self._admin.health(request)
-
-    @_route("OPTIONS", "/ready", clients_only)
-    def _check_ready(self, request: IRequest) -> bytes:
-        return self._admin.ready(request)
-
-    @_route("GET", "/v1/status", clients_only)
+    @_route("GET", "/v1/status", _STATUS)
     def _status(self, request: IRequest) -> bytes:
         return self._admin.status(request)
 
-    @_route("GET", "/v1/cluster", clients_only)
+    @_route("GET", "/v1/cluster", _STATUS)
     async def _cluster(self, request: IRequest) -> bytes:
         return await self._watch.look(request)
 
-    @_route("GET", "/v1/events", clients_only)
+    # Those who watch have a limit of their own, in WatchApi.
+    @_route("GET", "/v1/events", attrs.evolve(_STATUS, for_members_pages=True))
     async def _events(self, request: IRequest) -> bytes:
         return await self._watch.watch(request)
 
-    @_route("OPTIONS", "/v1/events", clients_only)
+    # A browser asks without a token whether it may send one.
+    @_route("OPTIONS", "/v1/events", attrs.evolve(_HEALTH, for_members_pages=True))
     def _permit_events(self, request: IRequest) -> bytes:
         return self._watch.permit(request)
 
-    @_route("GET", "/metrics", clients_only)
+    @_route("GET", "/metrics", _STATUS)
     def _show_metrics(self, request: IRequest) -> Deferred[bytes]:
         return self._metrics.serve(request)
 
-    @_route("GET", "/v1/kv", clients_only)
+    @_route("GET", "/v1/kv", Policy(clients_only, Kind.DATA, "range"))
     def _range(self, request: IRequest) -> Deferred[bytes]:
         return self._key_values().range(request)
 
-    @_route("POST", "/v1/txn", need_some_writes)
+    @_route("POST", "/v1/txn", Policy(need_some_writes, Kind.DATA, "txn", MAX_JSON_BYTES))
     async def _transact(self, request: IRequest) -> bytes:
         return await self._key_values().transact(request)
 
-    @_route("POST", "/v1/compact", need_administration)
+    @_route("POST", "/v1/compact", _ADMINISTER)
     async def _compact(self, request: IRequest) -> bytes:
         return await self._key_values().compact(request)
 
-    @_route("POST", "/v1/sessions", need_some_writes)
+    @_route("POST", "/v1/sessions", Policy(need_some_writes, Kind.DATA, "session", _SMALL))
     async def _open_session(self, request: IRequest) -> bytes:
         return await self._admin.open_session(request)
 
-    @_route("GET", "/v1/members", clients_only)
+    @_route("GET", "/v1/members", Policy(clients_only, Kind.ADMINISTRATION, "administration"))
     def _members(self, request: IRequest) -> bytes:
         return self._admin.members(request)
 
-    @_route("POST", "/v1/members", need_administration)
+    @_route("POST", "/v1/members", _ADMINISTER)
     async def _add_member(self, request: IRequest) -> bytes:
         return await self._admin.add_member(request)
 
-    @_route("DELETE", "/v1/members/<node_id>", need_administration)
+    @_route("DELETE", "/v1/members/<node_id>", attrs.evolve(_ADMINISTER, body=0))
     async def _remove_member(self, request: IRequest, node_id: str) -> bytes:
         return await self._admin.remove_member(request, node_id)
 
-    @_route("POST", "/v1/members/<node_id>/promote", need_administration)
+    @_route("POST", "/v1/members/<node_id>/promote", _ADMINISTER)
     async def _promote(self, request: IRequest, node_id: str) -> bytes:
         return await self._admin.promote(request, node_id)
 
-    @_route("POST", "/v1/members/<node_id>/replace", need_administration)
+    @_route("POST", "/v1/members/<node_id>/replace", _ADMINISTER)
     async def _replace_member(self, request: IRequest, node_id: str) -> bytes:
         return await self._admin.replace_member(request, node_id)
 
-    @_route("PUT", "/v1/members/<node_id>/address", need_administration)
+    @_route("PUT", "/v1/members/<node_id>/address", _ADMINISTER)
     async def _change_address(self, request: IRequest, node_id: str) -> bytes:
         return await self._admin.change_address(request, node_id)
 
-    @_route("POST", "/v1/transfer", need_administration)
+    @_route("POST", "/v1/transfer", _ADMINISTER)
     async def _transfer(self, request: IRequest) -> bytes:
         return await self._admin.transfer(request)
 
-    @_route("POST", "/v1/snapshot", need_administration)
+    @_route("POST", "/v1/snapshot", _ADMINISTER)
     async def _snapshot(self, request: IRequest) -> bytes:
         return await self._admin.snapshot(request)
 
-    @_route("POST", "/v1/check", need_administration)
+    @_route("POST", "/v1/check", _ADMINISTER)
     async def _check_writes(self, request: IRequest) -> bytes:
         return await self._admin.check_writes(request)
 
-    @_route("GET", "/v1/backup", need_to_read_all)
+    @_route("GET", "/v1/backup", Policy(need_to_read_all, Kind.ADMINISTRATION, "administration"))
     async def _save(self, request: IRequest) -> bytes:
         return await self._backup.backup(request)
 
@@ -173,16 +279,19 @@ class Routes:
             raise ApiError(404, "not_found", "this node does not run the key-value store")
         return self._store
 
-    @app.handle_errors(HTTPException)
-    def _unrouted(self, request: IRequest, failure: Failure) -> bytes:
-        error: Any = failure.value
-        if isinstance(error, MethodNotAllowed):
-            allowed = ", ".join(sorted(error.valid_methods or ())).encode()
-            refusal = ApiError(405, "method_not_allowed", "this path does not support that method", {b"allow": allowed})
-        else:
-            refusal = ApiError(404, "not_found", "there is nothing at this path")
-        return self._errors.reply(request, refusal)
-
     @app.handle_errors(Exception)
     def _failed(self, request: IRequest, failure: Failure) -> bytes:
         return self._errors.reply(request, failure.value)
+
+
+def _refusal(error: ApiError) -> Endpoint:
+    return Endpoint(_UNKNOWN, serve=lambda *_: fail(error))
+
+
+def _not_found() -> ApiError:
+    return ApiError(404, "not_found", "there is nothing at this path")
+
+
+def _not_allowed(methods: Iterable[str]) -> ApiError:
+    allowed = ", ".join(methods).encode()
+    return ApiError(405, "method_not_allowed", "this path does not support that method", {b"allow": allowed})

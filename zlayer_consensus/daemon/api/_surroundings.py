@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 import attrs
 
 from ..._histogram import Histogram
-from ...network import LimitedSite, Traffic
+from ...network import Traffic
+from ...web import LimitedSite
 from .._backups import ScheduledBackups
 from .._config import StorageConfig
 from .._gc import CollectorStats

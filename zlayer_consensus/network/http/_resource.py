@@ -13,7 +13,7 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import IResource
 from zope.interface import implementer
 
-from ...web import Head, HttpResponse
+from ...web import Head, Route
 from .._schema import ENDPOINTS
 from ._headers import STREAM
 from ._server import Refused, RpcServer
@@ -56,9 +56,14 @@ class RpcResource:
             return self._server.refuse(head, error).set_up(request)
         return self._klein.render(request)  # type: ignore[return-value]  # Klein's word for NOT_DONE_YET is wider
 
-    def check(self, head: Head) -> HttpResponse | None:
-        """Decide whether a request's body is worth reading; see :meth:`LimitedSite.serve`."""
-        return self._server.refusal(head)
+    def route(self, head: Head) -> Route:
+        """Decide from its head whether the body of a request is read; see :meth:`LimitedSite.serve`.
+
+        Paths that are not directly below ``raft`` get no body.
+        """
+        if head.segments[-2:-1] != (b"raft",):
+            return Route()
+        return self._server.route(head.segments[-1].decode("ascii", "replace"), head)
 
 
 def _app(server: RpcServer) -> Klein:

@@ -1,7 +1,7 @@
 """Answers the HTTP requests of peers.
 
 The cheapest checks come first. The headers say who calls whom, and the node checks that before the body is decoded. A
-:class:`~zlayer_consensus.network.LimitedSite` asks even before it reads the body.
+:class:`~zlayer_consensus.web.LimitedSite` asks even before it reads the body.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import hashlib
 import re
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
@@ -23,7 +24,7 @@ from ...admission import RefusalLog, Turns
 from ...errors import ConsensusError, PeerRefused, SenderUnconfirmed
 from ...raft import VoteRequest
 from ...tls import certified_name
-from ...web import Head, HttpResponse, header_lines
+from ...web import Channel, Head, HttpResponse, Route, header_lines
 from .._codec import UNDERSTOOD, Frame, decode_request, encode_reply
 from .._errors import encode_error, error_body
 from .._schema import ENDPOINTS
@@ -41,7 +42,7 @@ from ._headers import (
     identity_headers,
     parse_identities,
 )
-from ._upgrade import asks_for_stream, can_hand_over, hand_over
+from ._upgrade import asks_for_stream, hand_over
 
 __all__ = ["Refused", "RpcServer"]
 
@@ -91,15 +92,15 @@ class RpcServer:
         self._frames = request_frame_limits(limits)
         self._refusals = RefusalLog(_log, clock.seconds)
 
-    def refusal(self, head: Head) -> HttpResponse | None:
-        """Return the answer to a request whose body is not worth reading, or None; see :meth:`LimitedSite.serve`."""
-        name = head.path.rpartition(b"/")[2].decode("ascii", "replace")
+    def route(self, name: str, head: Head) -> Route:
+        """Return the limit for the body of a request to the RPC ``name``, and whether the request is refused."""
+        limit = self._limits.get(name, 0)
         try:
             self.check_route(name, head)
             self.check_caller(name, head)
         except (Refused, ConsensusError) as error:
-            return self.refuse(head, error)
-        return None
+            return Route(limit, refuse=partial(self.refuse, head, error))
+        return Route(limit)
 
     def check_route(self, name: str, head: Head) -> None:
         """Check that a request is for an RPC.
@@ -142,10 +143,11 @@ class RpcServer:
         """Make a stream of a request's connection, or refuse that."""
         try:
             version, caller = self.check_caller(STREAM, head)
-            if not can_hand_over(request):
-                raise Refused(501, "not_supported", "this connection cannot become a stream")
         except (Refused, ConsensusError) as error:
             return self.refuse(head, error).set_up(request)
+        channel = getattr(request, "channel", None)
+        if not isinstance(channel, Channel):  # normal in a stock site, and so not logged
+            return _reply(501, error_body("not_supported", "this site accepts no streams")).set_up(request)
 
         def refuse(failure: Failure, name: str, body: bytes | None) -> tuple[int, bytes]:
             answer = self._failed(failure, head, name, body)
@@ -154,7 +156,7 @@ class RpcServer:
         host = head.caller
         ends = self._service, caller, version, self._frames, refuse
         stream = ServerStream(*ends, self._clock, self._turns, host, self._traffic)
-        hand_over(request, version, stream)
+        hand_over(channel, version, stream)
         return NOT_DONE_YET
 
     def answer(self, name: str, request: IRequest) -> Deferred[bytes]:
@@ -216,7 +218,7 @@ class RpcServer:
         return _reply(*encode_error(error))
 
     def _read(self, name: str, request: IRequest) -> bytes:
-        # Our own site never reads a larger body. Another site has it in memory or in a temporary file by now.
+        # Our own site never reads a larger body. Another site has read it by now.
         limit, size = self._limits[name], request.content.seek(0, 2)
         if size > limit:
             raise Refused(413, "body_too_large", f"the body has {size} bytes, the limit is {limit}")
@@ -234,7 +236,7 @@ class RpcServer:
 
         self._refusals.tell(
             "Refused {target!r} from {client} with {status}: {reason}",
-            target=(head.method[:16] + b" " + head.path[:128]).decode("latin-1"),
+            target=(head.method[:16] + b" " + head.raw_path[:128]).decode("latin-1"),
             client=head.caller,
             status=status,
             reason=with_body,

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.resource import Resource
 
 from ...admission import Turns
+from ...web import LimitedSite, SiteLimits, limited_site
 from .._schema import request_limits
 from ..interfaces import IRaftService
 from ..stream._frames import Traffic
 from ._server import RpcServer
-from .site import LimitedSite, SiteLimits, limited_site
 
 if TYPE_CHECKING:
     from ._resource import RpcResource
 
-__all__ = ["raft_body_limit", "raft_service_resource", "raft_site", "serve_raft"]
+__all__ = ["raft_service_resource", "raft_site", "serve_raft"]
 
 
 def raft_service_resource(
@@ -35,8 +35,9 @@ def raft_service_resource(
     ``root.putChild(b"raft", raft_service_resource(node))``, which serves ``/raft/vote`` and so on. For the address
     ``http://host:port/inner`` it is the child ``raft`` of the child ``inner``.
 
-    twisted.web reads a whole body before it asks the resource. A :func:`~zlayer_consensus.network.limited_site` refuses
-    large ones earlier, and those of strangers, too, if it is given the resource's method ``check``.
+    In a stock ``Site``, each call is a POST request, whose body twisted.web reads before the resource can refuse it. A
+    :func:`~zlayer_consensus.limited_site` also accepts streams. If its ``serve`` is given the resource's method
+    ``route``, it reads no body that is too large or comes from a caller that the node refuses.
 
     This function installs the default reactor if there is none, because Klein does so.
 
@@ -62,9 +63,7 @@ def raft_site(service: IRaftService, reactor: Any) -> LimitedSite:
 
     :param service: the node.
     """
-    site = limited_site(
-        Resource(), limits=SiteLimits(body=raft_body_limit(request_limits()), body_rate=0), reactor=reactor
-    )
+    site = limited_site(Resource(), limits=SiteLimits(body_rate=0), reactor=reactor)
     serve_raft(site, service, reactor)
     return site
 
@@ -77,14 +76,4 @@ def serve_raft(site: LimitedSite, service: IRaftService, reactor: Any, traffic: 
     root = Resource()
     raft = raft_service_resource(service, clock=reactor, turns=site.admission.turns, traffic=traffic)
     root.putChild(b"raft", raft)
-    site.serve(root, raft.check)
-
-
-def raft_body_limit(limits: Mapping[str, int], mount: bytes = b"/raft/") -> Callable[[bytes, bytes], int]:
-    """Return a function for ``SiteLimits.body`` that allows each RPC its limit, and other paths no body.
-
-    :param limits: as for :func:`raft_service_resource`.
-    :param mount: the path of the resource, ending with a slash.
-    """
-    by_path = {mount + name.encode("ascii"): limit for name, limit in limits.items()}
-    return lambda _method, path: by_path.get(path.split(b"?", 1)[0], 0)
+    site.serve(root, raft.route)

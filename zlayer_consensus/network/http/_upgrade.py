@@ -12,9 +12,8 @@ from twisted.internet.interfaces import ITCPTransport
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 from twisted.web.client import URI
-from twisted.web.iweb import IRequest
 
-from ...web import Head
+from ...web import Channel, Head
 from ..interfaces import Envelope
 from ..stream._client import ClientStream
 from ..stream._server import ServerStream
@@ -24,9 +23,6 @@ __all__ = ["ClientUpgrade", "asks_for_stream", "hand_over"]
 
 _TOKEN: Final = b"zlayer-raft"
 _MAX_HEAD: Final = 16 << 10
-_HAND_OVER: Final = "_protocolUpgradeForWebsockets"
-"""The method of a channel with which Twisted's WebSockets take a connection over. It is not public; a test notices when
-it changes."""
 
 
 def asks_for_stream(head: Head) -> bool:
@@ -36,21 +32,11 @@ def asks_for_stream(head: Head) -> bool:
     return asks and not head.values(b"Transfer-Encoding")
 
 
-def can_hand_over(request: IRequest) -> bool:
-    """Return whether the connection of a request can become a stream. One that speaks HTTP/2 cannot."""
-    return hasattr(getattr(request, "channel", None), _HAND_OVER)
-
-
-def hand_over(request: IRequest, version: int, stream: ServerStream) -> None:
-    """Answer a request with 101, and give its connection to a stream."""
-    channel: Any = request.channel  # type: ignore[attr-defined]
-    wire = channel.transport
-    wire.unregisterProducer()
-    wire.write(
-        b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: %b\r\n%b: %d\r\n\r\n"
-        % (_TOKEN, PROTOCOL_HEADER, version)
-    )
-    getattr(channel, _HAND_OVER)(stream)
+def hand_over(channel: Channel, version: int, stream: ServerStream) -> None:
+    """Respond to a request with 101, and give its connection to a stream."""
+    stream.keep = channel.connection.hold
+    headers = b"Connection: Upgrade\r\nUpgrade: %b\r\n%b: %d\r\n" % (_TOKEN, PROTOCOL_HEADER, version)
+    channel.connection.upgrade(headers, stream)
 
 
 class ClientUpgrade(Protocol):
@@ -80,7 +66,7 @@ class ClientUpgrade(Protocol):
         """Send the request."""
         assert self.transport is not None
         if ITCPTransport.providedBy(self.transport):
-            # Or a small frame waits until the one before is acknowledged. twisted.web does this at the other end.
+            # Or a small frame waits until the one before is acknowledged. The site does this at the other end.
             self.transport.setTcpNoDelay(True)
         self.transport.write(self._request)
 

@@ -17,7 +17,6 @@ from ...errors import ConsensusError, InvalidMessage, NodeStopped, PeerUnreachab
 from ...web import reason_of
 from .._codec import decode_answer, encode_request
 from .._schema import ENDPOINTS
-from .._sending import send_now
 from ..interfaces import Envelope, Progress, RpcReply, RpcRequest
 from ._frames import (
     HEADER_BYTES,
@@ -175,9 +174,7 @@ class ClientStream(Protocol):
             call.unsent = frame
             self._unsent.append(call)
             self._unsent_bytes += size
-        elif len(self._calls) == 1:
-            send_now(self._wire, b"".join(frame))
-        else:  # with so many calls, others most likely follow in this turn
+        else:
             self._wire.writeSequence(frame)
         self._due(now + min(timeout / 2, self._ping_timeout))
         return call

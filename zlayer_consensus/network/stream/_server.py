@@ -16,7 +16,6 @@ from ...errors import ConsensusError, InvalidMessage
 from .._codec import decode_request, encode_reply
 from .._errors import error_body
 from .._schema import ENDPOINTS
-from .._sending import send_now
 from ..interfaces import Envelope, IRaftService, RpcReply
 from ._frames import (
     ERROR,
@@ -97,8 +96,6 @@ class ServerStream(Protocol):
         """Whether requests wait for a later turn."""
         self._reading = True
         self._paused = False
-        self._unanswered = 0
-        """The number of requests that the node is handling."""
         self._unread = 0
         """Bytes of answers since the peer has stopped reading."""
         self._kept = 0
@@ -178,13 +175,11 @@ class ServerStream(Protocol):
         try:
             self._service.admit(self._known or self._caller, ENDPOINTS[RPCS[rpc]].request.message)
         except ConsensusError:
-            self._unanswered += 1
             self._failed(Failure(), rpc, number)
             return False
         return True
 
     def _request(self, rpc: int, number: int, body: bytes) -> None:
-        self._unanswered += 1
         try:
             _, envelope, found, message = decode_request(RPCS[rpc], body, self._version, self._known, number)
             if envelope is not self._known:
@@ -214,23 +209,17 @@ class ServerStream(Protocol):
         except Exception:
             self._failed(Failure(), rpc, number)
         else:
-            self._unanswered -= 1
             self._send(REPLY, rpc, 0, number, body)
 
     def _failed(self, failure: Failure, rpc: int, number: int, body: bytes | None = None) -> None:
         status, answer = self._refuse(failure, RPCS[rpc], body)
-        self._unanswered -= 1
         self._send(ERROR, rpc, status, number, answer)
 
     def _send(self, kind: int, rpc: int, status: int, number: int, body: bytes) -> None:
         if not self._open:
             return
         self._traffic.sent[self._caller.sender_id] += HEADER_BYTES + len(body)
-        frame = frame_header(kind, rpc, status, number, len(body)), body
-        if self._unanswered or self._reader.kept:  # other answers most likely follow in this turn
-            self._wire.writeSequence(frame)
-        else:
-            send_now(self._wire, b"".join(frame))
+        self._wire.writeSequence((frame_header(kind, rpc, status, number, len(body)), body))
         if self._paused:
             self._unread += len(body)
             if self._unread > _MAX_UNREAD:

@@ -1,4 +1,4 @@
-"""Single keys are served without twisted.web. Whoever asks must not notice: the answers are equal, byte by byte."""
+"""Single keys are served without twisted.web. A client must not notice: the responses are equal, byte by byte."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def request(line: bytes, *headers: bytes, body: bytes | None = None) -> bytes:
 class Listener:
     """The clients' listener of a node that does what the test says."""
 
-    def __init__(self, lean: bool, clients: Clients | None = None) -> None:
+    def __init__(self, direct: bool, clients: Clients | None = None) -> None:
         self.clock = Clock()
         self.node = FakeNode()
         self.site = client_site(parse(BOOTSTRAP), self.clock, 100, Turns(self.clock))
@@ -48,8 +48,8 @@ class Listener:
             self.node, self.node.machine, self.clock, around=Surroundings(site=self.site), clients=clients
         )
         root.serve_at(self.site)
-        if not lean:
-            self.site.lean = ()
+        if not direct:
+            self.site.route = lambda head: root.route(head)._replace(serve=None)
         self.through_twisted = 0
         """How many requests twisted.web has served."""
         serve = root.getChildWithDefault
@@ -78,32 +78,32 @@ class Listener:
         return outcome
 
 
-class LeanCase(SynchronousTestCase):
+class DirectCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.listen()
 
     def listen(self, clients: Clients | None = None) -> None:
-        self.lean, self.usual = Listener(True, clients), Listener(False, clients)
+        self.direct, self.usual = Listener(True, clients), Listener(False, clients)
 
     def ask(self, *packets: bytes, then: Callable[[FakeNode], None] | None = None) -> bytes:
         """Send the same to both listeners, compare all that can be seen, and return the answer."""
-        answer, closed = self.lean.ask(packets, then)
+        answer, closed = self.direct.ask(packets, then)
         self.assertEqual((answer, closed), self.usual.ask(packets, then), packets)
         for name in ("calls", "applied", "sessions"):
-            self.assertEqual(getattr(self.lean.node, name), getattr(self.usual.node, name), packets)
-        self.assertEqual(self.lean.site.admission.kept, self.usual.site.admission.kept)
-        self.assertEqual((self.lean.site.connections, self.usual.site.connections), (0, 0))
+            self.assertEqual(getattr(self.direct.node, name), getattr(self.usual.node, name), packets)
+        self.assertEqual(self.direct.site.admission.kept, self.usual.site.admission.kept)
+        self.assertEqual((self.direct.site.connections, self.usual.site.connections), (0, 0))
         return answer
 
     def fail_with(self, error: BaseException | None) -> None:
-        self.lean.node.failure = self.usual.node.failure = error
+        self.direct.node.failure = self.usual.node.failure = error
 
 
-class OrdinaryTests(LeanCase):
-    """All of these are served the lean way."""
+class OrdinaryTests(DirectCase):
+    """All of these are served directly."""
 
     def tearDown(self) -> None:
-        self.assertEqual(self.lean.through_twisted, 0)
+        self.assertEqual(self.direct.through_twisted, 0)
         self.assertGreater(self.usual.through_twisted, 0)
 
     def test_life_of_a_key(self) -> None:
@@ -163,7 +163,7 @@ class OrdinaryTests(LeanCase):
             self.assertIn(b" 4", self.ask(request(line))[:14], line)
 
     def test_sessions(self) -> None:
-        for listener in (self.lean, self.usual):
+        for listener in (self.direct, self.usual):
             self.assertEqual(self.successResultOf(listener.node.register_session()), 1)
         session = b"X-ZLayer-Session: 1"
         for headers, status in (
@@ -195,7 +195,7 @@ class OrdinaryTests(LeanCase):
 
     def test_other_leaders(self) -> None:
         for leader, code in ((2, b"not_leader"), (None, b"no_leader")):
-            self.lean.node.leader_id = self.usual.node.leader_id = leader
+            self.direct.node.leader_id = self.usual.node.leader_id = leader
             self.assertIn(code, self.ask(request(b"GET /v1/kv/key?forward=no")))
             self.assertIn(b"key_not_found", self.ask(request(b"GET /v1/kv/none?consistency=stale")))
             self.ask(request(b"PUT /v1/kv/key", body=b"x"))
@@ -242,7 +242,7 @@ class OrdinaryTests(LeanCase):
 
     def test_answers_that_take_time(self) -> None:
         def hold(value: bool) -> None:
-            self.lean.node.hold = self.usual.node.hold = value
+            self.direct.node.hold = self.usual.node.hold = value
 
         hold(True)
         put = request(b"PUT /v1/kv/key", body=b"late")
@@ -250,8 +250,8 @@ class OrdinaryTests(LeanCase):
         self.assertIn(b" 200 OK", self.ask(put, then=FakeNode.release))
 
 
-class UnusualTests(LeanCase):
-    """These are left to twisted.web, alone or between others."""
+class UnusualTests(DirectCase):
+    """Rare and invalid requests, alone or between others."""
 
     def test_alone_and_between_others(self) -> None:
         put, get = request(b"PUT /v1/kv/key", body=b"x"), request(b"GET /v1/kv/key")
@@ -328,7 +328,7 @@ def _requests(draw: Any) -> bytes:
     return request(b"%b /v1/kv/%b%b" % (method, draw(_KEYS), draw(_QUERIES)), *headers, body=body)
 
 
-class RandomTests(LeanCase):
+class RandomTests(DirectCase):
     @settings(max_examples=60)
     @given(st.lists(_requests(), min_size=1, max_size=5), st.lists(st.integers(0, 400), max_size=4), st.booleans())
     def test_any_requests_in_any_packets(self, requests: list[bytes], cuts: list[int], bodies_apart: bool) -> None:

@@ -1,11 +1,14 @@
-"""
-Our site: what it refuses while it arrives. These tests pin the insides of twisted.web that the site relies on.
-"""
+"""The server connection: what it refuses while a request arrives, and how it paces a response."""
 
 import re
+from functools import partial
 from io import BytesIO
+from itertools import cycle
+from types import SimpleNamespace
 from typing import Any, ClassVar, cast
 
+from hypothesis import given
+from hypothesis import strategies as st
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ConnectionDone
@@ -13,6 +16,7 @@ from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
 from twisted.logger import capturedLogs
+from twisted.protocols.basic import FileSender
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from twisted.web.resource import Resource
@@ -20,8 +24,19 @@ from twisted.web.server import NOT_DONE_YET, Request
 
 from tests.kits.turns import turn
 from zlayer_consensus.admission import Kind
-from zlayer_consensus.network import LimitedSite, SiteLimits, limited_site
-from zlayer_consensus.web import Head, HttpResponse
+from zlayer_consensus.web import (
+    Head,
+    HttpResponse,
+    LimitedSite,
+    RequestRefused,
+    Route,
+    SiteLimits,
+    _server,
+    limited_site,
+)
+from zlayer_consensus.web._server import State
+
+_TRICKY = st.sampled_from([b"x", b"\n", b"\r\n", b"\r\n\r\n", b"0\r\n\r\n", b"\r\n0\r\n\r\nGET / HTTP/1.1\r\n\r\n"])
 
 
 class Echo(Resource):
@@ -48,14 +63,14 @@ class Echo(Resource):
         return b"<" + body + b">"
 
 
-class LeanRequest:
+class DirectRequest:
     """As much of a request as the tests need when no library has made one."""
 
     args = None
 
     def __init__(self, head: Head, body: bytes) -> None:
         self.content = BytesIO(body)
-        self.uri, self.path, self.getHeader = head.target, head.path, head.header
+        self.uri, self.path, self.getHeader = head.target, head.raw_path, head.header
         self.answer: Deferred[HttpResponse] = Deferred(self._cancelled)
         self._gone: list[Deferred[None]] = []
         self._body = b""
@@ -93,30 +108,28 @@ class Wire(StringTransport):
         self.loseConnection()
 
 
-LEAN = b"GET /", b"POST /"
-
-
 class Case(SynchronousTestCase):
     limits: ClassVar[dict[str, Any]] = {}
-    lean: tuple[bytes, ...] = ()
-    """How the requests begin that are served without twisted.web, if they are ordinary."""
+    direct = False
+    """Whether requests are served without twisted.web."""
 
     def setUp(self) -> None:
         self.clock = Clock()
         self.echo = Echo()
-        limits = SiteLimits(**{"body": self.body_limit, "linger_timeout": 2.0, **self.limits})
-        self.site: LimitedSite = limited_site(self.echo, limits=limits, reactor=self.clock)
-        if self.lean:
-            self.site.serve_lean, self.site.lean = self.serve_lean, self.lean
+        self.site: LimitedSite = limited_site(self.echo, limits=SiteLimits(**self.limits), reactor=self.clock)
+        self.site.route = self.route
         self.wire, self.channel = self.connect()
 
-    def serve_lean(self, head: Head, body: bytes) -> Deferred[HttpResponse]:
-        request: Any = LeanRequest(head, body)
+    def route(self, head: Head) -> Route:
+        limit = 10 << 20 if head.segments == (b"large",) else self.site.limits.body or 100
+        kind = {b"health": Kind.PROBE, b"members": Kind.ADMINISTRATION}.get(head.segments[0], Kind.DATA)
+        direct = self.direct and head.target != b"*"
+        return Route(limit, kind, serve=partial(self.serve_directly, head) if direct else None)
+
+    def serve_directly(self, head: Head, body: bytes) -> Deferred[HttpResponse]:
+        request: Any = DirectRequest(head, body)
         answer = self.echo.render(request)
         return succeed(HttpResponse(200, b"", answer)) if isinstance(answer, bytes) else request.answer
-
-    def body_limit(self, method: bytes, path: bytes) -> int:
-        return {b"/large": 10 << 20}.get(path.split(b"?")[0], 100)
 
     def connect(self, wire: Any = None, host: str = "192.0.2.1") -> tuple[Any, Any]:
         wire = wire or Wire()
@@ -220,8 +233,11 @@ class BodyTests(Case):
 
     def test_chunk_of_enormous_size(self) -> None:
         """A-11"""
-        self.post(b"Transfer-Encoding: chunked", body=b"FFFFFFFFFFFFFFFFFFFF\r\n" + b"x" * 101)
+        self.post(b"Transfer-Encoding: chunked", body=b"F" * 16 + b"\r\n" + b"x" * 101)
         self.assert_refused(413)
+        self.setUp()
+        self.post(b"Transfer-Encoding: chunked", body=b"1" + b"0" * 16 + b"\r\n")  # it would wrap around to 0
+        self.assert_refused(400)
 
     def test_whole_body_too_large_in_one_packet(self) -> None:
         self.post(b"Content-Length: 101", body=b"x" * 101 + b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -241,7 +257,6 @@ class BodyTests(Case):
         self.assert_refused(411)
 
     def test_large_bodies_are_whole(self) -> None:
-        """Kept in memory up to 4 MiB, and beyond in a file."""
         for size in (100_000, (4 << 20) + 1):
             self.post(b"Content-Length: %d" % size, path=b"/large", body=b"x" * size)
             self.assertEqual(len(self.echo.seen.pop()), size)
@@ -256,26 +271,27 @@ class BodyTests(Case):
 
     def test_client_hangs_up_in_the_middle(self) -> None:
         """A-17: nothing is left."""
-        self.post(b"Content-Length: 50", body=b"x")
-        self.channel.dataReceived(b"y")
-        content = self.channel.requests[0].content
+        self.post(b"Content-Length: 5000", path=b"/large", body=b"x")
+        self.channel.dataReceived(b"y" * 4000)
+        self.assertGreater(self.site.admission.kept, 4000)
         self.wire.loseConnection()
-        self.assertTrue(content.closed)
+        self.assertEqual((self.site.admission.kept, self.site.connections, self.echo.seen), (0, 0, []))
         self.assert_no_timers()
 
 
-class StrangerTests(Case):
+class UnauthenticatedTests(Case):
     """A-01: who may not send a request is told so before its body is read."""
 
     def setUp(self) -> None:
         super().setUp()
         self.heads: list[Head] = []
-        self.site.serve(self.echo, self.check)
 
-    def check(self, head: Head) -> HttpResponse | None:
+    def route(self, head: Head) -> Route:
         self.heads.append(head)
-        known = head.header(b"Name") == b"friend"
-        return None if known else HttpResponse(401, b"Why: unknown\r\n", b"go away")
+        route = super().route(head)
+        if head.header(b"name") == b"friend":
+            return route
+        return route._replace(refuse=lambda: HttpResponse(401, b"Why: unknown\r\n", b"go away"))
 
     def test_body_of_a_stranger(self) -> None:
         """Nothing of it is kept, whatever has come with the head; and it is not asked for."""
@@ -302,27 +318,29 @@ class StrangerTests(Case):
         self.channel.dataReceived(b"abc")
         self.assertEqual(self.echo.seen, [b"abc"])
 
-    def test_whole_requests_are_left_to_the_resource(self) -> None:
+    def test_complete_requests_keep_their_connection(self) -> None:
         self.post(b"Content-Length: 3", body=b"abc")
         self.send(b"GET / HTTP/1.1", b"Host: x")
-        self.turns()
-        self.assertEqual((self.echo.seen, self.heads), ([b"abc", b""], []))
+        self.post(b"Name: friend", b"Content-Length: 3", body=b"def")
+        self.assertEqual(re.findall(rb"HTTP/1.1 (...)", self.wire.value()), [b"401", b"401", b"200"])
+        self.assertEqual(self.echo.seen, [b"def"])
 
 
 class FriendlyTests(Case):
     """The site as the clients' listener has it."""
 
-    limits: ClassVar = {
-        "body": 10,
-        "require_length": False,
-        "refusal": lambda status, message, limits: (b"application/json", b'{"status": %d}' % status),
-    }
+    limits: ClassVar = {"body": 10, "require_length": False}
 
     def test_no_length_is_an_empty_body(self) -> None:
         self.post()
         self.assertEqual(self.echo.seen, [b""])
 
     def test_refusals_in_the_form_of_the_application(self) -> None:
+        def render_error(error: BaseException | None, head: Head | None) -> HttpResponse:
+            assert isinstance(error, RequestRefused) and head is not None and head.method == b"POST"
+            return HttpResponse(error.status, b"Content-Type: application/json\r\n", b'{"status": %d}' % error.status)
+
+        self.site.render_error = render_error
         self.post(b"Content-Length: 11")
         self.assertIn(b"application/json", self.wire.value())
         self.assertTrue(self.wire.value().endswith(b'{"status": 413}'))
@@ -359,22 +377,42 @@ class SyntaxTests(Case):
             b"GET / HTTP/1.1\r\nno colon\r\nHost: x\r\n\r\n",
             b"GET / HTTP/1.1\r\nHost : x\r\n\r\n",
             b"GET / HTTP/1.1\r\nX: a\x00b\r\nHost: x\r\n\r\n",
-            b"GET / HTTP/1.1\r\n" + b"X: y\r\n" * 600 + b"\r\n",
-            b"GET / HTTP/1.1\r\n" + b"X: %s\r\n" % (b"y" * 8000) * 3 + b"\r\n",
-            b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0x3\r\nabc\r\n0\r\n\r\n",
+            b"GET / HTTP/1.1\r\nHost: x\r\n" + b"X: y\r\n" * 600 + b"\r\n",
+            b"GET /\r\nHost: x\r\n\r\n",
+            b"GET /HTTP/1.1\r\nHost: x\r\n\r\n",
+            b"GET /\nX: HTTP/1.1\r\nHost: x\r\n\r\n",
+            b"GET / HTTP/2.0\r\nHost: x\r\n\r\n",
+            b"GET / RTSP/1.0\r\nHost: x\r\n\r\n",
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+            b"BREW / HTTP/1.1\r\nHost: x\r\n\r\n",
+            b"CONNECT x:443 HTTP/1.1\r\nHost: x\r\n\r\n",
+            b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n0x3\r\nabc\r\n0\r\n\r\n",
         ):
             self.setUp()
             self.channel.dataReceived(head)
             self.assert_refused(400)
 
-    def test_enormous_line(self) -> None:
-        """twisted.web closes without a word here."""
-        self.channel.dataReceived(b"GET / HTTP/1.1\r\nX: " + b"y" * 20_000)
-        self.assert_refused(431)
+    def test_enormous_head(self) -> None:
+        for rest in (b"X: " + b"y" * 20_000, b"X: %s\r\n" % (b"y" * 8000) * 3 + b"\r\n", b"X" * 257 + b": y\r\n\r\n"):
+            self.setUp()
+            self.channel.dataReceived(b"GET / HTTP/1.1\r\nHost: x\r\n" + rest)
+            self.assert_refused(431)
+
+    def test_empty_lines_between_requests(self) -> None:
+        """They are not the start of a request, and do not keep the connection open."""
+        self.post(b"Content-Length: 1", body=b"1\r\n")
+        self.post(b"Content-Length: 1", body=b"2\r\n")
+        self.turns()
+        self.assertEqual(self.echo.seen, [b"1", b"2"])
+        self.wire.clear()
+        for _ in range(15):
+            self.assertFalse(self.wire.disconnecting)
+            self.channel.dataReceived(b"\r\n")
+            self.clock.advance(5)
+        self.assertEqual((self.wire.disconnecting, self.wire.value()), (True, b""))
 
     def test_pipelined_requests_come_in_order(self) -> None:
         """A-16"""
-        self.site.limits = self.channel.limits
         for n in range(100):
             self.post(b"Content-Length: 3", body=b"%03d" % n)
         answers = [part for part in self.wire.value().split(b"HTTP/1.1 200 OK") if part]
@@ -410,7 +448,7 @@ class DeadlineTests(Case):
 
     def trickle(self, data: bytes, every: float, total: float) -> None:
         for at in range(int(total / every)):
-            if self.wire.disconnecting or self.channel.refused:
+            if self.wire.disconnecting or self.channel.state is State.REFUSED:
                 return
             self.channel.dataReceived(data[at : at + 1])
             self.clock.advance(every)
@@ -431,7 +469,7 @@ class DeadlineTests(Case):
     def test_headers_that_never_end(self) -> None:
         self.channel.dataReceived(b"GET / HTTP/1.1\r\n")
         for _ in range(20):
-            if not self.channel.refused:
+            if self.channel.state is not State.REFUSED:
                 self.channel.dataReceived(b"X: y\r\n")
                 self.clock.advance(1)
         self.assertEqual(self.clock.seconds(), 10)
@@ -499,15 +537,11 @@ class DeadlineTests(Case):
     def test_usual_request_starts_no_timer(self) -> None:
         """It arrives whole; thousands of timers a second would cost more than it takes to parse them."""
         self.send(b"GET / HTTP/1.1", b"Host: x")
-        started: list[float] = []
-
-        def call_later(seconds: float, *rest: Any) -> Any:
-            started.append(seconds)
-            return self.clock.callLater(seconds, *rest)
-
-        self.channel.callLater = call_later
+        self.clock.advance(20)
+        timers = self.clock.getDelayedCalls()[:]
         self.post(b"Content-Length: 3", body=b"abc")
-        self.assertEqual(started, [] if self.lean else [75.0])
+        self.turns()
+        self.assertEqual(self.clock.getDelayedCalls(), timers)
 
 
 class ConnectionTests(Case):
@@ -566,7 +600,7 @@ class ConnectionTests(Case):
             with capturedLogs() as events:
                 wires = [self.connect()[0] for _ in range(20)]
             told = [event for event in events if "is reached" in event["log_format"]]
-            self.assertEqual([(event["limit"], event["visitors"]) for event in told], [(5, "clients")])
+            self.assertEqual([(event["limit"], event["clients"]) for event in told], [(5, "clients")])
             for wire in wires:
                 wire.loseConnection()
 
@@ -595,11 +629,7 @@ class Reader(Wire):
 class OverloadTests(Case):
     """Time passes only while requests are answered: 4 ms for each. A turn has 10 ms, so it answers three."""
 
-    limits: ClassVar = {
-        "connections": 400,
-        "reserved": 100,
-        "kind": lambda path: {b"/health": Kind.PROBE, b"/members": Kind.ADMINISTRATION}.get(path, Kind.DATA),
-    }
+    limits: ClassVar = {"connections": 400, "reserved": 100}
 
     def setUp(self) -> None:
         super().setUp()
@@ -658,7 +688,7 @@ class OverloadTests(Case):
         for number in range(1, 101):
             self.assertEqual(self.answered(), 3 * number)
             self.turns()
-        self.assertEqual(self.site.busy, {})
+        self.assertEqual(self.site._busy, {})
 
     def test_time_in_the_queue_is_not_the_clients(self) -> None:
         """A request that is here in time is answered, however long it waits for its turn."""
@@ -728,6 +758,41 @@ class OverloadTests(Case):
             self.post(b"Transfer-Encoding: chunked", path=b"/large", body=body)
             self.turns(4)
             self.assertEqual(self.echo.seen, [b"x" * size, b"y" * 90])
+
+    def test_heads_are_parsed_within_a_budget(self) -> None:
+        """Each takes 1 ms here. A probe behind them waits only until they are parsed."""
+        route, parsed = self.site.route, []
+
+        def slowly(head: Head) -> Route:
+            self.clock.rightNow += 0.001
+            parsed.append(head)
+            return route(head)
+
+        self.site.route = slowly
+        for _ in range(200):
+            self.ask(self.connect()[1])
+        wire, channel = self.connect()
+        self.ask(channel, b"/health")
+        while not wire.value():
+            self.assertLessEqual(len(parsed), 10)
+            parsed.clear()
+            self.turns()
+        self.assertLess(self.answered(), 150)
+
+    def test_chunks_are_decoded_within_a_budget(self) -> None:
+        """Each look at the clock takes 1 ms here. The body has the most places at which it could end."""
+        seconds = self.clock.seconds
+
+        def ticking() -> float:
+            self.clock.rightNow += 0.001
+            return seconds()
+
+        self.patch(self.clock, "seconds", ticking)
+        body = b"\r\n" * 100_000
+        self.post(b"Transfer-Encoding: chunked", path=b"/large", body=b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body))
+        self.assertEqual((self.echo.seen, self.wire.producerState), ([], "paused"))
+        self.turns(30)
+        self.assertEqual((self.echo.seen, self.wire.producerState), ([body], "producing"))
 
     def test_body_in_lines(self) -> None:
         """Chunks of the length of a line are decoded in pieces."""
@@ -929,44 +994,251 @@ class EndOfStreamTests(EndOfInputCase):
         self.assert_over()
 
 
-class LeanBodyTests(BodyTests):
-    lean = LEAN
+class SmugglingTests(Case):
+    """Where a proxy could see the end of a request elsewhere, the request is refused, and nothing after it is read."""
+
+    HIDDEN = b"GET /hidden HTTP/1.1\r\nHost: x\r\n\r\n"
+    CHUNKED = b"Transfer-Encoding: chunked"
+
+    def test_heads(self) -> None:
+        for lines in (
+            b"Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked-false",  # CVE-2020-8287
+            b"Content-Length : 5",  # CVE-2021-22959
+            b"Transfer-Encoding: chunkedchunked",  # CVE-2022-32213
+            b"X: y\nTransfer-Encoding: chunked",  # CVE-2022-32214
+            b"Transfer-Encoding: chunked\r\n , identity",  # CVE-2022-32215
+            b"X:\nTransfer-Encoding: chunked",  # CVE-2022-35256
+            b"X:\rTransfer-Encoding: chunked",  # CVE-2023-30589
+            b"X: y\r\n Content-Length: 5",  # CVE-2024-27982
+            b"Content-Length: 5\r\n\rX",  # CVE-2025-23167
+            b"Transfer-Encoding: gzip, chunked",
+            b"Transfer-Encoding: ,chunked",
+            b"Transfer-Encoding: identity\r\nContent-Length: 5",
+            b"Transfer-Encoding:\r\nContent-Length: 5",
+            b"Connection: upgrade\r\nUpgrade: h2c\r\nTransfer-Encoding: chunked\r\nContent-Length: 5",
+            b"Connection: upgrade\r\nUpgrade: h2c\r\nTransfer-Encoding: gzip",
+        ):
+            self.setUp()
+            self.send(b"GET / HTTP/1.1", b"Host: x", lines, body=b"0\r\n\r\n" + self.HIDDEN)
+            self.assert_refused(400)
+
+    def test_chunks_in_http_1_0(self) -> None:
+        self.send(b"POST / HTTP/1.0", self.CHUNKED, body=b"0\r\n\r\n")
+        self.assert_refused(400)
+
+    def test_chunks(self) -> None:
+        for chunks in (
+            b"2;\nxx\r\nab\r\n0\r\n\r\n",  # CVE-2021-22960
+            b'2;a="\r\n"\r\nab\r\n0\r\n\r\n',
+            b"2\nab\r\n0\r\n\r\n",
+            b"2\r\nab\n0\r\n\r\n",
+            b"2\r\nabXX0\r\n\r\n",
+            b"2 \r\nab\r\n0\r\n\r\n",
+            b"+2\r\nab\r\n0\r\n\r\n",
+            b"0\r\n\n",
+            b"0\r\n",
+            b"1;" + b"x" * 20_000,  # CVE-2024-22019
+            b"0" * 20_000,
+            b"0\r\n" + b"X: y\r\n" * 4000,
+        ):
+            self.setUp()
+            self.post(self.CHUNKED, body=chunks + self.HIDDEN)
+            self.assert_refused(400)
+
+    def test_offer_of_an_upgrade(self) -> None:
+        """Java's client and ``curl --http2`` send it. httptools would drop the body, or take it for a request."""
+        size = len(self.HIDDEN)
+        for framing, body in (
+            (b"Content-Length: %d" % size, self.HIDDEN),
+            (self.CHUNKED, b"%x\r\n%b\r\n0\r\n\r\n" % (size, self.HIDDEN)),
+        ):
+            self.post(b"Connection: Upgrade, HTTP2-Settings", b"Upgrade: h2c", framing, body=body)
+        self.assertEqual(self.echo.seen, [self.HIDDEN] * 2)
+
+    def test_trailers_are_not_headers(self) -> None:
+        self.post(self.CHUNKED, body=b"0\r\nAuthorization: late\r\nConnection: close\r\n\r\n")
+        self.send(b"GET / HTTP/1.1", b"Host: x")
+        self.assertEqual([request.getHeader(b"authorization") for request in self.echo.requests], [None, None])
+
+    @given(
+        st.lists(st.tuples(st.booleans(), st.lists(_TRICKY, max_size=3), st.booleans()), min_size=1, max_size=4),
+        st.lists(st.integers(1, 40), min_size=1),
+    )
+    def test_any_packets(self, requests: list[tuple[bool, list[bytes], bool]], sizes: list[int]) -> None:
+        """Requests end in the same places, whatever their bodies contain and however they are cut."""
+        self.setUp()
+        data = b""
+        for chunked, parts, trailer in requests:
+            body = b"".join(parts)
+            if chunked:
+                body = b"".join(b"%x;a=b\r\n%b\r\n" % (len(part), part) for part in parts)
+                body += b"0\r\nX: y\r\n\r\n" if trailer else b"0\r\n\r\n"
+            framing = self.CHUNKED if chunked else b"Content-Length: %d" % len(body)
+            data += b"POST /large HTTP/1.1\r\nHost: x\r\n%b\r\n\r\n%b" % (framing, body)
+        packets = BytesIO(data)
+        for size in cycle(sizes):
+            if not (packet := packets.read(size)):
+                break
+            self.channel.dataReceived(packet)
+        self.turns(5)
+        self.assertEqual(self.echo.seen, [b"".join(parts) for _, parts, _ in requests])
 
 
-class LeanStrangerTests(StrangerTests):
-    lean = LEAN
+class ResponseTests(Case):
+    """What resources of twisted.web rely on."""
+
+    def start(self) -> tuple[Reader, Any]:
+        wire, channel = self.connect(Reader())
+        channel.dataReceived(b"GET /wait?a=b HTTP/1.1\r\nHost: x\r\nCookie: c=d\r\nX: 1\r\nx: 2 \r\n\r\n")
+        return wire, self.echo.waiting.pop()
+
+    def test_request(self) -> None:
+        wire, request = self.start()
+        self.assertEqual((request.args, request.getCookie(b"c")), ({b"a": [b"b"]}, b"d"))
+        self.assertEqual(request.requestHeaders.getRawHeaders(b"x"), [b"1", b"2"])
+        self.assertEqual((request.getClientAddress(), request.getHost()), (wire.getPeer(), wire.getHost()))
+        self.assertFalse(request.isSecure())
+
+    def test_stream(self) -> None:
+        """Each write is one chunk, no timeout ends it, and it goes at the client's pace until the client leaves."""
+        wire, request = self.start()
+        producer = StringTransport()  # it remembers what it was told
+        request.registerProducer(producer, True)
+        ended = request.notifyFinish()
+        request.write(b"one")
+        self.clock.advance(100_000)
+        request.write(b"two")
+        self.assertTrue(wire.value().endswith(b"\r\n\r\n3\r\none\r\n3\r\ntwo\r\n"))
+        request.write(bytes(70_000))
+        self.assertEqual(producer.producerState, "paused")
+        self.assertGreater(self.site.admission.kept, 70_000)
+        wire.read()
+        self.assertEqual((producer.producerState, self.site.admission.kept), ("producing", 0))
+        wire.loseConnection()
+        self.assertEqual(producer.producerState, "stopped")
+        self.failureResultOf(ended, ConnectionDone)
+
+    def test_pull_producer(self) -> None:
+        """As that of a static file. It is not asked for more while the client does not read."""
+        wire, request = self.start()
+        request.setHeader(b"Content-Length", b"1000000")
+        sent = FileSender().beginFileTransfer(BytesIO(b"x" * 1_000_000), request)
+        _ = sent.addCallback(lambda _: request.finish())
+        received = b""
+        while not request.finished:
+            self.turns(20)
+            self.assertLess(len(wire.value()), 100_000)
+            received += wire.value()
+            wire.read()
+        self.assertEqual(received.partition(b"\r\n\r\n")[2], b"x" * 1_000_000)
+
+    def test_exception_before_the_response(self) -> None:
+        self.patch(self.echo, "render", lambda _: 1 / 0)
+        self.send(b"GET / HTTP/1.1", b"Host: x")
+        self.assertEqual((self.status(), self.wire.disconnecting), (500, False))
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
+    def test_exception_during_the_response(self) -> None:
+        """The client must not get the last chunk, which says that the response is complete."""
+        self.patch(self.echo, "render", lambda request: request.write(b"part") or 1 / 0)
+        self.send(b"GET / HTTP/1.1", b"Host: x")
+        self.assertTrue(self.wire.value().endswith(b"4\r\npart\r\n"))
+        self.assertTrue(self.wire.disconnecting)
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
+    def test_exception_in_the_route(self) -> None:
+        self.patch(self.site, "route", lambda _: 1 / 0)
+        self.send(b"GET / HTTP/1.1", b"Host: x")
+        self.assertEqual((self.wire.disconnecting, self.site.connections), (True, 0))
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
+    def test_site_that_stops(self) -> None:
+        """Also a response to an earlier request closes its connection, and says so."""
+        wire, request = self.start()
+        self.site.stopFactory()
+        request.finish()
+        self.assertIn(b"Connection: close", wire.value())
+        self.assertTrue(wire.disconnecting)
 
 
-class LeanFriendlyTests(FriendlyTests):
-    lean = LEAN
+class Socket(Wire):
+    """Notes the options that are set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.options: list[tuple[int, int, int]] = []
+
+    def getHandle(self) -> "Socket":
+        return self
+
+    def setsockopt(self, level: int, option: int, value: int) -> None:
+        self.options.append((level, option, value))
 
 
-class LeanSyntaxTests(SyntaxTests):
-    lean = LEAN
+class AcknowledgementTests(Case):
+    """A client that sends head and body in two packets waits for the acknowledgement of the first."""
+
+    def test_only_incomplete_requests_are_acknowledged_at_once(self) -> None:
+        self.patch(_server, "socket", SimpleNamespace(IPPROTO_TCP=6, TCP_QUICKACK=12))
+        for with_tls in (False, True):
+            tcp = Socket()
+            wire: Any = Wire() if with_tls else tcp
+            if with_tls:
+                wire.transport = tcp
+            self.wire, self.channel = self.connect(wire)
+            for number in (1, 2):  # the kernel forgets the option
+                self.post(b"Content-Length: 1")
+                self.assertEqual(tcp.options, [(6, 12, 1)] * number)
+                self.channel.dataReceived(b"x")
+                self.post(b"Content-Length: 1", body=b"x")
+                self.assertEqual(len(tcp.options), number)
+
+    def test_system_without_the_option(self) -> None:
+        self.patch(_server, "socket", SimpleNamespace(IPPROTO_TCP=6))
+        self.wire, self.channel = self.connect(Socket())
+        self.post(b"Content-Length: 1")
+        self.channel.dataReceived(b"x")
+        self.assertEqual(self.status(), 200)
 
 
-class LeanDeadlineTests(DeadlineTests):
-    lean = LEAN
+class DirectBodyTests(BodyTests):
+    direct = True
 
 
-class LeanConnectionTests(ConnectionTests):
-    lean = LEAN
+class DirectUnauthenticatedTests(UnauthenticatedTests):
+    direct = True
 
 
-class LeanOverloadTests(OverloadTests):
-    lean = (b"GET / ", b"GET /wait", b"GET /page")  # only requests for data
+class DirectFriendlyTests(FriendlyTests):
+    direct = True
 
 
-class LeanTargetTests(TargetTests):
-    lean = LEAN
+class DirectSyntaxTests(SyntaxTests):
+    direct = True
 
 
-class LeanConnectionHeaderTests(ConnectionHeaderTests):
-    lean = LEAN
+class DirectDeadlineTests(DeadlineTests):
+    direct = True
 
 
-class LeanEndOfInputTests(EndOfInputTests):
-    lean = LEAN
+class DirectConnectionTests(ConnectionTests):
+    direct = True
+
+
+class DirectOverloadTests(OverloadTests):
+    direct = True
+
+
+class DirectTargetTests(TargetTests):
+    direct = True
+
+
+class DirectConnectionHeaderTests(ConnectionHeaderTests):
+    direct = True
+
+
+class DirectEndOfInputTests(EndOfInputTests):
+    direct = True
 
 
 class Shouter(Protocol):
@@ -1020,6 +1292,6 @@ class SocketTests(TestCase):
     async def test_chunks(self) -> None:
         """A-11"""
         head = b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
-        received = await self.shout(head + b"3E8\r\n" + b"x" * 1000 + b"\r\n1\r\nx\r\n" * 2)
+        received = await self.shout(head + b"3E8\r\n" + b"x" * 1000 + b"\r\n1\r\nx" * 2)
         self.assertTrue(received.startswith(b"HTTP/1.1 413 "), received)
         self.assertEqual(self.echo.seen, [])

@@ -1,0 +1,176 @@
+"""What each route declares, and that the listener applies it: slots, labels, limits, and one reading of a path."""
+
+from __future__ import annotations
+
+import gc
+import tracemalloc
+from typing import Any
+
+from twisted.internet.address import IPv4Address
+
+from tests.daemon.api.test_access import ALL, AccessCase, Page
+from tests.daemon.test_config import BOOTSTRAP, parse
+from tests.kits.heads import head_for
+from tests.kits.turns import turn
+from tests.web.test_server import Wire
+from zlayer_consensus.admission import Kind, Turns
+from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon.api._resource import client_resource
+from zlayer_consensus.daemon.api._surroundings import Surroundings
+from zlayer_consensus.web import Route
+
+
+class RouteCase(AccessCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.site = client_site(parse(BOOTSTRAP), self.clock, 1000, Turns(self.clock))
+        around = Surroundings(site=self.site)
+        self.resource = client_resource(
+            self.node, self.node.machine, self.clock, around, clients=self.clients, pages=Page()
+        )
+        self.resource.serve_at(self.site)
+
+    def route(self, start: bytes) -> Route:
+        return self.resource.route(head_for(start))
+
+    def request(self, start: bytes, *headers: bytes, name: str = "") -> bytes:
+        token = [b"Authorization: Bearer " + self.token(name).encode()] if name else []
+        return b"\r\n".join([start + b" HTTP/1.1", b"Host: localhost", *token, *headers, b"", b""])
+
+    def send(self, data: bytes) -> Wire:
+        """Send bytes on a new connection."""
+        wire = Wire()
+        wire.protocol = self.site.buildProtocol(IPv4Address("TCP", "192.0.2.1", 1))
+        wire.protocol.makeConnection(wire)
+        wire.protocol.dataReceived(data)
+        return wire
+
+
+class DeclarationTests(RouteCase):
+    def test_kinds(self) -> None:
+        for start, kind in (
+            (b"GET /health", Kind.PROBE),
+            (b"GET /%68ealth", Kind.PROBE),
+            (b"GET http://localhost/health", Kind.PROBE),
+            (b"GET /ready?x=y", Kind.PROBE),
+            (b"GET /v1/status", Kind.PROBE),
+            (b"GET /metrics", Kind.PROBE),
+            (b"POST /v1/members/4/promote", Kind.ADMINISTRATION),
+            (b"POST /v1/compact", Kind.ADMINISTRATION),
+            (b"GET /v1/kv/health", Kind.DATA),
+            (b"GET /healthy", Kind.DATA),
+            (b"GET /v1/membership", Kind.DATA),
+            (b"GET /app/health", Kind.DATA),
+            (b"GET /%ff", Kind.DATA),
+        ):
+            self.assertIs(self.route(start).kind, kind, start)
+
+    def test_labels(self) -> None:
+        """Whatever clients send, the metrics have few labels."""
+        for start, label in (
+            (b"GET /v1/kv/v1/txn", "get"),
+            (b"PATCH /v1/kv/key", "other"),
+            (b"GET /v1/kv?prefix=a", "range"),
+            (b"POST /v1/txn?timeout=1", "txn"),
+            (b"GET /metrics", "probe"),
+            (b"DELETE /v1/members/4", "administration"),
+            (b"GET /app/v1/kv/", "app"),
+            (b"GET /wp-login.php", "other"),
+        ):
+            self.assertEqual(self.route(start).label, label, start)
+
+    def test_bodies(self) -> None:
+        """A path that needs none takes none."""
+        for start, limit in (
+            (b"PUT /v1/kv/key", 1 << 20),
+            (b"PUT /%761/kv/key", 1 << 20),
+            (b"POST /v1/txn?timeout=1", 2 << 20),
+            (b"POST /v1/sessions", 16 << 10),
+            (b"POST /v1/members/9/promote", 16 << 10),
+            (b"POST /apple", 16 << 10),
+            (b"GET /v1/kv/key", 0),
+            (b"DELETE /v1/kv/key", 0),
+            (b"DELETE /v1/members/9", 0),
+            (b"GET /health", 0),
+            (b"GET /app/search", 2 << 20),
+        ):
+            self.assertEqual(self.route(start).body_limit, limit, start)
+
+    def test_path_has_one_meaning(self) -> None:
+        """An encoded slash separates nothing. Klein would decode it, behind the check of the content type."""
+        for path, status in (
+            ("/v1%2Ftransfer", 404),
+            ("/%2Fv1/transfer", 404),
+            ("//v1/transfer", 404),
+            ("/v1%2fmembers/2/promote", 404),
+            ("/%761/transfer", 415),
+            ("/v1/members%2F2/promote", 415),
+        ):
+            self.assertEqual(self.code("POST", path, "", b"", **{"Content-Type": "text/plain"}), status, path)
+            wire = self.send(self.request(b"POST " + path.encode(), b"Content-Type: text/plain"))
+            self.assertEqual(wire.value()[9:12], b"%d" % status, path)
+        self.assertEqual(self.code("POST", "/v1/members%2F2/promote"), 404)
+        self.assertEqual(self.node.calls, [])
+
+
+class AdmissionTests(RouteCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.add("operator", read=ALL, write=ALL, administer=ALL)
+
+    def assert_operator_is_served(self) -> None:
+        wire = self.send(self.request(b"GET /v1/members", name="operator"))
+        for _ in range(3):
+            turn(self.clock)
+        self.assertEqual(wire.value()[9:12], b"200")
+
+    def test_unauthenticated_clients_take_no_reserved_slots(self) -> None:
+        wires = [self.send(self.request(b"GET /v1/members") * 100) for _ in range(140)]
+        self.assert_operator_is_served()
+        self.assertEqual(self.site.admission.refused, 0)
+        self.assertEqual({wire.value()[9:12] for wire in wires}, {b"401"})
+
+    def test_unauthenticated_clients_do_not_take_all_connections(self) -> None:
+        """Not with public routes, either, and not from the operator's address."""
+        for start in (b"GET /v1/members", b"GET /health"):
+            for _ in range(1000):
+                self.send(self.request(start) * 10)
+            self.assert_operator_is_served()
+
+    def test_headers_count_as_memory(self) -> None:
+        """As much as is counted is really taken, whether the body is missing or the response."""
+        self.node.hold = True
+        self.site.admission.memory = 4 << 20
+        many = [b"X-%03d: %b" % (number, b"y" * 23) for number in range(480)]
+        heads: list[tuple[bytes, list[bytes]]] = [
+            (b"PUT /v1/kv/key", [*many, b"Content-Length: 5"]),
+            (b"GET /v1/kv/key", many),
+            (b"GET /v1/kv?prefix=a", many),
+            (b"GET /v1/kv/key", [b"X: " + b"y" * 15_000]),
+            (b"PUT /v1/kv" + b"/ab" * 5000, [b"Content-Length: 5"]),
+        ]
+        for start, headers in heads:
+            data = self.request(start, *headers, name="operator")
+            tracemalloc.start()
+            self.addCleanup(tracemalloc.stop)
+            wires: list[Any] = [self.send(data) for _ in range(100)]
+            self.node._held = [each for each in self.node._held if not each[0].called]  # as a real node does
+            gc.collect()
+            taken = tracemalloc.get_traced_memory()[0]
+            tracemalloc.stop()
+            self.assertGreater(self.site.admission.kept, 2 << 20, start[:20])
+            self.assertLess(taken, 5 << 20, start[:20])
+            for wire in wires:
+                wire.loseConnection()
+            self.assertEqual(self.site.admission.kept, 0)
+
+    def test_token_that_is_revoked_while_the_body_arrives(self) -> None:
+        json = b"Content-Type: application/json"
+        starts = b"PUT /v1/kv/key", b"POST /v1/sessions"
+        wires = [self.send(self.request(start, json, b"Content-Length: 2", name="operator")) for start in starts]
+        self.write("operator", self.token("successor"))
+        self.clients.refresh()
+        for wire in wires:
+            wire.protocol.dataReceived(b"{}")
+            self.assertEqual(wire.value()[9:12], b"401")
+        self.assertEqual((self.node.calls, self.node.applied), ([], 0))

@@ -1,0 +1,156 @@
+"""Runs a twisted.web ``Request``, and with it any resource, on a connection of ours."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from io import BytesIO
+from typing import Any, Protocol
+
+from twisted.internet.interfaces import IAddress, IProtocol, ISSLTransport
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from twisted.web.http_headers import Headers
+from twisted.web.server import Request
+
+from ._headers import Head
+from ._site import LimitedSite
+
+__all__ = ["Channel"]
+
+_log = Logger()
+
+
+class _Connection(Protocol):
+    """What a channel needs of its connection."""
+
+    site: LimitedSite
+    network: str
+    blocked: bool
+
+    def start_response(self, status: int, reason: bytes, headers: bytes, *, is_stream: bool) -> None: ...
+    def write(self, data: bytes) -> None: ...
+    def finish_response(self, status: int) -> None: ...
+    def upgrade(self, headers: bytes, protocol: IProtocol) -> None: ...
+    def hold(self, size: int) -> None: ...
+    def close(self) -> None: ...
+    def abort(self) -> None: ...
+
+
+class Channel:
+    """The ``channel`` of one twisted.web request. The methods in camel case are those that the request calls."""
+
+    def __init__(self, connection: _Connection, head: Head) -> None:
+        self.connection = connection
+        self.head = head
+        self.site = connection.site
+        self.transport = head.transport
+        self._request = _Request(self, parsePOSTFormSubmission=False)
+        self._producer: Any = None
+        self._pushes = True
+        self._pull_queued = False
+
+    def serve(self, body: bytes, version: bytes) -> None:
+        """Pass the request to the site's resource."""
+        request = self._request
+        for name, values in self.head.headers.items():
+            request.requestHeaders.setRawHeaders(name, values)
+        request.parseCookies()
+        request.content = BytesIO(body)
+        request.content.seek(len(body))
+        request.requestReceived(self.head.method, self.head.target, version)
+
+    def pause(self) -> None:
+        """Have the resource write no more, because the client does not read."""
+        if self._producer is not None and self._pushes:
+            self._producer.pauseProducing()
+
+    def resume(self) -> None:
+        """Have the resource write again."""
+        if self._producer is not None and self._pushes:
+            self._producer.resumeProducing()
+        elif self._producer is not None and not self._pull_queued:
+            self._pull_queued = True
+            self.site.admission.turns.later(self._pull, caller=self.connection.network)
+
+    def disconnected(self, reason: Failure) -> None:
+        """Notify the resource that the connection has ended before the response."""
+        producer, self._producer = self._producer, None
+        if producer is not None:
+            producer.stopProducing()
+        self._request.connectionLost(reason)
+
+    def _pull(self) -> None:
+        """Ask a pull producer, such as that of a static file, for one slice."""
+        self._pull_queued = False
+        if self._producer is None or self._pushes or self.connection.blocked:
+            return
+        try:
+            self._producer.resumeProducing()
+        except Exception:  # work in a turn must not raise
+            self._request.processingFailed(Failure())
+        else:
+            self.resume()
+
+    def getPeer(self) -> IAddress:
+        """Return the client's address."""
+        return IAddress(self.head.address)
+
+    def getHost(self) -> IAddress:
+        """Return the listener's address."""
+        return IAddress(self.transport.getHost())
+
+    def isSecure(self) -> bool:
+        """Return whether the connection uses TLS."""
+        return bool(ISSLTransport.providedBy(self.transport))
+
+    def writeHeaders(self, _version: bytes, code: bytes, reason: bytes, headers: Headers) -> None:
+        """Start the response."""
+        lines = b"".join(b"%b: %b\r\n" % (name, each) for name, values in headers.getAllRawHeaders() for each in values)
+        self.connection.start_response(int(code), reason, lines, is_stream=not headers.hasHeader(b"content-length"))
+
+    def write(self, data: bytes) -> None:
+        """Write a part of the response."""
+        self.connection.write(data)
+
+    def writeSequence(self, parts: Iterable[bytes]) -> None:
+        """Write a chunk of the response."""
+        self.connection.write(b"".join(parts))
+
+    def requestDone(self, request: Request) -> None:
+        """Finish the response."""
+        self.connection.finish_response(request.code)
+
+    def loseConnection(self) -> None:
+        """Close the connection after what was written."""
+        self.connection.close()
+
+    def registerProducer(self, producer: Any, streaming: bool) -> None:
+        """Let a producer write the response at the client's pace."""
+        self._producer, self._pushes = producer, streaming
+        if not streaming:
+            self.resume()
+        elif self.connection.blocked:
+            self.pause()
+
+    def unregisterProducer(self) -> None:
+        """Forget the producer."""
+        self._producer = None
+
+
+class _Request(Request):
+    """A request whose errors have the form that the site chooses."""
+
+    channel: Any
+
+    def processingFailed(self, reason: Failure) -> Failure:
+        """Respond to an exception in the resource."""
+        channel = getattr(self, "channel", None)  # gone when the request has ended
+        if channel is not None and not self.startedWriting:
+            self.unregisterProducer()
+            self.write(channel.site.render_error(reason.value, channel.head).set_up(self))
+            self.finish()
+            return reason
+        _log.failure("A request has failed after its response had started", reason)
+        if channel is not None:  # otherwise the client would take the part that it has for the whole
+            channel.connection.abort()
+        return reason

@@ -1,0 +1,247 @@
+"""Parses HTTP/1 requests with httptools (llhttp), one part at a time and without I/O.
+
+httptools parses all that it is given. It cannot pause, does not tell where a request ends, and has no limits. It also
+drops the body of a request with an ``Upgrade`` header, and reports trailers as headers. So it never gets more than one
+head, or the chunks of one body, and each of these has a parser of its own.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+from urllib.parse import unquote_to_bytes
+
+from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
+
+from ._headers import Head, RequestRefused
+
+__all__ = ["MAX_HEAD_BYTES", "RequestParser"]
+
+MAX_HEAD_BYTES: Final = 16 << 10
+"""The limit for a request line and its headers together."""
+_MAX_HEADERS: Final = 500
+_MAX_NAME_BYTES: Final = 256
+"""The limit for a header's name. twisted.web keeps the first 10 000 names that it sees for good."""
+_MAX_PARTS: Final = 1000
+"""The limit for query options and cookies together. twisted.web needs 25 ms to separate 16 KB of them."""
+_MAX_LENGTH_DIGITS: Final = 15
+_PART_MEMORY: Final = 384
+"""Bytes for the Python objects of a header, a path segment, a query option or a cookie, besides its text."""
+_SLICE_BYTES: Final = 8 << 10
+"""Bytes of a chunked body that are decoded at a time. In the worst case that takes about 4 ms."""
+
+_TLS_HELLO: Final = b"\x16\x03"
+_HOST: Final = re.compile(rb"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._~!$&'()*+,;=%-]*)(?::[0-9]*)?")
+_ABSOLUTE_FORM: Final = re.compile(rb"https?://(?=[^:/?])(" + _HOST.pattern + rb")(/[^?]*)?(\?.*)?", re.IGNORECASE)
+_CHUNKED_HEAD: Final = b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n"
+"""Prepares a parser for chunks. With ``close``, it would refuse to read on into the next request."""
+
+
+class RequestParser:
+    """Takes the requests of one connection out of :attr:`buffer`. Call ``read_head`` and ``read_body`` by turns.
+
+    Both raise :exc:`RequestRefused`, after which the parser is of no use.
+
+    :param transport, address: for each :class:`Head`.
+    """
+
+    def __init__(self, transport: Any, address: Any) -> None:
+        self.buffer = bytearray()
+        """What has arrived and was not read yet."""
+        self.version = b"HTTP/1.1"
+        """That of the last head, like the attributes below."""
+        self.keep_alive = True
+        self.length: int | None = 0
+        """The declared length of the body; None if it is chunked."""
+        self.head_memory = 0
+        """An estimate of the bytes that the parsed head takes."""
+        self._transport = transport
+        self._address = address
+        self._chunks: _ChunkDecoder | None = None
+
+    @property
+    def size(self) -> int:
+        """The bytes in the buffer, and those of an incomplete chunked body."""
+        return len(self.buffer) + (0 if self._chunks is None else len(self._chunks.body.data))
+
+    @property
+    def has_chunks(self) -> bool:
+        """Whether another call of :meth:`read_body` would decode more of an incomplete body."""
+        return self._chunks is not None and bool(self.buffer)
+
+    def clear(self) -> None:
+        """Drop all input."""
+        self.buffer.clear()
+        self._chunks = None
+
+    def read_head(self) -> Head | None:
+        """Return the next head, or None if it is incomplete."""
+        if self.buffer.startswith((b"\r", b"\n")):  # some clients send an empty line after a body
+            self.buffer = self.buffer.lstrip(b"\r\n")
+        size = self.buffer.find(b"\r\n\r\n", 0, MAX_HEAD_BYTES) + 4
+        if size >= 4:
+            return self._parse_head(self._take(size))
+        if self.buffer.startswith(_TLS_HELLO):  # each side would wait for the other until the timeout
+            raise RequestRefused(400, "the client speaks TLS, and this port does not")
+        if len(self.buffer) >= MAX_HEAD_BYTES:
+            raise RequestRefused(431, f"the request line and the headers have more than {MAX_HEAD_BYTES} bytes")
+        return None
+
+    def read_body(self, limit: int) -> bytes | None:
+        """Return the body, or None if it is incomplete. Of a chunked body, each call decodes one slice.
+
+        :param limit: for a chunked body, in bytes.
+        """
+        if self.length == 0:
+            return b""
+        if self.length is not None:
+            return self._take(self.length) if self.length <= len(self.buffer) else None
+        chunks = self._chunks = self._chunks or _ChunkDecoder()
+        del self.buffer[: chunks.decode(self.buffer[:_SLICE_BYTES])]
+        if len(chunks.body.data) > limit:
+            raise RequestRefused(413, f"the body is larger than the limit of {limit} bytes", limit=limit)
+        if not chunks.body.complete:
+            return None
+        self._chunks = None
+        return bytes(chunks.body.data)
+
+    def _take(self, size: int) -> bytes:
+        taken = bytes(self.buffer[:size])
+        del self.buffer[:size]
+        return taken
+
+    def _parse_head(self, text: bytes) -> Head:
+        count = text.count(b"\n") - 2
+        if count > _MAX_HEADERS:
+            raise RequestRefused(400, f"the request has more than {_MAX_HEADERS} headers")
+        fields = _HeadFields()
+        parser = HttpRequestParser(fields)
+        _feed(parser, text)
+        method, target, headers = parser.get_method(), fields.target, fields.headers
+        if len(text) > _MAX_NAME_BYTES and any(len(name) > _MAX_NAME_BYTES for name in headers):
+            raise RequestRefused(431, f"the name of a header has more than {_MAX_NAME_BYTES} bytes")
+        # llhttp also accepts HTTP/0.9, HTTP/2.0 and RTSP, and does not tell the last from HTTP.
+        version = text[: text.index(b"\n")].rpartition(b" ")[2]
+        if version not in (b"HTTP/1.1\r", b"HTTP/1.0\r"):
+            raise RequestRefused(400, "the request is neither HTTP/1.1 nor HTTP/1.0")
+        self.version = version[:-1]
+        self.keep_alive = self.version == b"HTTP/1.1" and not _asks_to_close(headers)
+        self.length = self._body_length(headers)
+        self._check_host(headers)
+        if not target.startswith(b"/"):
+            target = _origin_form(method, target, headers)
+
+        path, _, query = target.partition(b"?")
+        segments = path[1:].split(b"/")
+        if b"%" in path:
+            segments = [unquote_to_bytes(segment) for segment in segments]
+        parts = query.count(b"&") + query.count(b";") if query else 0
+        if b"cookie" in headers:
+            parts += b"".join(headers[b"cookie"]).count(b";")
+        if parts > _MAX_PARTS:
+            raise RequestRefused(400, f"the query and the cookies have more than {_MAX_PARTS} parts")
+        # The text may be kept three times: as the target, as segments, and in twisted.web's request.
+        self.head_memory = 3 * len(text) + _PART_MEMORY * (count + len(segments) + parts)
+        return Head(method, target, tuple(segments), headers, self._transport, self._address)
+
+    def _body_length(self, headers: dict[bytes, list[bytes]]) -> int | None:
+        """llhttp has checked that there is at most one length, that it is a number, and that it excludes chunks."""
+        if b"transfer-encoding" in headers:
+            # A proxy may read any other case differently (RFC 9112, section 6.1).
+            if b",".join(headers[b"transfer-encoding"]).lower() != b"chunked" or self.version != b"HTTP/1.1":
+                raise RequestRefused(400, "the only transfer encoding is chunked, in HTTP/1.1")
+            return None
+        if b"content-length" not in headers:
+            return 0
+        [digits] = headers[b"content-length"]
+        if len(digits) > _MAX_LENGTH_DIGITS:
+            raise RequestRefused(400, f"the header Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
+        return int(digits)
+
+    def _check_host(self, headers: dict[bytes, list[bytes]]) -> None:
+        hosts = headers.get(b"host", ())
+        if len(hosts) != 1 and (hosts or self.version != b"HTTP/1.0"):
+            raise RequestRefused(400, "the request must have one header Host")
+        if hosts and not _HOST.fullmatch(hosts[0]):
+            raise RequestRefused(400, "the header Host is not a host name")
+
+
+def _asks_to_close(headers: dict[bytes, list[bytes]]) -> bool:
+    """llhttp has ``should_keep_alive``, but forgets the answer at the end of a request."""
+    values = headers.get(b"connection")
+    return values is not None and b"close" in map(bytes.strip, b",".join(values).lower().split(b","))
+
+
+def _origin_form(method: bytes, target: bytes, headers: dict[bytes, list[bytes]]) -> bytes:
+    """Return the path and query of an absolute URL, whose host replaces the header Host (RFC 9112, section 3.2)."""
+    if (method, target) == (b"OPTIONS", b"*"):
+        return target
+    url = _ABSOLUTE_FORM.fullmatch(target)
+    if url is None:
+        raise RequestRefused(400, "the target of the request is neither a path nor an http URL")
+    host, path, query = url.groups(b"")
+    headers[b"host"] = [host]
+    return b"*" if method == b"OPTIONS" and not path + query else (path or b"/") + query
+
+
+def _feed(parser: HttpRequestParser, data: bytes | bytearray) -> None:
+    try:
+        parser.feed_data(data)
+    except HttpParserUpgrade:
+        pass  # the resource decides about that; until then it is a request like any other
+    except HttpParserError as error:
+        raise RequestRefused(400, f"the request is not valid HTTP: {error}") from None
+
+
+class _HeadFields:
+    """Collects what httptools finds in a head."""
+
+    def __init__(self) -> None:
+        self.target = b""
+        self.headers: dict[bytes, list[bytes]] = {}
+
+    def on_url(self, part: bytes) -> None:
+        self.target += part
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self.headers.setdefault(name.lower(), []).append(value.rstrip(b" \t"))
+
+
+class _ChunkedBody:
+    """Collects what httptools finds in a chunked body. Trailers are dropped."""
+
+    def __init__(self) -> None:
+        self.data = bytearray()
+        self.complete = False
+        self.on_body = self.data.extend
+
+    def on_message_complete(self) -> None:
+        self.complete = True
+
+
+class _ChunkDecoder:
+    """Decodes one chunked body."""
+
+    def __init__(self) -> None:
+        self.body = _ChunkedBody()
+        self._parser = HttpRequestParser(self.body)
+        self._parser.feed_data(_CHUNKED_HEAD)
+        self._decoded = 0
+        self._tail = b"\r\n"
+        """The last two bytes that were decoded."""
+
+    def decode(self, new: bytearray) -> int:
+        """Decode input up to the end of the body, and return how many bytes that were."""
+        data, start = self._tail + new, 2
+        # Only an empty line can end the body, so the parser is given the input up to each of them.
+        while start < len(data) and not self.body.complete:
+            empty_line = data.find(b"\n\r\n", start - 2)
+            end = len(data) if empty_line < 0 else empty_line + 3
+            _feed(self._parser, data[start:end])
+            start = end
+        self._tail = data[start - 2 : start]
+        self._decoded += start - 2
+        # Sizes, extensions and trailers take time, and the limit for the body does not count them.
+        if self._decoded > _SLICE_BYTES + len(self.body.data) * 3 // 2:
+            raise RequestRefused(400, "the body has too many small chunks, or too long extensions or trailers")
+        return start - 2

@@ -1,0 +1,528 @@
+"""An HTTP/1 server connection that enforces the limits of its site. ``docs/http-server.rst`` draws its states.
+
+twisted.web's own connection reads a body of any size before it looks for the resource, restarts its timeout with every
+byte, and serves all pipelined requests in one turn of the event loop.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from enum import Enum, auto
+from functools import lru_cache, partial
+from time import time
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, fail
+from twisted.internet.interfaces import (
+    IDelayedCall,
+    IHalfCloseableProtocol,
+    IProtocol,
+    IPushProducer,
+    IReactorTime,
+    ITCPTransport,
+)
+from twisted.internet.protocol import Protocol, connectionDone
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from twisted.web import server
+from twisted.web.http import RESPONSES, datetimeToString
+from twisted.web.resource import IResource
+from zope.interface import implementer
+
+from ..admission import Kind, Turns
+from ._channel import Channel
+from ._headers import Head, HttpResponse, RequestRefused
+from ._parser import MAX_HEAD_BYTES, RequestParser
+from ._site import LimitedSite, Route, SiteLimits
+
+__all__ = ["limited_site"]
+
+_UNCOUNTED_BYTES: Final = 1 << 10
+"""What a connection may keep without being counted."""
+_ORDINARY_HEAD_MEMORY: Final = 16 << 10
+"""Up to this size, a head is no longer counted once its request is executed. A lack of memory would otherwise hit
+long-lived responses first."""
+_MAX_DISCARDED_BYTES: Final = 4 << 20
+_HALF_CLOSED_SECONDS: Final = 10.0
+"""Time for responses after the client has closed its side. It may be waiting, or be gone; both look the same."""
+_CLOSING_SECONDS: Final = 15.0
+_NEED_LENGTH: Final = (b"POST", b"PUT", b"PATCH")
+_NO_ROUTE: Final = Route()
+
+_log = Logger()
+
+
+def limited_site(
+    resource: IResource, *, limits: SiteLimits, reactor: IReactorTime, turns: Turns | None = None
+) -> LimitedSite:
+    """Return a site that serves ``resource`` and enforces ``limits`` while requests arrive.
+
+    A body whose declared length is too large is refused with 413 as soon as its headers are complete; a chunked body,
+    as soon as too much of it has arrived. Requests that arrive too slowly get 408, and invalid HTTP gets 400. Each of
+    these refusals closes the connection. Bodies are kept in memory. The site parses no forms, shows no tracebacks and
+    logs no requests. It does not support twisted.web's WebSockets.
+
+    Requests are executed for 10 ms in a turn of the event loop, and the rest in later turns. A connection has one
+    request in a turn, and the next one only when the client reads the response.
+
+    :param turns: shares this time with others; by default the site has its own.
+    """
+    return LimitedSite(resource, limits, reactor, turns or Turns(reactor), Connection)
+
+
+class State(Enum):
+    """What a connection waits for."""
+
+    IDLE = auto()
+    """The first byte of another request."""
+    HEAD = auto()
+    """The rest of a head."""
+    BODY = auto()
+    """The rest of a body."""
+    READY = auto()
+    """The request's turn."""
+    RESPONDING = auto()
+    """The end of the response."""
+    FLUSHING = auto()
+    """The client to read the response."""
+    UPGRADED = auto()
+    """Nothing: another protocol has the connection."""
+    REFUSED = auto()
+    """The client to stop sending, so that it can read a refusal."""
+    CLOSING = auto()
+    """The transport to send the rest, and to close."""
+    CLOSED = auto()
+
+
+_READING: Final = (State.IDLE, State.HEAD, State.BODY)
+_WITHOUT_TIMEOUT: Final = (State.READY, State.RESPONDING, State.UPGRADED, State.CLOSED)
+_ENDING: Final = (State.REFUSED, State.CLOSING, State.CLOSED)
+
+
+@implementer(IHalfCloseableProtocol, IPushProducer)
+class Connection(Protocol):
+    """One client's connection. It has one request at a time; later ones wait unparsed in its buffer.
+
+    :param network: where the client is. Networks take turns.
+    """
+
+    transport: Any
+
+    def __init__(self, site: LimitedSite, network: str) -> None:
+        self.site = site
+        self.network = network
+        self.state = State.HEAD
+        self.queued = False
+        """Whether the next step waits for a later turn of the event loop."""
+        self.blocked = False
+        """Whether the transport's buffer is full, because the client does not read."""
+        self._clock = site.reactor
+        self._reading_paused = False
+        self._deadline = 0.0
+        self._timer: IDelayedCall | None = None
+        self._half_closed: IDelayedCall | None = None
+        """Ends the connection, once the client has closed its side."""
+        self._unsent = 0
+        """Bytes that were written while the connection was blocked."""
+        self._counted = 0
+        self._discarded = 0
+        self._upgraded: IProtocol | None = None
+        # The current request.
+        self._head: Head | None = None
+        self._route = _NO_ROUTE
+        self._body = b""
+        self._slot: Kind | None = None
+        self._started_at = 0.0
+        self._is_stream = False
+        """Whether a response without a declared length has started."""
+        self._channel: Channel | None = None
+        self._result: Deferred[HttpResponse] | None = None
+
+    # Events of the transport
+
+    def connectionMade(self) -> None:
+        """Wait for the first request."""
+        self._parser = RequestParser(self.transport, self.transport.getPeer())
+        if ITCPTransport.providedBy(self.transport):
+            self.transport.setTcpNoDelay(True)
+        self.transport.registerProducer(self, True)
+        self.site.add(self)
+        self._set_timeout(self.site.limits.headers_timeout)
+
+    def dataReceived(self, data: bytes) -> None:
+        """Take input."""
+        if self.state in _ENDING:
+            self._discarded += len(data)
+            if self._discarded > _MAX_DISCARDED_BYTES:
+                self.close()
+        elif self._upgraded is not None:
+            self.site.mark(self, busy=False)
+            self._upgraded.dataReceived(data)
+        else:
+            self.site.received += len(data)
+            self._parser.buffer += data
+            has_time = self.site.admission.turns.may_begin()
+            self._advance(may_parse=has_time, may_execute=has_time)
+
+    def pauseProducing(self) -> None:
+        """The client does not read."""
+        self.blocked = True
+        if self._channel is not None:
+            self._channel.pause()
+
+    def resumeProducing(self) -> None:
+        """The client has read all that was written."""
+        self.blocked, self._unsent = False, 0
+        if self._channel is not None:
+            self._channel.resume()
+        elif self.state is State.FLUSHING:
+            self._await_next_request()
+        self._account()
+
+    def stopProducing(self) -> None:
+        """Do nothing: the transport calls :meth:`connectionLost`, too."""
+
+    def readConnectionLost(self) -> None:
+        """The client has closed its side. It still gets the responses to its complete requests, except streams."""
+        if self._half_closed is None and self.state is not State.CLOSED:
+            self._half_closed = self._clock.callLater(_HALF_CLOSED_SECONDS, self.abort)
+            self._abort_stream()
+            if self.state in (State.UPGRADED, State.REFUSED):
+                self.close()
+            self._advance()
+
+    def writeConnectionLost(self) -> None:
+        """Do nothing: the site never closes only its own side."""
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Notify whoever works for this connection."""
+        channel, result, self._channel = self._channel, self._result, None
+        self._set_closed()
+        if self._upgraded is not None:
+            self._upgraded.connectionLost(reason)
+        elif channel is not None:
+            channel.disconnected(reason)
+        elif result is not None:
+            result.cancel()
+
+    # Reading a request
+
+    def _advance(self, may_parse: bool = False, may_execute: bool = False) -> None:
+        """Go as far with the next request as input and time allow."""
+        try:
+            if self.state in _READING and not self.queued:
+                self._read(may_parse)
+            if self.state is State.READY and not self.queued:
+                if may_execute:
+                    self._execute()
+                else:
+                    self._queue_request()
+        except RequestRefused as refusal:
+            self._refuse(refusal)
+        except Exception:  # a defect; work in a turn must not raise
+            _log.failure("A request could not be handled; its client is disconnected")
+            self.abort()
+        self._account()
+
+    def _read(self, may_parse: bool) -> None:
+        if self._parser.buffer and not (may_parse or self.site.parsing.may_begin()):
+            self._queue_parsing()
+            return
+        if self.state is not State.BODY:
+            self._read_head()
+        if self.state is State.BODY:
+            self._read_body()
+        if self.state in _READING and not self.queued:  # the client has to send more
+            if self._half_closed is None:
+                _acknowledge(self.transport)
+            else:
+                self.close()
+
+    def _read_head(self) -> None:
+        parser, limits = self._parser, self.site.limits
+        head = self._head = parser.read_head()
+        if head is None:
+            if self.state is State.IDLE and parser.buffer:
+                self.state = State.HEAD
+                self._set_timeout(limits.headers_timeout)
+            return
+        route = self._route = self.site.route(head)
+        length, limit = parser.length, route.body_limit
+        if length is not None and length > limit:
+            raise RequestRefused(413, f"the body has {length} bytes, the limit is {limit}", size=length, limit=limit)
+        undeclared = length == 0 and b"content-length" not in head.headers
+        if undeclared and limits.require_length and head.method in _NEED_LENGTH:
+            raise RequestRefused(411, "the request has neither a length nor chunks")
+        self.state = State.BODY
+        expects = b"expect" in head.headers and (head.header(b"expect") or b"").lower() == b"100-continue"
+        if length is not None and length <= len(parser.buffer) and not expects:
+            return
+        if route.refuse is not None:
+            self._send_refusal(route.refuse())
+            return
+        if expects and parser.version == b"HTTP/1.1":
+            self.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        self._set_timeout(limits.body_timeout + (length / limits.body_rate if length and limits.body_rate else 0))
+
+    def _read_body(self) -> None:
+        parser, site = self._parser, self.site
+        while (body := parser.read_body(self._route.body_limit)) is None:
+            if not parser.has_chunks:
+                if not site.limits.body_rate:
+                    self._set_timeout(site.limits.body_timeout)
+                return
+            if site.parsing.over:
+                self._queue_parsing()
+                return
+        kind = self._route.kind
+        if self._route.refuse is None and kind is not Kind.PROBE:
+            if not site.admission.enter(kind):
+                raise RequestRefused(503, "too many requests wait here already")
+            self._slot = kind
+        self.state, self._body, self._started_at = State.READY, body, self._clock.seconds()
+
+    def _queue_parsing(self) -> None:
+        self.queued = True
+        self.site.parsing.later(partial(self._take_turn, may_execute=False), caller=self.network)
+
+    def _queue_request(self) -> None:
+        self.queued = True
+        # Anybody can send requests that need no slot. So a new connection may replace them while they wait.
+        self.site.mark(self, busy=self._slot is not None)
+        urgent = self._route.refuse is None and self._route.kind is not Kind.DATA
+        self.site.admission.turns.later(partial(self._take_turn, may_execute=True), urgent, self.network)
+
+    def _take_turn(self, may_execute: bool) -> None:
+        self.queued = False
+        self._advance(may_parse=True, may_execute=may_execute)
+
+    # Responding
+
+    def _execute(self) -> None:
+        head, route, body, self._body = self._head, self._route, self._body, b""
+        assert head is not None
+        self.state = State.RESPONDING
+        self.site.mark(self, busy=True)
+        if self._parser.head_memory <= _ORDINARY_HEAD_MEMORY:
+            self._parser.head_memory = 0
+        if route.refuse is not None:
+            self._respond(route.refuse())
+        elif route.serve is None:
+            self._channel = Channel(self, head)
+            self._channel.serve(body, self._parser.version)
+        else:
+            try:
+                self._result = route.serve(body)
+            except Exception:  # render_error tells refusals from defects
+                self._result = fail()
+            _ = self._result.addBoth(self._respond)
+
+    def _respond(self, result: HttpResponse | Failure) -> None:
+        if self.state is State.RESPONDING:
+            if isinstance(result, Failure):
+                result = self.site.render_error(result.value, self._head)
+            self._send(result)
+            self.finish_response(result.status)
+
+    def _send(self, response: HttpResponse) -> None:
+        status, headers, body = response
+        start = self._status_line(status, RESPONSES.get(status, b"Unknown Status"))
+        content = b"" if self._head is not None and self._head.method == b"HEAD" else body
+        common = _server_lines(int(time()))
+        self.write(b"%b%bContent-Length: %d\r\n%b\r\n%b" % (start, common, len(body), headers, content))
+
+    def _status_line(self, status: int, reason: bytes) -> bytes:
+        """Return the status line, and the header that announces the end of the connection if this is the last one."""
+        if self.site.stopping:
+            self._parser.keep_alive = False
+        close = b"" if self._parser.keep_alive else b"Connection: close\r\n"
+        return b"%b %d %b\r\n%b" % (self._parser.version, status, reason, close)
+
+    def start_response(self, status: int, reason: bytes, headers: bytes, *, is_stream: bool) -> None:
+        """Write the head of a response.
+
+        :param is_stream: whether it has no declared length. If the client has closed its side, such a response has to
+            be finished within this turn.
+        """
+        self._is_stream = is_stream
+        if is_stream and self._half_closed is not None:
+            self._clock.callLater(0, self._abort_stream)
+        self.write(b"%b%b\r\n" % (self._status_line(status, reason), headers))
+
+    def write(self, data: bytes) -> None:
+        """Write a part of a response."""
+        if self.state in _ENDING:
+            return
+        self.site.sent += len(data)
+        self.transport.write(data)
+        if self.blocked:
+            self._unsent += len(data)
+            self._account()
+
+    def finish_response(self, status: int) -> None:
+        """Go on with the next request, as soon as the client has read this response."""
+        self._channel = self._result = None
+        if self.state is not State.RESPONDING:
+            return
+        self.site.count_request(self._route.label, status, self._clock.seconds() - self._started_at)
+        self.site.mark(self, busy=False)
+        self._forget_request()
+        if self.blocked:
+            self.state = State.FLUSHING
+            self._set_timeout(self.site.limits.idle_timeout)
+        else:
+            self._await_next_request()
+        self._account()
+
+    def _await_next_request(self) -> None:
+        self.state = State.IDLE
+        self._set_timeout(self.site.limits.idle_timeout)
+        if not self._parser.keep_alive:
+            self.close()
+        elif self._parser.buffer or self._half_closed is not None:
+            self._advance()
+
+    def _forget_request(self) -> None:
+        if self._slot is not None:
+            self.site.admission.leave(self._slot)
+        self._head = self._slot = None
+        self._route, self._body, self._is_stream = _NO_ROUTE, b"", False
+        self._parser.head_memory = 0
+
+    def upgrade(self, headers: bytes, protocol: IProtocol) -> None:
+        """Respond with 101, and give the connection to another protocol, which reports its memory to :meth:`hold`."""
+        # A client that has sent more could not know yet which protocol it speaks.
+        if self._parser.buffer or self.state is not State.RESPONDING:
+            self.abort()
+            return
+        self.write(b"HTTP/1.1 101 Switching Protocols\r\n%b\r\n" % headers)
+        self._forget_request()
+        self._account()
+        self.state, self._upgraded, self._channel = State.UPGRADED, protocol, None
+        self.site.mark(self, busy=False)
+        self.transport.unregisterProducer()
+        protocol.makeConnection(self.transport)
+
+    # Memory and time
+
+    def _account(self) -> None:
+        """Report the memory that the connection takes, and read only a little ahead of the current request."""
+        if self._upgraded is not None or self.state is State.CLOSED:
+            return
+        parser = self._parser
+        pause = len(parser.buffer) > MAX_HEAD_BYTES and (self.queued or self.state not in _READING)
+        if pause != self._reading_paused:
+            self._reading_paused = pause
+            (self.transport.pauseProducing if pause else self.transport.resumeProducing)()
+        size = parser.size + parser.head_memory + len(self._body) + self._unsent
+        if size > _UNCOUNTED_BYTES or self._counted:
+            self.hold(size if size > _UNCOUNTED_BYTES else 0)
+
+    def hold(self, size: int) -> None:
+        """Set how many bytes count for this connection in the site's memory."""
+        self._counted = 0 if self.state is State.CLOSED else size
+        self.site.admission.keep(self, self._counted)
+
+    def forfeit(self) -> None:
+        """Free the memory, because others need it."""
+        if self.state in (*_READING, State.READY) and not self._unsent:
+            self._refuse(RequestRefused(503, "there is no memory for the request now"))
+        else:
+            self.abort()
+
+    def _set_timeout(self, seconds: float) -> None:
+        """Set the deadline of the current state. A timer that is due earlier is left alone, which saves most work."""
+        self._deadline = self._clock.seconds() + seconds
+        if self._timer is not None:
+            if self._timer.getTime() <= self._deadline:
+                return
+            self._timer.cancel()
+        self._timer = self._clock.callLater(seconds, self._check_deadline)
+
+    def _check_deadline(self) -> None:
+        self._timer = None
+        if self.state in _WITHOUT_TIMEOUT:
+            return
+        if (left := self._deadline - self._clock.seconds()) > 0:
+            self._set_timeout(left)
+        elif self.state is State.CLOSING:
+            self.abort()
+        elif self.state in _READING and self.queued:  # the rest of the request may be here already
+            self._set_timeout(1.0)
+        elif self.state is State.BODY or (self.state is State.HEAD and self._parser.buffer):
+            self._refuse(RequestRefused(408, "the request took too long to arrive"))
+        else:  # without a response: browsers open connections in reserve
+            self.close()
+
+    # Ending
+
+    def _refuse(self, refusal: RequestRefused) -> None:
+        client = getattr(self.transport.getPeer(), "host", "unknown")
+        text = "Refused a request from {client} with {status}: {reason}"
+        self.site.refusals.tell(text, client=client, status=refusal.status, reason=str(refusal))
+        self._send_refusal(self.site.render_error(refusal, self._head))
+
+    def _send_refusal(self, response: HttpResponse) -> None:
+        """Send a last response, and drop what the client still sends."""
+        self._parser.keep_alive = False
+        self._send(response)
+        if self._half_closed is not None:
+            self.close()
+        elif self.state not in _ENDING:
+            self._end(State.REFUSED, self.site.limits.linger_timeout)
+
+    def close(self) -> None:
+        """Close the connection after what was written. Abort it if the client does not read that."""
+        if self.state not in (State.CLOSING, State.CLOSED):
+            self._end(State.CLOSING, _CLOSING_SECONDS)
+            self.transport.unregisterProducer()  # otherwise TLS would wait for it
+            self.transport.loseConnection()
+
+    def _end(self, state: State, timeout: float) -> None:
+        if self.state in (State.READY, State.RESPONDING):
+            self.site.mark(self, busy=False)
+        self.state = state
+        self._forget_request()
+        self._parser.clear()
+        self._set_timeout(timeout)
+        self._account()
+
+    def abort(self) -> None:
+        """Close the connection at once."""
+        if self.state is not State.CLOSED:
+            self._set_closed()
+            self.transport.abortConnection()
+
+    def _abort_stream(self) -> None:
+        if self._is_stream:
+            self.abort()
+
+    def _set_closed(self) -> None:
+        if self.state is State.CLOSED:
+            return
+        self.state = State.CLOSED
+        self._forget_request()
+        self._parser.clear()
+        self.hold(0)
+        self.site.remove(self)
+        for timer in (self._timer, self._half_closed):
+            if timer is not None and timer.active():
+                timer.cancel()
+
+
+@lru_cache(1)
+def _server_lines(second: int) -> bytes:
+    """Return the headers that twisted.web adds to every response."""
+    return b"Server: %b\r\nDate: %b\r\n" % (server.version, datetimeToString(second))
+
+
+def _acknowledge(transport: Any) -> None:
+    """Acknowledge the part of a request that has arrived, if the system lets us.
+
+    Many clients send head and body separately, and hold the body back until the head is acknowledged (Nagle's
+    algorithm). Linux delays that by 40 ms, to send it together with the response.
+    """
+    tcp = getattr(transport, "transport", transport)  # below TLS
+    with suppress(AttributeError, OSError):  # another system, or a unix socket
+        tcp.getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
