@@ -28,10 +28,11 @@ $(STAMP): setup.cfg pyproject.toml constraints.txt
 	@$(PIP_INSTALL) --no-compile --constraint constraints.txt --editable '.[dev]'
 	@touch $@
 
-lint: venv ## Check style, types and the layers
+lint: venv ## Check style, types, private names of Twisted, and the layers
 	@$(BIN)/ruff check --quiet
 	@$(BIN)/ruff format --check --quiet
 	@$(BIN)/mypy --no-error-summary
+	@$(BIN)/python -m tests.private_names
 	@broken=$$($(BIN)/lint-imports --no-logo) || { echo "$$broken"; exit 1; }
 
 format: venv ## Format the code, and mend what the linter can mend

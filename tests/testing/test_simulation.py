@@ -13,7 +13,7 @@ from typing import Any
 
 from click.testing import CliRunner, Result
 from twisted.internet.defer import Deferred, fail, succeed
-from twisted.logger import Logger, globalLogPublisher
+from twisted.logger import Logger, capturedLogs
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -103,9 +103,10 @@ class VerdictTests(SynchronousTestCase):
                 return "" if enough else "nothing was written"
 
         self.patch(_run, "World", Rigged)
-        before = list(globalLogPublisher._observers)
-        outcome = run_plan(Plan.draw(1))
-        self.assertEqual(globalLogPublisher._observers, before)
+        with capturedLogs() as events:
+            outcome = run_plan(Plan.draw(1))
+            Logger().info("after the run")
+        self.assertEqual([event["log_format"] for event in events], ["after the run"])
         self.assertTrue(gc.isenabled())
         self.assertEqual(pickle.loads(pickle.dumps(outcome)), outcome)
         return outcome

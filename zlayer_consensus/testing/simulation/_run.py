@@ -16,8 +16,9 @@ from contextlib import contextmanager
 from typing import Any
 
 import attrs
-from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, globalLogPublisher
+from twisted.logger import ILogObserver, LogEvent, LogLevel, LogPublisher, formatEvent, globalLogPublisher
 from twisted.python.failure import Failure
+from twisted.python.monkey import MonkeyPatcher
 from zope.interface import implementer
 
 from ...errors import StorageError
@@ -116,7 +117,10 @@ def run_plan(
     :param trace: called with each line of the trace.
     :param trace_disk: whether the trace has the operations of the disks, too.
     """
-    before = globalLogPublisher._observers
+    # Other observers must not see the log of a simulated node: trial's would fail the test that runs the simulation,
+    # and the default one would print it.
+    observers: list[ILogObserver] = []
+    diversion = _divert_log(observers)
     enabled = gc.isenabled()
     gc.disable()
     # Collections at the end of the run skip all older objects.
@@ -124,15 +128,13 @@ def run_plan(
     leftovers: list[str] = []
     hook, sys.unraisablehook = sys.unraisablehook, functools.partial(_unraisable, leftovers)
     try:
-        outcome = _run(plan, application or Application(), trace, trace_disk)
-        # Other observers must not see the log of a simulated node: trial's would fail the test that runs the
-        # simulation, the default one would print it. The publisher has no public way to set them aside.
-        globalLogPublisher._observers = [_Leftovers(leftovers)]
+        outcome = _run(plan, application or Application(), trace, trace_disk, observers)
+        observers[:] = [_Leftovers(leftovers)]
         gc.collect()
         # Once more, for objects that suspended coroutines kept alive: no later collection would look at them.
         gc.collect()
     finally:
-        globalLogPublisher._observers = before
+        diversion.restore()
         sys.unraisablehook = hook
         gc.unfreeze()
         if enabled:
@@ -190,11 +192,32 @@ def run_named(application: str, seed: int) -> Outcome:
     return attrs.evolve(outcome, seconds=time.process_time() - began, counterexample=None)
 
 
-def _run(plan: Plan, application: Application, trace: Callable[[Line], object] | None, trace_disk: bool) -> Outcome:
+def _divert_log(observers: list[ILogObserver]) -> MonkeyPatcher:
+    """Send the global log only to these observers, until the result is restored.
+
+    The publisher does not tell which observers it has, so they cannot be removed and added again.
+    """
+    publish = LogPublisher.__call__
+
+    def divert(publisher: LogPublisher, event: LogEvent) -> None:
+        publish(LogPublisher(*observers) if publisher is globalLogPublisher else publisher, event)
+
+    patcher = MonkeyPatcher((LogPublisher, "__call__", divert))
+    patcher.patch()
+    return patcher
+
+
+def _run(
+    plan: Plan,
+    application: Application,
+    trace: Callable[[Line], object] | None,
+    trace_disk: bool,
+    observers: list[ILogObserver],
+) -> Outcome:
     seen: dict[str, Any] = {"verdict": "passed"}
     # Outside the try block: an error in here is one of the application or of the simulator, and no outcome of a run.
     world = World(plan, application, trace, trace_disk=trace_disk)
-    globalLogPublisher._observers = [_Observer(world)]
+    observers[:] = [_Observer(world)]
     try:
         with _interruptible(world):
             world.run()
