@@ -63,10 +63,11 @@ class Deadlines:
     def add(self, item: Expiring, in_order: bool) -> None:
         """Watch ``item``.
 
-        :param in_order: whether no earlier item that was added in order has a later deadline. This is cheaper.
+        :param in_order: whether the item has the default timeout. Such items nearly always come in the order of their
+            deadlines, which is cheaper.
         """
-        if in_order:
-            queue = self._in_order
+        queue = self._in_order
+        if in_order and (not queue or queue[-1].deadline <= item.deadline):
             while queue and queue[0].called:
                 queue.popleft()
             queue.append(item)

@@ -1,0 +1,32 @@
+"""Waiting calls end at their deadlines."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus.node._deadlines import Deadlines
+
+
+@dataclass
+class Call:
+    deadline: float
+    called: bool = False
+
+    def expire(self) -> None:
+        self.called = True
+
+
+class DeadlinesTests(SynchronousTestCase):
+    def test_a_call_that_is_watched_late_does_not_wait_for_later_ones(self) -> None:
+        """A batch of proposals is watched only once it is appended. Reads that have come since are ahead of it."""
+        clock = Clock()
+        deadlines, read, batch = Deadlines(clock), Call(2.0), Call(1.0)
+        deadlines.add(read, True)
+        deadlines.add(batch, True)
+        clock.advance(1)
+        self.assertEqual((batch.called, read.called), (True, False))
+        clock.advance(1)
+        self.assertTrue(read.called)
