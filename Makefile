@@ -65,7 +65,7 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 	@CI=1 $(BIN)/trial --reporter=text --temp-directory=_trial_temp $(or $(TESTS),tests)
 
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
-VALUES_ON_DISK := --application zlayer_consensus.testing.simulation:values_on_disk
+VALUES_ON_DISK := --scenario zlayer_consensus.testing.simulation:values_on_disk
 
 # 60 seeds find five in six of the known bugs (docs/mutants.rst); twice as many would find one in ten more.
 simulate: venv ## Simulate clusters under faults, one for each of some seeds

@@ -19,7 +19,7 @@ from tests.client.test_client import ClientTestCase
 from zlayer_consensus.errors import ConversionError, DomainError
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
 from zlayer_consensus.testing import Cluster, restore_snapshot
-from zlayer_consensus.testing.simulation import Application, simulate
+from zlayer_consensus.testing.simulation import simulate
 
 from . import DOCS
 
@@ -65,7 +65,7 @@ class SimulationTests(SynchronousTestCase):
     def test_the_seats_are_right(self) -> None:
         """The application passes, and something happens to it."""
         names = runpy.run_path(str(EXAMPLES / "simulation.py"))
-        report = names["simulate"](names["application"], seeds=range(1, 5))
+        report = names["simulate"](names["scenario"], seeds=range(1, 5))
         self.assertGreaterEqual(report.verdicts["passed"], 3)
 
 
@@ -81,12 +81,10 @@ class LeasesTests(SynchronousTestCase):
             self.assertGreater(cluster.propose(["door", "bert", 1000])[1], first[1])
 
     def test_it_passes_the_simulator(self) -> None:
-        application = Application(
-            self.leases.make_machine,
-            commands=lambda random, client: [random.choice("abc"), client, 1000],
-            read=lambda machine: len(machine.state),
+        report = simulate(
+            self.leases, commands=lambda random, client: [random.choice("abc"), client, 1000], read=len, seeds=range(10)
         )
-        self.assertGreater(simulate(application, seeds=range(10)).verdicts["passed"], 6)
+        self.assertGreater(report.verdicts["passed"], 6)
 
 
 class RemindersTests(SynchronousTestCase):
@@ -151,3 +149,4 @@ class RefusalsTests(SynchronousTestCase):
 with patch.object(sys, "path", [str(EXAMPLES), *sys.path]):
     TransportTests: Any = runpy.run_path(str(EXAMPLES / "test_transport.py"))["TcpNetworkTests"]
     LeaseTests: Any = runpy.run_path(str(EXAMPLES / "test_leases.py"))["LeaseTests"]
+    UpgradeTests: Any = runpy.run_path(str(EXAMPLES / "test_limiter.py"))["UpgradeTests"]

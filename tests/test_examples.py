@@ -23,7 +23,7 @@ import zlayer_consensus as zc
 from zlayer_consensus.demo._local_cluster import child_environment, free_ports
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, MemStateMachine
 from zlayer_consensus.testing import StateMachineContract
-from zlayer_consensus.testing.simulation import Application, simulate
+from zlayer_consensus.testing.simulation import simulate
 
 from . import ROOT
 from .kits.node_cluster import NodeCluster
@@ -377,7 +377,7 @@ class SqlTests(StateMachineContract, SynchronousTestCase):
             key = random.randint(1, 9)
             return random.choice([[[table, []], [add, [key]]], [["DELETE FROM t WHERE id = ?", [key]]]])
 
-        simulate(Application(self.make_machine, commands=commands), seeds=(1,))
+        simulate(zc.Application(self.make_machine), commands=commands, seeds=(1,))
 
 
 class SessionsTests(SynchronousTestCase):

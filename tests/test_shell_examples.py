@@ -253,7 +253,7 @@ class PagesTests(SynchronousTestCase):
         """
         pasted = re.sub(r"(?m)^twistd -ny .*$", until_counted, pasted)
         printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{pasted}echo the end")
-        expected = ["^1$", "^1$", "^hello", "count: 1$", "count: 2$", "^PASSED", " 1 passed", "greeting", "^the end"]
+        expected = ["^1$", "^1$", "^hello", "count: 1$", "count: 2$", "^PASSED", " 2 passed", "greeting", "^the end"]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
         self.assertNotIn("Traceback", printed + "".join(log.read_text("utf-8") for log in machines.home.glob("*.log")))
 

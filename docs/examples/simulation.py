@@ -5,7 +5,7 @@ import json
 from zope.interface import implementer
 
 import zlayer_consensus as zc
-from zlayer_consensus.testing.simulation import Application, simulate
+from zlayer_consensus.testing.simulation import Scenario, simulate
 
 
 @implementer(zc.IStateMachine)
@@ -40,8 +40,8 @@ def owners(machine):
     return dict(machine.owners)
 
 
-application = Application(Seats, commands=buy, read=owners)
+scenario = Scenario(zc.Application(Seats), commands=buy, read=owners)
 
 if __name__ == "__main__":
-    report = simulate(application, seeds=range(20))
+    report = simulate(scenario, seeds=range(20))
     print(*report.lines(0.0), sep="\n")

@@ -9,8 +9,9 @@ from typing import Any
 
 from zope.interface import implementer
 
+from zlayer_consensus import Application
 from zlayer_consensus.storage import ApplyContext, IStateMachine, IStateTimers
-from zlayer_consensus.testing.simulation import Application
+from zlayer_consensus.testing.simulation import Scenario
 
 
 def set_alarm(alarms: dict[str, int], command: list[Any], context: ApplyContext) -> int:
@@ -59,5 +60,14 @@ def commands(random: Random, _client: int) -> list[Any]:
     return [random.choice("abcdefgh"), random.choice((None, 0, 30, 300, 3000, 3_600_000)), random.getrandbits(32)]
 
 
-def simulated(machine: Any = Alarms) -> Application:
-    return Application(machine, commands=commands, read=lambda machine: machine.state)
+def as_function() -> Scenario:
+    """Return the alarms as a state and a function, with an upgrade to a version that has another initial state."""
+    old, new = (
+        Application(state, set_alarm, next_timer=next_alarm, on_timer=ring, version=version)
+        for version, state in enumerate(({"first": 10**11}, {"second": 10**11}), 1)
+    )
+    return Scenario(old, upgrade_to=new, commands=commands, read=dict)
+
+
+def simulated(machine: Any = Alarms) -> Scenario:
+    return Scenario(Application(machine), commands=commands, read=lambda machine: machine.state)

@@ -1,6 +1,6 @@
 """A mutant on disk: a header of three comments, and a unified diff of one line, two where a second check stands behind.
 
-A fourth comment, ``application``, may name the application to simulate, if the default one cannot show the bug.
+A fourth comment, ``scenario``, may name the scenario to simulate, if the default one cannot show the bug.
 
 A hunk is found by its text, which must stand in the file exactly once, and not by its line number: code that moves
 needs no new patch, and code that changes makes the patch fail with a clear error.
@@ -15,7 +15,7 @@ from pathlib import Path
 __all__ = ["PATCHES", "BadPatch", "Hunk", "Mutant", "load", "load_all"]
 
 PATCHES = Path(__file__).resolve().parent / "patches"
-_HEADER = re.compile(r"# (name|hazards|breaks|application): (.+)")
+_HEADER = re.compile(r"# (name|hazards|breaks|scenario): (.+)")
 _ID = re.compile(r"[JHS]-[0-9]{2,3}")
 _HUNK = re.compile(r"@@ -[0-9]+(,[0-9]+)? \+[0-9]+(,[0-9]+)? @@.*")
 
@@ -43,7 +43,7 @@ class Mutant:
     hazards: tuple[str, ...]
     breaks: str
     hunks: tuple[Hunk, ...]
-    application: str = ""
+    scenario: str = ""
 
     @property
     def paths(self) -> tuple[str, ...]:
@@ -83,9 +83,9 @@ def load(path: Path) -> Mutant:
         line = lines.pop(0).rstrip("\n")
         found = _HEADER.fullmatch(line)
         if found is None or found[1] in header:
-            raise BadPatch(f"{path.name}: {line!r} is not one of name, hazards, breaks, application")
+            raise BadPatch(f"{path.name}: {line!r} is not one of name, hazards, breaks, scenario")
         header[found[1]] = found[2]
-    application = header.pop("application", "")
+    scenario = header.pop("scenario", "")
     if set(header) != {"name", "hazards", "breaks"}:
         raise BadPatch(f"{path.name}: the header has name, hazards and breaks, each once")
     if header["name"] != path.stem:
@@ -97,7 +97,7 @@ def load(path: Path) -> Mutant:
     hunks = tuple(_hunks(path.name, lines))
     if not hunks:
         raise BadPatch(f"{path.name}: there is no hunk")
-    return Mutant(header["name"], hazards, header["breaks"], hunks, application)
+    return Mutant(header["name"], hazards, header["breaks"], hunks, scenario)
 
 
 def _hunks(name: str, lines: list[str]) -> list[Hunk]:

@@ -88,8 +88,8 @@ def run(
     with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
         copy = _mutated(mutant, root, Path(directory))
         _check_imported(copy, mutant)
-        application = ["--application", mutant.application] if mutant.application else []
-        options = ["--seeds", f"{first}..{last}", "--first", "--no-shrink", "--jobs", str(jobs), *application]
+        scenario = ["--scenario", mutant.scenario] if mutant.scenario else []
+        options = ["--seeds", f"{first}..{last}", "--first", "--no-shrink", "--jobs", str(jobs), *scenario]
         code, output = _simulate(copy, options, timeout)
         seconds = time.monotonic() - begin
         tried = last - first + 1
@@ -102,7 +102,7 @@ def run(
         if found is None:
             raise RunFailed(f"{mutant.name}: the simulator ended with {code}:\n{output[-_TAIL:]}")
         seed, verdict = int(found[1]), found[2]
-        if not _passes(root, seed, application, timeout):
+        if not _passes(root, seed, scenario, timeout):
             verdict = "not its doing"
         return Result(mutant, verdict, seconds, seed - first + 1, seed, found[3], found[4] or "")
 
@@ -164,7 +164,7 @@ def _mutated(mutant: Mutant, root: Path, target: Path) -> Path:
 
 def _environment(copy: Path) -> dict[str, str]:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    # The project comes second, for applications that are defined in its tests.
+    # The project comes second, for scenarios that are defined in its tests.
     return environment | {"PYTHONPATH": f"{copy}{os.pathsep}{ROOT}", "PYTHONHASHSEED": "0"}
 
 
@@ -227,8 +227,8 @@ def end_all() -> None:
         _kill(process)
 
 
-def _passes(copy: Path, seed: int, application: list[str], timeout: float) -> bool:
-    code, output = _simulate(copy, ["--seeds", f"{seed}..{seed}", "--no-shrink", "--jobs", "1", *application], timeout)
+def _passes(copy: Path, seed: int, scenario: list[str], timeout: float) -> bool:
+    code, output = _simulate(copy, ["--seeds", f"{seed}..{seed}", "--no-shrink", "--jobs", "1", *scenario], timeout)
     if code not in (_PASSED, _VACUOUS, None, *CAUGHT):
         raise RunFailed(f"seed {seed} without a bug: the simulator ended with {code}:\n{output[-_TAIL:]}")
     return code in (_PASSED, _VACUOUS)

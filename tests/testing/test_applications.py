@@ -17,21 +17,24 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
+from zlayer_consensus import Application
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import Delete, Put, encode
 from zlayer_consensus.storage import ApplyContext, IStateMachine
 from zlayer_consensus.testing.simulation import (
-    Application,
+    Plan,
     PlanFileError,
     Propose,
     Query,
+    Scenario,
     SimulationFailed,
     load_plan,
     simulate,
 )
 from zlayer_consensus.testing.simulation import _store as store
 from zlayer_consensus.testing.simulation._checker import Checker, Violation
-from zlayer_consensus.testing.simulation._ledger import Ledger, WatchedMachine
+from zlayer_consensus.testing.simulation._ledger import Ledger
+from zlayer_consensus.testing.simulation._replica import Replica
 
 from .. import ROOT
 
@@ -39,8 +42,6 @@ from .. import ROOT
 @implementer(IStateMachine)
 class Totals:
     """Adds numbers up, by name and in all."""
-
-    node: Any = None
 
     def __init__(self) -> None:
         self.totals: dict[str, int] = {}
@@ -201,16 +202,6 @@ class DyingTotals(Totals):
         raise ZeroDivisionError("in the end")
 
 
-class RepeatingTotals(Totals):
-    """Proposes as a consequence of a command (J-40)."""
-
-    def apply(self, command: list[Any], context: ApplyContext) -> Any:
-        if self.node is not None and command[1] % 5 == 0:
-            node = self.node
-            node._node.clock.callLater(0, lambda: node.propose(["again", 1]).addErrback(lambda _: None))
-        return super().apply(command, context)
-
-
 def add(random: Random, client: int) -> list[Any]:
     return [random.choice("abc"), 17 * random.randint(1, 9) if random.random() < 0.1 else random.getrandbits(40)]
 
@@ -219,28 +210,24 @@ def everything(machine: Totals) -> tuple[dict[str, int], int]:
     return dict(machine.totals), machine.sum
 
 
-def introduce(machine: Any, node: Any) -> None:
-    machine.node = node
-
-
 class ApplicationTests(SynchronousTestCase):
     SEEDS = (4, 18, 28)
     """Short runs, in which nodes are killed, and are sent snapshots."""
 
-    def failure(self, machine: type[Totals], **application: Any) -> SimulationFailed:
-        whole = Application(machine, commands=add, **application)
+    def failure(self, machine: type[Totals], **clients: Any) -> SimulationFailed:
+        whole = Scenario(Application(machine), commands=add, **clients)
         failed: SimulationFailed = self.assertRaises(
             SimulationFailed, simulate, whole, seeds=(*self.SEEDS, *range(5, 12)), shrink_seconds=0.0
         )
         return failed
 
-    def invariant(self, machine: type[Totals], **application: Any) -> str:
-        outcome = self.failure(machine, **application).outcome
+    def invariant(self, machine: type[Totals], **clients: Any) -> str:
+        outcome = self.failure(machine, **clients).outcome
         assert outcome is not None
         return outcome.invariant
 
     def test_a_right_one_passes(self) -> None:
-        report = simulate(Application(Totals, commands=add, read=everything), seeds=self.SEEDS)
+        report = simulate(Scenario(Application(Totals), commands=add, read=everything), seeds=self.SEEDS)
         self.assertEqual(report.verdicts["passed"] + report.verdicts["vacuous"], len(self.SEEDS))
         self.assertGreaterEqual(report.verdicts["passed"], 2)
 
@@ -253,12 +240,12 @@ class ApplicationTests(SynchronousTestCase):
     def test_the_command_is_named(self) -> None:
         outcome = self.failure(RandomTotals).outcome
         assert outcome is not None
-        self.assertRegex(outcome.text, r"entry \d+, \['[abc]', \d+\]: .* the result .* had ")
+        self.assertRegex(outcome.text, r"entry \d+, \['[abc]', \d+\]: the result is .* at node \d, but .* at node \d")
 
     def test_an_application_that_changes_its_state_and_raises_is_caught(self) -> None:
         """It has promised not to; one that keeps that promise passes."""
         self.assertEqual(self.invariant(HalfDoneTotals), "exceptions are results")
-        report = simulate(Application(RaisingTotals, commands=add, read=everything), seeds=self.SEEDS)
+        report = simulate(Scenario(Application(RaisingTotals), commands=add, read=everything), seeds=self.SEEDS)
         self.assertGreaterEqual(report.verdicts["passed"], 2)
 
     def test_a_state_that_cannot_be_saved_is_caught(self) -> None:
@@ -278,7 +265,7 @@ class ApplicationTests(SynchronousTestCase):
                 self.assertIn(self.invariant(machine, read=read), ("determinism", "reads", "snapshot"))
 
     def test_what_is_read_may_be_the_state_itself(self) -> None:
-        whole = Application(Totals, commands=add, read=lambda machine: [machine.totals])
+        whole = Scenario(Application(Totals), commands=add, read=lambda machine: [machine.totals])
         self.assertEqual(simulate(whole, seeds=self.SEEDS).failures, [])
 
     def test_what_a_refusal_cannot_tell_is_named(self) -> None:
@@ -287,7 +274,7 @@ class ApplicationTests(SynchronousTestCase):
         self.assertIn("refusal[2]['sum']: a value of type Total", failed)
 
     def test_a_read_may_refuse(self) -> None:
-        whole = Application(Totals, commands=add, read=total_of_a)
+        whole = Scenario(Application(Totals), commands=add, read=total_of_a)
         self.assertEqual(simulate(whole, seeds=self.SEEDS).failures, [])
 
     def test_what_cannot_be_compared_is_no_fault_of_the_machine(self) -> None:
@@ -302,7 +289,7 @@ class ApplicationTests(SynchronousTestCase):
     def test_what_waits_in_a_process_that_dies_is_cut_off_in_silence(self) -> None:
         told: list[Any] = []
         self.patch(sys, "unraisablehook", told.append)
-        simulate(Application(WaitingTotals, commands=add), seeds=self.SEEDS)
+        simulate(Scenario(Application(WaitingTotals), commands=add), seeds=self.SEEDS)
         self.assertEqual(told, [])
 
     def test_what_is_raised_where_nobody_can_catch_it_is_a_crash(self) -> None:
@@ -311,13 +298,9 @@ class ApplicationTests(SynchronousTestCase):
         self.assertEqual((outcome.verdict, outcome.invariant), ("crash", "unhandled"))
         self.assertIn("ZeroDivisionError: in the end", outcome.details)
 
-    def test_a_machine_that_proposes_is_caught(self) -> None:
-        """J-40."""
-        self.assertEqual(self.invariant(RepeatingTotals, attach=introduce), "nothing from nowhere")
-
     def test_the_failure_explains_itself(self) -> None:
         path = Path(self.mktemp())
-        whole = Application(RepeatingTotals, commands=add, attach=introduce)
+        whole = Scenario(Application(HalfDoneTotals), commands=add)
         failed = self.assertRaises(
             SimulationFailed, simulate, whole, seeds=self.SEEDS, shrink_seconds=2.0, save_plan=path
         )
@@ -332,7 +315,7 @@ class ApplicationTests(SynchronousTestCase):
 
     def test_where_nothing_happens_nothing_is_proved(self) -> None:
         """Vacuous runs are no success."""
-        idle = Application(Totals, commands=lambda *_: Query(everything))
+        idle = Scenario(Application(Totals), commands=lambda *_: Query(everything))
         failed = self.assertRaises(SimulationFailed, simulate, idle, seeds=range(1, 4))
         self.assertIn("too little happened", str(failed))
 
@@ -345,7 +328,14 @@ class ApplicationTests(SynchronousTestCase):
         self.assertIn(str(path), str(self.assertRaises(PlanFileError, simulate, plan=path)))
 
     def test_clients_need_commands(self) -> None:
-        self.assertRaises(TypeError, Application, Totals)
+        self.assertIn("commands is needed", str(self.assertRaises(TypeError, simulate, Application(Totals))))
+
+    def test_a_machine_is_no_application(self) -> None:
+        error = self.assertRaises(TypeError, simulate, Totals, commands=add)
+        self.assertIn("must be a zlayer_consensus.Application", str(error))
+
+    def test_a_scenario_has_its_own_clients(self) -> None:
+        self.assertRaises(TypeError, simulate, Scenario(Application(Totals), commands=add), read=everything)
 
 
 class LedgerTests(SynchronousTestCase):
@@ -353,15 +343,20 @@ class LedgerTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.checker = Checker()
-        self.application = Application(Totals, commands=add)
-        self.ledger = Ledger(self.application, self.checker)
-        self.machine = self.ledger.watched(Totals(), 1)
-        self.time_ms = 0
+        self.scenario = Scenario(Application(Totals), commands=add)
+        self.ledger = Ledger(self.scenario, self.checker)
+        self.machine = self.watched(Totals(), 1)
+
+    def watched(self, machine: Totals, node_id: int) -> Any:
+        return Replica(machine, self.scenario.new, node_id, self.ledger, self.checker).watched
+
+    def check(self, reached: int) -> None:
+        self.ledger.check(reached, self.scenario.actions(Plan.draw(1), lambda: 1))
 
     def raw(self, *command: Any) -> bytes:
-        return self.application.types.encode_request(list(command))
+        return self.scenario.new.types.encode_request(list(command))
 
-    def do(self, index: int, *command: Any, machine: WatchedMachine | None = None) -> Any:
+    def do(self, index: int, *command: Any, machine: Any = None) -> Any:
         return (machine or self.machine).apply(list(command), ApplyContext(index, 1, 1))
 
     def assert_violated(self, invariant: str, function: Any, *arguments: Any) -> None:
@@ -377,7 +372,7 @@ class LedgerTests(SynchronousTestCase):
         result = self.do(3, "a", 5)
         self.assertEqual(self.ledger.acknowledged(self.raw("a", 5), 2, 3, result), 3)
         self.ledger.has_read(3, 3, everything, ({"a": 5}, 5))
-        self.ledger.check(3)
+        self.check(3)
 
     def test_a_command_from_nowhere(self) -> None:
         self.assert_violated("nothing from nowhere", self.do, 3, "a", 5)
@@ -428,11 +423,11 @@ class LedgerTests(SynchronousTestCase):
 
     def test_a_read_of_what_never_was(self) -> None:
         self.ledger.has_read(0, 2, everything, ({"a": 1}, 1))
-        self.assert_violated("reads", self.ledger.check, 2)
+        self.assert_violated("reads", self.check, 2)
 
     def test_what_was_acknowledged_is_gone(self) -> None:
         self.ledger.has_read(0, 5, everything, ({}, 0))
-        self.assert_violated("acknowledged is durable", self.ledger.check, 4)
+        self.assert_violated("acknowledged is durable", self.check, 4)
 
     def test_replicas_with_different_results(self) -> None:
         """H-80."""
@@ -440,14 +435,25 @@ class LedgerTests(SynchronousTestCase):
         self.do(3, "a", 5)
         other = Totals()
         other.sum = 1
-        self.assert_violated("determinism", lambda: self.do(3, "a", 5, machine=self.ledger.watched(other, 2)))
+        self.assert_violated("determinism", lambda: self.do(3, "a", 5, machine=self.watched(other, 2)))
+
+    def test_a_replica_that_skips_a_command(self) -> None:
+        for index in (3, 4):
+            self.ledger.proposed(self.raw("a", index))
+            self.do(index, "a", index)
+        self.assert_violated("state machine safety", lambda: self.do(4, "a", 4, machine=self.watched(Totals(), 2)))
+
+    def test_replicas_with_different_commands(self) -> None:
+        self.ledger.proposed(self.raw("a", 5))
+        self.do(3, "a", 5)
+        self.assert_violated("state machine safety", lambda: self.do(3, "b", 5, machine=self.watched(Totals(), 2)))
 
     def test_proposals_that_overtake_each_other(self) -> None:
         """H-88: at one node they keep their order, at two they have none."""
         self.ledger.replies += [("one", 1, 10, "a"), ("two", 2, 8, "b"), ("one", 3, 11, "c")]
-        self.ledger.check(0)
+        self.check(0)
         self.ledger.replies.append(("one", 4, 9, "d"))
-        self.assert_violated("proposal order", self.ledger.check, 0)
+        self.assert_violated("proposal order", self.check, 0)
 
 
 class StoreTests(SynchronousTestCase):
@@ -470,7 +476,7 @@ class StoreTests(SynchronousTestCase):
         self.assertIsNone(machine.get(b"j"))
 
     def test_clients_do_everything_and_no_command_twice(self) -> None:
-        actions, random = store.actions(3), Random(1)
+        actions, random = store.key_value_store().actions(Plan.draw(1).without(faults=()), lambda: 1), Random(1)
         made = [actions(random, client) for client in (1, 2) for _ in range(400)]
         requests = [action.request for action in made if isinstance(action, Propose)]
         self.assertEqual(len(requests), len(set(requests)))
@@ -479,13 +485,14 @@ class StoreTests(SynchronousTestCase):
 
 
 FIXTURE_TEST = """
-from tests.testing.test_applications import RepeatingTotals, Totals, add, everything, introduce
+from tests.testing.test_applications import RandomTotals, Totals, add, everything
+from zlayer_consensus import Application
 
 def test_right(consensus_simulation):
-    consensus_simulation(Totals, commands=add, read=everything, seeds=[12])
+    consensus_simulation(Application(Totals), commands=add, read=everything, seeds=[12])
 
 def test_wrong(consensus_simulation):
-    consensus_simulation(RepeatingTotals, commands=add, attach=introduce, seeds=[12], shrink_seconds=1)
+    consensus_simulation(Application(RandomTotals), commands=add, seeds=[12], shrink_seconds=1)
 """
 
 
@@ -500,5 +507,5 @@ class FixtureTests(SynchronousTestCase):
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
         self.assertEqual(done.returncode, 1, done.stdout + done.stderr)
         self.assertIn("1 failed, 1 passed", done.stdout)
-        for part in ("nothing from nowhere", "plan of seed", "seeds=[12]", "plan.json"):
+        for part in ("determinism", "plan of seed", "seeds=[12]", "plan.json"):
             self.assertIn(part, done.stdout)

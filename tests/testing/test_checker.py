@@ -8,6 +8,7 @@ import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
+from zlayer_consensus.node._upgrades import Release
 from zlayer_consensus.raft import (
     NO_LOG,
     AppendReply,
@@ -19,7 +20,6 @@ from zlayer_consensus.raft import (
     LogWrite,
     RecoveredState,
 )
-from zlayer_consensus.testing.simulation import Application
 from zlayer_consensus.testing.simulation._checker import Checker, Violation
 from zlayer_consensus.testing.simulation._mirror import Mirror
 from zlayer_consensus.testing.simulation._plan import Fault, Plan
@@ -120,21 +120,20 @@ class RotTests(SynchronousTestCase):
 class UpgradeTests(SynchronousTestCase):
     """Nodes are restarted with another release of the application."""
 
-    def run_with(self, application: Application, seed: int = 1) -> Outcome:
+    def run_with(self, seed: int = 1) -> Outcome:
         plan = Plan.draw(7)
-        return run_plan(plan.without(faults=(Fault(0.2 * plan.knobs.duration, "upgrade", seed),)), application)
+        return run_plan(plan.without(faults=(Fault(0.2 * plan.knobs.duration, "upgrade", seed),)))
 
     def test_new_commands_are_used_once_all_nodes_are_upgraded(self) -> None:
-        outcome = self.run_with(Application())
+        outcome = self.run_with()
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertEqual(outcome.counts["feature levels raised"], 1)
         self.assertGreater(outcome.counts["failed: command_too_new"], 0)
         self.assertGreater(outcome.counts["ok new put"], 0)
 
-    def test_a_release_that_does_not_say_what_it_knows_is_found(self) -> None:
-        application = Application()
-        application.command_version = None
-        outcome = self.run_with(application, seed=4)
+    def test_a_node_that_accepts_new_commands_too_early_is_found(self) -> None:
+        self.patch(Release, "check_command", lambda *_: None)
+        outcome = self.run_with(seed=4)
         self.assertEqual((outcome.verdict, outcome.invariant), ("safety", "feature levels"), str(outcome))
 
 

@@ -5,17 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface.verify import verifyObject
 
 from zlayer_consensus.kv.disk._compaction import Compactor
 from zlayer_consensus.kv.disk._files import _Open
 from zlayer_consensus.kv.disk._log import NamedFiles, ValueLog
-from zlayer_consensus.storage import IStateMachineFiles, StateFile
-from zlayer_consensus.testing import Disk, SimulatedFileSystem
-from zlayer_consensus.testing.simulation import Application, run_seed, values_on_disk
-from zlayer_consensus.testing.simulation._chain import chained
-from zlayer_consensus.testing.simulation._checker import Checker
-from zlayer_consensus.testing.simulation._ledger import Ledger
+from zlayer_consensus.storage import StateFile
+from zlayer_consensus.testing.simulation import run_seed, values_on_disk
 
 
 class SimulatedFilesTests(SynchronousTestCase):
@@ -81,25 +76,3 @@ class SimulatedFilesTests(SynchronousTestCase):
 
         self.patch(NamedFiles, "__init__", unpinned)
         self.assertIn("/state/files/", self.found("/state/files/"))
-
-
-class MachinesAroundTests(SynchronousTestCase):
-    def test_files_are_passed_on(self) -> None:
-        """What stands around a machine has files if it has some, and none if not."""
-        with_files = values_on_disk().replica(SimulatedFileSystem(), "/files")
-        ledger = Ledger(Application(), Checker())
-        application = Application()
-        without = application.replica(SimulatedFileSystem(), "/files")
-        for inner, has in ((with_files, True), (without, False)):
-            watched = ledger.watched(inner, 1)
-            around = chained(watched, application.types, lambda *_: None)
-            for each in (watched, around):
-                self.assertEqual(IStateMachineFiles.providedBy(each), has)
-                if has:
-                    self.assertTrue(verifyObject(IStateMachineFiles, each))
-
-    def test_one_kind_or_the_other(self) -> None:
-        def make(disk: Disk) -> Any:
-            raise NotImplementedError
-
-        self.assertRaises(TypeError, Application, dict, files_machine=make, commands=lambda *_: None)

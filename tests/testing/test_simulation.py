@@ -19,13 +19,13 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.testing import simulate
 from zlayer_consensus.testing.linearizability import Operation, VersionedRegister
-from zlayer_consensus.testing.simulation import Application, _run
+from zlayer_consensus.testing.simulation import Scenario, _run, key_value_store
 from zlayer_consensus.testing.simulation._checker import Violation
 from zlayer_consensus.testing.simulation._plan import APART, KINDS, Plan
 from zlayer_consensus.testing.simulation._plan_file import dump_plan, load_plan
 from zlayer_consensus.testing.simulation._pool import run_many
 from zlayer_consensus.testing.simulation._report import Report
-from zlayer_consensus.testing.simulation._run import Outcome, load_application, run_named, run_plan, run_seed
+from zlayer_consensus.testing.simulation._run import Outcome, load_scenario, run_named, run_plan, run_seed
 from zlayer_consensus.testing.simulation._time import ProcessClock
 from zlayer_consensus.testing.simulation._trace import Line
 from zlayer_consensus.testing.simulation._world import World
@@ -73,7 +73,7 @@ class EqualRunTests(SynchronousTestCase):
         self.assertEqual(one, self.digests("77", self.SEEDS[::-1]))
 
     def test_every_fault_that_a_plan_can_have_is_there(self) -> None:
-        self.assertEqual(set(World(Plan.draw(1), Application()).faults.kinds), {*KINDS, *APART})
+        self.assertEqual(set(World(Plan.draw(1), key_value_store()).faults.kinds), {*KINDS, *APART})
 
     def test_nobody_who_looks_changes_a_run(self) -> None:
         plan = Plan.draw(3)
@@ -219,11 +219,11 @@ class Impossible(VersionedRegister):
         return None if operation.function in self.reads and operation.result else super().step(state, operation)
 
 
-def impossible() -> Application:
+def impossible() -> Scenario:
     """Return the key-value store, to be checked against what it cannot be."""
-    application = Application()
-    application.model = Impossible()
-    return application
+    scenario = key_value_store()
+    scenario.model = Impossible()
+    return scenario
 
 
 class CommandLineTests(SynchronousTestCase):
@@ -240,7 +240,7 @@ class CommandLineTests(SynchronousTestCase):
                 yield each
 
         self.patch(simulate, "run_many", fake)
-        self.patch(simulate, "run_plan", lambda plan, _application: outcome(plan.seed, "passed"))
+        self.patch(simulate, "run_plan", lambda plan, _scenario: outcome(plan.seed, "passed"))
 
     def test_the_exit_code_is_that_of_the_worst(self) -> None:
         cases = [
@@ -268,11 +268,11 @@ class CommandLineTests(SynchronousTestCase):
             ["--jobs", "0"],
             ["--minutes", "0"],
             ["--plan", "/there/is/no/such/file"],
-            ["--seed", "1", "--application", "zlayer_consensus.no_such_module:x"],
-            ["--seed", "1", "--application", "json:JSONDecoder"],
-            ["--seed", "1", "--application", "json"],
-            ["--seed", "1", "--application", "json:loads"],
-            ["--seed", "1", "--application", "tests.kits.application:counter"],
+            ["--seed", "1", "--scenario", "zlayer_consensus.no_such_module:x"],
+            ["--seed", "1", "--scenario", "json:JSONDecoder"],
+            ["--seed", "1", "--scenario", "json"],
+            ["--seed", "1", "--scenario", "json:loads"],
+            ["--seed", "1", "--scenario", "tests.kits.scenario:counter"],
             ["--seed", "1", "--save-plan", "-"],
             ["--seed", "1", "--html", "-"],
         ]
@@ -309,7 +309,7 @@ class CommandLineTests(SynchronousTestCase):
         self.assertIn("cannot be repeated", self.invoke("--seeds", "2").output)
 
     def test_a_failure_is_shrunk_and_saved(self) -> None:
-        def fake(plan: Plan, _application: Any) -> Outcome:
+        def fake(plan: Plan, _scenario: Any) -> Outcome:
             needed = any(fault == Plan.draw(4).faults[0] for fault in plan.faults)
             return outcome(plan.seed, "safety", "one vote") if needed else outcome(plan.seed, "crash", "another")
 
@@ -335,22 +335,22 @@ class CommandLineTests(SynchronousTestCase):
         self.assertEqual(data["counts"], {"crash": {"total": 6, "seeds": 3}})
         self.assertEqual([failure["seed"] for failure in data["failures"]], [3])
 
-    def test_the_command_for_a_saved_plan_names_the_application(self) -> None:
+    def test_the_command_for_a_saved_plan_names_the_scenario(self) -> None:
         path = str(Path(self.mktemp()))
-        application = "zlayer_consensus.testing.simulation:Application"
-        result = self.invoke("--seed", "4", "--application", application, "--save-plan", path)
-        self.assertIn(f"--plan {path} --application {application} --trace", result.output)
+        scenario = "zlayer_consensus.testing.simulation:key_value_store"
+        result = self.invoke("--seed", "4", "--scenario", scenario, "--save-plan", path)
+        self.assertIn(f"--plan {path} --scenario {scenario} --trace", result.output)
 
     def test_a_history_that_is_not_linearizable_is_a_table_and_a_drawing(self) -> None:
-        application = ("--application", f"{__name__}:impossible", "--no-shrink")
+        scenario = ("--scenario", f"{__name__}:impossible", "--no-shrink")
         for seeds in (("--seed", "3"), ("--seeds", "3..4", "--jobs", "2")):
             page = Path(self.mktemp())
-            result = self.invoke(*seeds, *application, "--html", str(page))
+            result = self.invoke(*seeds, *scenario, "--html", str(page))
             self.assertEqual(result.exit_code, 10, result.output)
             self.assertRegex(result.output, r"seed 3: safety: linearizability: .+\n(.*\n)* +process +called +returned")
             self.assertIn(f"The history is drawn in {page}", result.output)
             self.assertIn("<h2>Seed 3", page.read_text(encoding="utf-8"))
-        nowhere = self.invoke("--seed", "3", *application, "--html", "/there/is/none/page.html")
+        nowhere = self.invoke("--seed", "3", *scenario, "--html", "/there/is/none/page.html")
         self.assertIn("The history was not drawn: /there/is/none/page.html: No such file", nowhere.output)
 
     def test_a_seed_is_replayed_with_its_trace(self) -> None:
@@ -393,7 +393,7 @@ def hang(seed: int) -> Outcome:
 class PoolTests(SynchronousTestCase):
     def test_many_processes_find_what_one_finds(self) -> None:
         def run(jobs: int) -> list[Outcome]:
-            outcomes = run_many(iter((3, 4, 12)), run_application, jobs, lambda: False)
+            outcomes = run_many(iter((3, 4, 12)), run_scenario, jobs, lambda: False)
             return sorted(outcomes, key=lambda each: each.seed)
 
         self.assertEqual(run(2), run(1))
@@ -418,7 +418,7 @@ def die_never(seed: int) -> Outcome:
     return outcome(seed, "passed")
 
 
-def run_application(seed: int) -> Outcome:
+def run_scenario(seed: int) -> Outcome:
     return run_named("", seed)
 
 
@@ -429,9 +429,13 @@ class ReportTests(SynchronousTestCase):
             report.add(each)
         self.assertEqual((report.runs, report.events, report.simulated), (3, 30, 3.0))
         self.assertEqual([[each.seed for each in group] for group in report.groups()], [[3, 5]])
-        self.assertIn("--seed 5 --application a.b:c", report.replay(report.failures[0]))
+        self.assertIn("--seed 5 --scenario a.b:c", report.replay(report.failures[0]))
         self.assertIn("--plan 'a plan' --trace", Report(plan="a plan").replay(report.failures[0]))
 
-    def test_the_application_is_found_by_its_name(self) -> None:
-        module = "zlayer_consensus.testing.simulation._application"
-        self.assertEqual(type(load_application(f"{module}:Application")), type(load_application("")))
+    def test_the_scenario_is_found_by_its_name(self) -> None:
+        module = "zlayer_consensus.testing.simulation"
+        self.assertEqual(type(load_scenario(f"{module}:key_value_store")), type(load_scenario("")))
+
+    def test_an_application_is_no_scenario(self) -> None:
+        error = self.assertRaises(ValueError, load_scenario, "zlayer_consensus.kv:APPLICATION")
+        self.assertIn("name a Scenario(application, commands=...) instead", str(error))

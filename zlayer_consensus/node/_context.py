@@ -29,12 +29,15 @@ class PieceSizes:
     :param batch_entries: the most proposals that are appended together.
     :param batch_bytes: a batch of proposals is complete when it has this many bytes.
     :param session_bytes: bytes of client sessions' replies in one piece of a snapshot.
+    :param encode_step_seconds: if positive, a node that encodes the state of a function waits so long after each step.
+        Without that, the work would take no time on a simulated clock, and never be interrupted.
     """
 
     apply_bytes: int = 256 << 10
     batch_entries: int = 2048
     batch_bytes: int = 4 << 20
     session_bytes: int = 64 << 10
+    encode_step_seconds: float = 0.0
 
 
 @attrs.frozen(kw_only=True, eq=False)

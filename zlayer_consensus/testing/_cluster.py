@@ -84,7 +84,7 @@ class Cluster(Generic[Request, Response, State]):
         self._nodes: dict[int, ConsensusNode[Request, Response, State]] = {}
         """The running nodes."""
         self._failures: list[Failure] = []
-        self._in_place = InPlaceCheck(application_on(application).make_machine())
+        self._in_place: InPlaceCheck | None = None
         for node_id in ids:
             self._start(node_id)
         self.wait_until(lambda: all(not node.metrics().not_ready for node in self._nodes.values()))
@@ -104,9 +104,9 @@ class Cluster(Generic[Request, Response, State]):
         """
         for node_id in list(self._nodes):
             self.crash(node_id)
-        problem, self._in_place.problem = self._in_place.problem, ""
-        if problem:
-            warnings.warn(problem, stacklevel=2)
+        check, self._in_place = self._in_place, None
+        if check is not None and check.problem:
+            warnings.warn(check.problem, stacklevel=2)
 
     # Clients
 
@@ -218,7 +218,7 @@ class Cluster(Generic[Request, Response, State]):
         try:
             clock.advance(0)
             while not self._failures and not (value := condition()) and (left := end - clock.seconds()) > 0:
-                step = clock.calls[0].getTime() - clock.seconds() if clock.calls else left
+                step = min((call.getTime() for call in clock.getDelayedCalls()), default=end) - clock.seconds()
                 clock.advance(min(max(step, _LEAST_STEP), left))
             if self._failures:
                 clock.advance(0)  # a failed node reports its end, which is the same failure
@@ -307,7 +307,8 @@ class Cluster(Generic[Request, Response, State]):
             wall_clock=lambda: self._epoch + clock.seconds(),
             random=self._random,
         )
-        node.on_state_change(lambda change: self._in_place.applied(machine, getattr(change, "result", None)))
+        check = self._in_place = self._in_place or InPlaceCheck(machine)
+        node.on_state_change(lambda change: check.applied(machine, getattr(change, "result", None)))
         self._nodes[node_id] = node
         self._network.attach(_address(node_id), node)
         work = Deferred.fromCoroutine(self._work(node, application.main))

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import reprlib
+from copy import deepcopy
 from typing import Any
 
 from ..storage import FunctionStateMachine
 
-__all__ = ["InPlaceCheck"]
+__all__ = ["RULE", "InPlaceCheck"]
+
+RULE = "apply must change its first argument in place, and what it returns is only the command's result"
 
 
 class InPlaceCheck:
@@ -16,30 +19,30 @@ class InPlaceCheck:
     A single command proves nothing: it may just read, and return a dict because the result is one. So this only reports
     a state that has never changed.
 
-    :param machine: a new machine in the initial state. For a state machine class, nothing is checked.
+    :param machine: a machine in the initial state. For a state machine class, nothing is checked.
     """
 
     def __init__(self, machine: object) -> None:
         self.problem = ""
         """What is wrong, judging by the commands so far; empty if nothing is."""
-        self._initial = machine.state if isinstance(machine, FunctionStateMachine) else None
-        self._done = self._initial is None
+        self._initial = deepcopy(machine.state) if isinstance(machine, FunctionStateMachine) else None
+        self.unchanged = self._initial is not None
+        """Whether the state of a function has never changed."""
 
     def applied(self, machine: Any, result: object) -> None:
         """Note that a machine has applied a command or a timer."""
-        if self._done:
+        if not self.unchanged:
             return
         state = machine.state
         if state != self._initial:
-            self._done, self.problem = True, ""
+            self.unchanged, self.problem = False, ""
             return
         # Reducers often return the pair of the new state and a result.
         for value in (result, *(result if type(result) is tuple else ())):
             if type(value) is type(state) and value != state and (type(state) is not dict or _has_keys(value, state)):
                 self.problem = (
                     f"apply has never changed the state, but has returned {reprlib.repr(value)}, which looks like a "
-                    "new state. That has no effect: apply must change its first argument in place, and what it returns "
-                    "is only the command's result"
+                    f"new state. That has no effect: {RULE}"
                 )
 
 

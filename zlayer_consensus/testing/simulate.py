@@ -25,12 +25,12 @@ import click
 from ..errors import ExitCode
 from .check_history import NewFile
 from .linearizability import timeline
-from .simulation._application import Application
 from .simulation._plan import Plan
 from .simulation._plan_file import PlanFileError, describe, dump_plan, read_plan
 from .simulation._pool import run_many
 from .simulation._report import VACUOUS_SHARE, Report
-from .simulation._run import Outcome, load_application, run_named, run_plan
+from .simulation._run import Outcome, load_scenario, run_named, run_plan
+from .simulation._scenario import Scenario
 from .simulation._shrink import Shrunk, shrink
 from .simulation._trace import Line
 
@@ -58,7 +58,7 @@ def _seeds(_context: click.Context, _parameter: click.Parameter, value: str | No
 
 @attrs.frozen(kw_only=True)
 class _Options:
-    application: str
+    scenario: str
     shrinking: bool
     shrink_seconds: float
     save_plan: str | None
@@ -82,7 +82,7 @@ class _Options:
 )
 @click.option("--first", is_flag=True, help="Stop at the first seed that fails.")
 @click.option("--minutes", type=click.FloatRange(min=0, min_open=True), help="Begin no further seed after this time.")
-@click.option("--application", default="", metavar="MODULE:NAME", help="Replicate this instead of the default store.")
+@click.option("--scenario", default="", metavar="MODULE:NAME", help="Play this Scenario, not that of the store.")
 @click.option("--trace", is_flag=True, help="Show every event. Needs --seed or --plan.")
 @click.option("--trace-disk", is_flag=True, help="Show the operations of the disks, too.")
 @click.option("--shrink/--no-shrink", "shrinking", default=True, help="Search for smaller plans that still fail.")
@@ -99,7 +99,7 @@ def main(
     jobs: int,
     first: bool,
     minutes: float | None,
-    application: str,
+    scenario: str,
     trace: bool,
     trace_disk: bool,
     **rest: Any,
@@ -112,19 +112,19 @@ def main(
         raise click.UsageError("--seeds, --seed and --plan exclude each other")
     if (trace or trace_disk) and seed is None and plan_file is None:
         raise click.UsageError("--trace needs --seed or --plan")
-    options = _Options(application=application, **rest)
+    options = _Options(scenario=scenario, **rest)
     try:
-        machine = load_application(application)
+        loaded = load_scenario(scenario)
     except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--application") from error
+        raise click.BadParameter(str(error), param_hint="--scenario") from error
     try:
         if seed is None and plan_file is None:
             if seeds is None:
                 seeds = (1, None if minutes else 100)
-            sys.exit(_many(seeds, jobs, first, minutes, machine, options))
-        plan = Plan.draw(seed) if seed is not None else _load(plan_file or "")
-        report = Report(application, plan_file or "")
-        sys.exit(_one(plan, machine, report, trace or trace_disk, trace_disk, options))
+            sys.exit(_many(seeds, jobs, first, minutes, loaded, options))
+        plan = loaded.plan(seed) if seed is not None else _load(plan_file or "")
+        report = Report(scenario, plan_file or "")
+        sys.exit(_one(plan, loaded, report, trace or trace_disk, trace_disk, options))
     except KeyboardInterrupt:
         sys.exit(ExitCode.CANCELLED)
 
@@ -136,7 +136,7 @@ def _load(path: str) -> Plan:
         raise click.BadParameter(str(error), param_hint="--plan") from error
 
 
-def _one(plan: Plan, application: Application, report: Report, trace: bool, trace_disk: bool, options: _Options) -> int:
+def _one(plan: Plan, scenario: Scenario, report: Report, trace: bool, trace_disk: bool, options: _Options) -> int:
     def show(line: Line) -> None:
         options.say(str(line), colour=_COLOURS.get(line.category))
 
@@ -144,16 +144,16 @@ def _one(plan: Plan, application: Application, report: Report, trace: bool, trac
         for line in describe(plan):
             options.say(line)
     began = time.monotonic()
-    outcome = run_plan(plan, application, show if trace else None, trace_disk=trace_disk)
+    outcome = run_plan(plan, scenario, show if trace else None, trace_disk=trace_disk)
     report.add(attrs.evolve(outcome, seconds=time.monotonic() - began))
     options.say(str(outcome), colour=_colour(outcome))
     if outcome.details:
         options.say(outcome.details.rstrip())
     plans = {}
     if outcome.failed and options.shrinking and not trace:
-        plans[outcome.seed] = plan = _shrink(plan, outcome, application, options)
+        plans[outcome.seed] = plan = _shrink(plan, outcome, scenario, options)
     _save(plan, outcome, options)
-    _draw(plan, outcome, application, options)
+    _draw(plan, outcome, scenario, options)
     if options.as_json:
         _print_json(report, time.monotonic() - began, plans)
     return report.exit_code
@@ -164,10 +164,10 @@ def _many(
     jobs: int,
     first: bool,
     minutes: float | None,
-    application: Application,
+    scenario: Scenario,
     options: _Options,
 ) -> int:
-    report = Report(options.application)
+    report = Report(options.scenario)
     began = time.monotonic()
 
     def stop() -> bool:
@@ -175,7 +175,7 @@ def _many(
         return late or (first and bool(report.failures))
 
     wanted = count(seeds[0]) if seeds[1] is None else range(seeds[0], seeds[1] + 1)
-    outcomes = run_many(iter(wanted), partial(run_named, options.application), jobs, stop)
+    outcomes = run_many(iter(wanted), partial(run_named, options.scenario), jobs, stop)
     progress = _Progress(report, None if seeds[1] is None else len(wanted), minutes)  # type: ignore[arg-type]
     interrupted = False
     try:
@@ -193,15 +193,16 @@ def _many(
     elapsed = time.monotonic() - began
     for line in report.lines(elapsed, events=not options.quiet):
         options.say(line)
-    plans = {} if interrupted else _explain(report, application, options)
+    plans = {} if interrupted else _explain(report, scenario, options)
     if options.as_json:
         _print_json(report, elapsed, plans)
     if report.exit_code is ExitCode.INCONCLUSIVE:
         options.say(f"Significantly more than {VACUOUS_SHARE:.0%} of the seeds are vacuous.", colour="red")
+        options.say(f"Most often: {report.vacuous_reason}")
     return ExitCode.CANCELLED if interrupted else report.exit_code
 
 
-def _explain(report: Report, application: Application, options: _Options) -> dict[int, Plan]:
+def _explain(report: Report, scenario: Scenario, options: _Options) -> dict[int, Plan]:
     """Show an example for each kind of failure, shrunk if possible; return the plans by their seeds."""
     plans: dict[int, Plan] = {}
     for group in report.groups()[:_SHRUNK_GROUPS]:
@@ -213,22 +214,22 @@ def _explain(report: Report, application: Application, options: _Options) -> dic
         # The seed has killed its process, or hung it, and would do the same to this one.
         if outcome.invariant == "process" and outcome.verdict == "crash":
             continue
-        plan = Plan.draw(outcome.seed)
+        plan = scenario.plan(outcome.seed)
         if options.shrinking:
-            plan = _shrink(plan, outcome, application, options)
+            plan = _shrink(plan, outcome, scenario, options)
         if not plans:
             _save(plan, outcome, options)
-        _draw(plan, outcome, application, options)
+        _draw(plan, outcome, scenario, options)
         plans[outcome.seed] = plan
     return plans
 
 
-def _shrink(plan: Plan, outcome: Outcome, application: Application, options: _Options) -> Plan:
+def _shrink(plan: Plan, outcome: Outcome, scenario: Scenario, options: _Options) -> Plan:
     """Search for a smaller plan, and show it."""
     began = time.monotonic()
 
     def fails(smaller: Plan) -> bool:
-        return run_plan(smaller, application).same_failure(outcome)
+        return run_plan(smaller, scenario).same_failure(outcome)
 
     def spent(_runs: int) -> bool:
         return time.monotonic() - began >= options.shrink_seconds
@@ -253,15 +254,15 @@ def _save(plan: Plan, outcome: Outcome, options: _Options) -> None:
             options.say(f"The plan was not saved: {options.save_plan}: {error.strerror}", colour="red")
             return
         again = f"--plan {shlex.quote(options.save_plan)}"
-        again += f" --application {options.application}" if options.application else ""
+        again += f" --scenario {options.scenario}" if options.scenario else ""
         options.say(f"The plan was saved. To repeat it: python -m zlayer_consensus.testing.simulate {again} --trace")
 
 
-def _draw(plan: Plan, outcome: Outcome, application: Application, options: _Options) -> None:
+def _draw(plan: Plan, outcome: Outcome, scenario: Scenario, options: _Options) -> None:
     """Draw the operations that are not linearizable in the run of this plan."""
     if options.html is None or outcome.invariant != "linearizability":
         return
-    found = run_plan(plan, application).counterexample
+    found = run_plan(plan, scenario).counterexample
     if found is None:
         return
     try:

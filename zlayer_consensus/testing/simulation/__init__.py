@@ -2,23 +2,23 @@
 
 Time, network, disks and processes are simulated, and fail; see the documentation, "Simulation"::
 
-    simulate(Application(MyMachine, commands=lambda random, client: ["add", random.randint(1, 9)]))
+    simulate(application, commands=lambda random, client: ["add", random.randint(1, 9)])
 """
 
 from __future__ import annotations
 
 from ._actions import Action, Propose, Query, Record
-from ._application import Application, values_on_disk
 from ._checker import Violation
 from ._plan import Fault, Knobs, Plan
 from ._plan_file import PlanFileError, dump_plan, load_plan
 from ._report import Report
 from ._run import Outcome, run_plan, run_seed
+from ._scenario import Scenario
 from ._simulate import SimulationFailed, simulate
+from ._store import key_value_store, values_on_disk
 
 __all__ = [
     "Action",
-    "Application",
     "Fault",
     "Knobs",
     "Outcome",
@@ -28,9 +28,11 @@ __all__ = [
     "Query",
     "Record",
     "Report",
+    "Scenario",
     "SimulationFailed",
     "Violation",
     "dump_plan",
+    "key_value_store",
     "load_plan",
     "run_plan",
     "run_seed",

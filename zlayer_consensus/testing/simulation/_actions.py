@@ -56,9 +56,8 @@ class Propose:
 class Query:
     """A read that does not go through the log.
 
-    :param read: called with the state machine. It must not change the state, nor return a part of it that changes
-        later. It may return a Deferred, if the machine has to read the value from its files. A
-        :class:`~zlayer_consensus.errors.DomainError` is an answer like any other.
+    :param read: the function for ``read_state``, whose rules apply. It may return a Deferred, if the machine has to
+        read the value from its files. A :class:`~zlayer_consensus.errors.DomainError` is a result like any other.
     :param name: the name under which the report counts it.
     :param records: see :class:`Propose`.
     :param results: see :class:`Propose`.
@@ -75,10 +74,10 @@ class Query:
 Action = Propose | Query
 
 
-def ask(read: Callable[[Any], Any], machine: Any) -> Any:
-    """Return what ``read`` returns for a machine: a value, a domain error if it refuses, or a Deferred of either."""
+def ask(read: Callable[[Any], Any], state: Any) -> Any:
+    """Return what ``read`` returns for a state: a value, a domain error if it refuses, or a Deferred of either."""
     try:
-        found = read(machine)
+        found = read(state)
     except DomainError as error:
         return error
     return found.addErrback(_refusal) if isinstance(found, Deferred) else found

@@ -31,8 +31,8 @@ from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, NotLeader, Overloaded
 from ...node import ConsensusNode, Metrics
+from ...node._upgrades import shapes_in
 from ...raft import NO_LOG, Role
-from ...storage import IStateTimers
 from .._memory_network import MemoryNetwork
 from ._checker import Checker
 from ._cluster import Cluster
@@ -160,8 +160,8 @@ class Calm:
         host.files.capacity = None
         host.at_start.clear()
         host.sluggish = 1.0
-        if host.upgraded is not self._context.plan.upgrades or host.holds_back:
-            host.upgraded, host.holds_back = self._context.plan.upgrades, False
+        if host.upgraded is not self._context.upgrading or host.holds_back:
+            host.upgraded, host.holds_back = self._context.upgrading, False
             host.kill()
         host.start()
         if host.process is not None:
@@ -261,9 +261,11 @@ class Calm:
         """
         timeline, leader_id = self._timeline, self._leader()[0]
         leader = next(p for p in self._processes() if p.host.node_id == leader_id)
-        if not IStateTimers.providedBy(leader.machine) or leader.inside.core is None:
+        core = leader.inside.core
+        # If timers are new in an upgrade, none fires before the cluster's version has risen.
+        if core is None or not shapes_in(core.settled_membership.schema)["timers"]:
             return
-        due_ms, now_ms = leader.machine.inner.next_timer(), leader.inside.core.elapsed_ms
+        due_ms, now_ms = leader.replica.machine.next_timer(), core.elapsed_ms
         if due_ms is None or due_ms - now_ms > _NEVER_MS:
             return
         skipped = max(0.0, (due_ms - now_ms) / 1000 - 1)
@@ -274,7 +276,7 @@ class Calm:
 
         def waiting() -> list[int]:
             members = {m.node_id for m in self._metrics()}
-            machines = {p.host.node_id: p.machine.inner for p in self._processes()}
+            machines = {p.host.node_id: p.replica.machine for p in self._processes()}
             timers = {node_id: machines[node_id].next_timer() for node_id in sorted(members)}
             return [node_id for node_id, next_ms in timers.items() if next_ms is not None and next_ms <= due_ms]
 
@@ -400,11 +402,9 @@ class Calm:
         if full:
             return f"full: {sorted(full)}"
         alarmed = [peer for peer, p in leader.replication.items() if p.alarmed and peer in self._core]
-        machines = {
-            (p.machine.index, p.machine.count, p.machine.digest) for p in self._processes() if p.host.node_id in here
-        }
-        if alarmed or len(machines) != 1:
-            return f"alarms: {alarmed}, states: {sorted(machines)}"
+        changes = {p.replica.index for p in self._processes() if p.host.node_id in here}
+        if alarmed or len(changes) != 1:
+            return f"alarms: {alarmed}, last changes of the states: {sorted(changes)}"
         waiting = [
             what for what, process in self._cluster.asked.values() if process.alive and process in self._processes()
         ]

@@ -119,7 +119,6 @@ class Checker:
         self._votes: dict[tuple[int, int], int] = {}
         self._known: dict[tuple[int, int], tuple[int, int | None]] = {}
         """The check sum and the term of the predecessor for every entry that any node ever had, by (index, term)."""
-        self._machines: dict[int, tuple[int, int]] = {}
         self._ghosts: dict[int, Copy] = {}
         """The durable logs of repaired nodes before the repair, until their logs are complete again."""
 
@@ -326,16 +325,13 @@ class Checker:
 
     # The state machines
 
-    def applied(self, node_id: int, index: int, count: int, digest: int, restored: bool) -> None:
-        """A state machine applied a command, or was restored from a snapshot (State Machine Safety)."""
+    def applied(self, node_id: int, index: int, restored: bool) -> None:
+        """A state machine applied a command or a timer, or was restored from a snapshot."""
         life = self._lives[node_id]
         if not restored and index <= life.machine:
             raise self.violated("apply order", f"node {node_id} applies {index} after {life.machine}")
         life.machine = index
         self.received += restored and life.role is not None
-        if self._machines.setdefault(index, (count, digest)) != (count, digest):
-            text = f"node {node_id} after entry {index}: {(count, digest)}, not {self._machines[index]}"
-            raise self.violated("state machine safety", text)
 
     # The feature levels
 

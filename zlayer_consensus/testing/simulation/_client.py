@@ -6,11 +6,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Protocol
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail
 
-from ...errors import DeadlineExceeded
-from ...node import ConsensusNode
-from ._actions import Action, Propose, Query, ask
+from ...errors import CommandTooNew, DeadlineExceeded
+from ._actions import Action, Propose, Query
 from ._cluster import Cluster
 from ._context import Context
 from ._host import Host, Process
@@ -64,27 +63,24 @@ class Task:
         return self.raw != b""
 
     def send(
-        self,
-        node: ConsensusNode,
-        timeout: float | None,
-        forward: bool | None,
-        style: float,
-        clock: Any,
-        patience: float,
+        self, process: Process, timeout: float | None, forward: bool | None, style: float, patience: float
     ) -> Deferred[Any]:
         """Send the request to a node.
 
         :param timeout: the timeout in seconds that the node is given; None for its default.
         :param forward: whether the node may forward the request; None for its default.
         :param style: a number in [0, 1) that decides between equivalent calls.
-        :param clock: the clock of the node's process.
         :param patience: how many seconds a read from the disk may take.
         """
-        action = self.action
+        action, node = self.action, process.node
         if isinstance(action, Propose):
-            propose = node.propose_with_index if style < 0.3 else node.propose
+            try:
+                command = process.own_command(action.request)
+            except CommandTooNew:
+                return fail()
+            propose = node.propose_with_index if style < 0.7 else node.propose
             return propose(
-                action.request,
+                command,
                 session=self.session,
                 sequence=self.sequence,
                 timeout=timeout,
@@ -92,9 +88,7 @@ class Task:
                 frees_space=action.frees_space,
             )
         if isinstance(action, Query):
-            read = action.read
-            found = node.read_state(lambda chain: (chain.index, ask(read, chain.inner.inner)), timeout, forward=forward)
-            return found.addCallback(_arrived, clock, patience)
+            return process.read(action.read, timeout, forward).addCallback(_arrived, process.clock, patience)
         if self.barrier:
             return node.ensure_linearizable(timeout, forward=forward)
         return node.register_session(timeout=timeout, forward=forward)

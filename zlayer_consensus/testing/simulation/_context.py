@@ -35,6 +35,8 @@ class Context:
         """How many faults hit a process, a disk, a clock or a link."""
         self.calm = False
         """Whether the second phase has begun: no further faults, and no new operations of clients."""
+        self.upgrading = False
+        """Whether an upgrade has begun."""
         self.timers_held = False
         """Whether leaders are kept from appending timer entries."""
         self._recorder = recorder

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from random import Random
 
-from ._application import Application
 from ._cluster import Cluster
 from ._context import Context
 from ._host import Host
+from ._scenario import Scenario
 from ._working_time import WorkingTime
 from ._workload import Workload
 
@@ -17,17 +17,17 @@ __all__ = ["ApplicationFaults"]
 class ApplicationFaults:
     """Faults of the application and its clients, and restarts with a newer or an older release.
 
-    :param application: has the releases.
+    :param scenario: has the versions of the application.
     :param workload: has the clients.
     :param working: is told of time that is not simulated.
     """
 
     def __init__(
-        self, context: Context, cluster: Cluster, application: Application, workload: Workload, working: WorkingTime
+        self, context: Context, cluster: Cluster, scenario: Scenario, workload: Workload, working: WorkingTime
     ) -> None:
         self._context = context
         self._cluster = cluster
-        self._application = application
+        self._scenario = scenario
         self._workload = workload
         self._working = working
 
@@ -38,7 +38,7 @@ class ApplicationFaults:
             self._context.harm("failing apply")
             self._context.trace("failing apply", f"node {host.node_id}")
             host.expects.add("apply_failed")
-            host.process.machine.will_raise = True
+            host.process.replica.will_raise = True
 
     def overload(self, random: Random) -> None:
         """Let all clients send many more requests for a while."""
@@ -61,8 +61,11 @@ class ApplicationFaults:
 
     def upgrade(self, random: Random) -> None:
         """Upgrade the nodes one after the other. Some may be told to hold back, or return to the old release."""
-        # Members with different versions refuse to begin a cluster.
-        if self._application.has_next_release and self._cluster.leaders():
+        if not self._workload.written:
+            # Members with different versions refuse to begin a cluster, and its first leader records the initial state.
+            self._context.later(self._context.config.election_timeout_min / 2, self.upgrade, random)
+        elif self._scenario.upgrades(self._context.plan):
+            self._context.upgrading = True
             undone = random.choice((0.0, 0.0, 0.3))
             self._step(random, random.randint(1, 8), undone)
 

@@ -22,7 +22,6 @@ from ...raft import (
     VoteRequest,
 )
 from .._memory_network import MemoryNetwork
-from ._chain import ChainMachine
 from ._checker import Checker
 from ._cluster import Cluster
 from ._context import Context
@@ -160,5 +159,5 @@ def _offences(process: Process, core: RaftCore, random: Random) -> Iterator[tupl
     if core.term_at(core.commit):
         yield {}, AppendRequest(core.term + 1, 1, 0, LogId(core.term + 1, core.commit), (), 0)
     yield {"target_life": process.log_store.life.next(b"stranger")}, HeartbeatRequest(core.term + 1, 0, 1)
-    if process.inside.applied:
-        yield {}, DigestRequest(ChainMachine.digest_kind, process.inside.applied, b"false")
+    if process.inside.applied and (digests := process.node.metrics().digest) is not None:
+        yield {}, DigestRequest(digests.kind, process.inside.applied, b"false")

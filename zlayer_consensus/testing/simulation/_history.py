@@ -20,7 +20,7 @@ class RunHistory:
 
     Times are those of the timeline, not of the clock of any process.
 
-    :param model: see :class:`~zlayer_consensus.testing.simulation.Application`.
+    :param model: see :class:`~zlayer_consensus.testing.simulation.Scenario`.
     """
 
     def __init__(self, model: Model | None) -> None:

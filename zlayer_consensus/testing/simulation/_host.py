@@ -11,20 +11,24 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from ...application import Application
+from ...config import ConsensusConfig
+from ...errors import DomainError
 from ...kv._machine import KeyValueMachineBase
-from ...node import ConsensusNode, InitialMember, PieceSizes
-from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor, IStateTimers
+from ...node import Change, ConsensusNode, InitialMember, PieceSizes, SnapshotRestored
+from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor
 from .._disk import Disk
 from .._inside import Inside
 from .._memory_network import MemoryNetwork
 from .._simfs import Interrupted, Keep, SimulatedFileSystem
-from ._application import Application
-from ._chain import ChainTypes, chained
+from ._actions import ask
 from ._checker import Checker
 from ._context import Context
 from ._executor import SimulatedExecutor
 from ._ledger import Ledger
 from ._quorums import Quorums
+from ._replica import Replica
+from ._scenario import Scenario
 from ._time import ProcessClock
 from ._watch import WatchedLogStore
 
@@ -301,7 +305,7 @@ class Host:
         if code == "node_removed":
             reason = reason or self._quorums.removed(self.node_id)
         elif code == "version_too_old":
-            reason = process.version < self._checker.levels().application
+            reason = process.version.number < self._checker.levels().application
         if cause is not None and not reason:
             text = f"node {self.node_id} stopped: {type(cause).__name__}: {cause}"
             raise self._checker.violated("stop", text)
@@ -338,9 +342,9 @@ class Process:
     :param host: the machine that it runs on.
     :param hosts: all machines, by node id: a new node joins the cluster through the others.
     :param network: connects the nodes.
-    :param checker: sees the writes of the log, and the states of the state machine.
+    :param checker: sees the writes of the log, and the order in which entries are applied.
     :param ledger: sees the commands that the state machine carries out.
-    :param application: makes the state machine.
+    :param scenario: has the application.
     :param stopped: called with this process when its node has stopped by itself or on request.
     """
 
@@ -353,7 +357,7 @@ class Process:
         network: MemoryNetwork,
         checker: Checker,
         ledger: Ledger,
-        application: Application,
+        scenario: Scenario,
         stopped: Callable[[Process], object],
     ) -> None:
         self.host = host
@@ -381,22 +385,21 @@ class Process:
         self._when_stopped = stopped
         log_store = self._log_store()
         self.log_store = log_store if self.impostor else WatchedLogStore(log_store, checker, host.node_id)
-        self.version = 2 if host.upgraded else 1
-        machine = application.make(self._disk, upgraded=host.upgraded)
+        self._scenario = scenario
+        self._ledger = ledger
+        self.version = scenario.new if host.upgraded else scenario.old
+        application = self.version.on(self._disk)
+        machine = application.make_machine()
         if isinstance(machine, KeyValueMachineBase):
             machine.block_items = context.knobs.block_items
-        self.machine = chained(ledger.watched(machine, host.node_id, self.version), application.types, self._applied)
+        self.replica = Replica(machine, self.version, host.node_id, ledger, checker, self._applied, self._timers_hidden)
         self.node = self._make(application)
         self.inside = Inside(self.node)
-        if IStateTimers.providedBy(self.machine):
-            self.machine.next_timer = self._next_timer  # type: ignore[method-assign]  # an attribute of the instance
-        application.attach(machine, self.node)
+        self.node.on_state_change(self._state_changed)
 
-    def _next_timer(self) -> int | None:
-        """Return the next timer. While timers are held, hide it from the leader, but never from an entry."""
-        held = self._context.timers_held and not self.inside.applying
-        due_ms: int | None = None if held else self.machine.inner.next_timer()
-        return due_ms
+    def _timers_hidden(self) -> bool:
+        """Return whether timers are held. They are hidden from the leader then, but never from an entry."""
+        return self._context.timers_held and not self.inside.applying
 
     def _executor(self) -> IExecutor:
         if self._context.knobs.inline_disk:
@@ -436,7 +439,7 @@ class Process:
         host, knobs = self.host, self._context.knobs
         store = FileStateMachine(
             STATE,
-            self.machine,
+            self.replica.watched,
             executor=self._executor(),
             file_system=host.files,
             keep=knobs.snapshots_kept,
@@ -444,17 +447,14 @@ class Process:
             buffer_bytes=knobs.buffer_bytes,
             reserve=knobs.reserve,
         )
-        return ConsensusNode(
+        return application.make_node(
             node_id=host.called,
             address=host.address,
-            config=attrs.evolve(knobs.config, hold_feature_levels=host.holds_back),
+            config=self._config(),
             log_store=self.log_store,
             state_machine=store,
             network=self._network.endpoint(host.address, self.clock, self.clock.enter),
             clock=self.clock,
-            types=ChainTypes(application.types),
-            version=self.version,
-            command_version=application.command_version,
             wall_clock=host.wall_clock,
             random=self.random,
             pieces=PieceSizes(
@@ -462,15 +462,45 @@ class Process:
                 batch_entries=knobs.batch_entries,
                 batch_bytes=knobs.batch_bytes,
                 session_bytes=knobs.session_bytes,
+                encode_step_seconds=0.0 if knobs.inline_disk else knobs.disk_latency,
             ),
         )
 
-    def _applied(self, index: int, count: int, digest: int, restored: bool) -> None:
+    def _config(self) -> ConsensusConfig:
+        """Return the settings of the run, with room for the initial state."""
+        config, scenario = self._context.config, self._scenario
+        largest = max(config.max_proposal_bytes, len(scenario.initial_state), len(scenario.new.release.initial_state))
+        return attrs.evolve(
+            config,
+            hold_feature_levels=self.host.holds_back,
+            max_proposal_bytes=largest,
+            max_pending_bytes=max(config.max_pending_bytes, largest),
+        )
+
+    def _applied(self, index: int, restored: bool) -> None:
         if self.alive and not self.impostor:
-            if self.machine.has_raised:
-                text = f"node {self.host.node_id} applies {index}, although its application has failed before"
-                raise self._checker.violated("stop", text)
-            self._checker.applied(self.host.node_id, index, count, digest, restored)
+            self._checker.applied(self.host.node_id, index, restored)
+
+    def _state_changed(self, change: Change) -> None:
+        if isinstance(change, SnapshotRestored):
+            self.replica.restored(change.index)
+
+    def own_command(self, command: Any) -> Any:
+        """See :meth:`Scenario.command_for`."""
+        return self._scenario.command_for(self.version, command)
+
+    def read(self, read: Callable[[Any], Any], timeout: float | None, forward: bool | None) -> Deferred[Any]:
+        """Read the state; fires with the index of its last command or timer, and with the result of ``ask``."""
+        refusals: list[DomainError] = []  # they cannot be copied, as the node does with results
+
+        def call(state: Any) -> tuple[int, Any]:
+            value = ask(read, self.replica.machine if state is self.replica.watched else state)
+            if isinstance(value, DomainError):
+                refusals.append(value)
+            return self._ledger.last_change(self.inside.applied), None if refusals else value
+
+        found = self.node.read_state(call, timeout, forward=forward)
+        return found.addCallback(lambda pair: (pair[0], *refusals) if refusals else pair)
 
     def begin(self) -> None:
         """Start the node, and let it bootstrap or join the cluster."""

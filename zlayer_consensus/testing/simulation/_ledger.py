@@ -2,76 +2,91 @@
 
 from __future__ import annotations
 
+import zlib
+from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from copy import deepcopy
-from itertools import islice
+from itertools import islice, zip_longest
 from random import Random
 from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
-from zope.interface import implementer
 
 from ..._plain import PlainCodec
-from ...errors import DomainError
-from ...storage import (
-    ApplyContext,
-    IStateMachine,
-    IStateMachineFiles,
-    IStateTimers,
-    StateFile,
-)
+from ...errors import ConversionError, DomainError
+from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, IStateMachineFiles, StateFile
+from .._in_place import RULE, InPlaceCheck
 from .._machine_contracts import apply_as_nodes_do, restore_snapshot
 from .._simfs import SimulatedFileSystem
-from ._actions import Propose, ask
-from ._application import Application
+from ._actions import Action, Propose, ask
 from ._checker import Checker
-from ._with_files import ForwardsFiles, forward_timers
+from ._scenario import Scenario, Version
+from ._states import Summary, difference, short, summarize
 
-__all__ = ["Executed", "Ledger", "WatchedMachine"]
+__all__ = ["Executed", "Ledger", "Source"]
 
 _REFUSAL = PlainCodec("refusal")
 _ROUND_TRIP = 8
 """How many commands a restored machine has to apply with the same results as the machine that took the snapshot."""
 
 
-class Executed(NamedTuple):
-    """A command that a replica has applied.
+class Source(NamedTuple):
+    """A state machine that reports to the ledger.
 
-    :param raw: the encoded command.
-    :param context: index and time, as the state machine was given them.
-    :param outcome: the encoded result or domain error.
-    :param node_id: the first node that applied it.
+    :param name: what messages call it.
+    :param node_id: the node that runs it; 0 for none.
     """
 
-    raw: bytes
+    name: str
+    version: Version
+    node_id: int = 0
+
+
+class Executed(NamedTuple):
+    """A command or a timer, as the first replica has applied it.
+
+    :param raw: the encoded command; None for a timer.
+    :param context: index and time, as the state machine was given them.
+    :param previous: the index of the command or timer before it.
+    :param outcome: the encoded result or domain error; empty for a timer.
+    :param summary: of the state afterwards.
+    :param state: that state, encoded, to explain a difference; empty for a state machine class.
+    """
+
+    raw: bytes | None
     context: ApplyContext
+    previous: int
     outcome: bytes
-    node_id: int
+    summary: Summary
+    state: bytes
+    source: Source
 
 
 class Ledger:
-    """All commands that were proposed, and all that were applied.
+    """All commands that were proposed, and all that were applied. It keeps them in the classes that the clients use.
 
-    :param application: makes machines to compare the replicas with.
+    :param scenario: makes machines to compare the replicas with.
     :param checker: takes violations.
     """
 
-    def __init__(self, application: Application, checker: Checker) -> None:
+    def __init__(self, scenario: Scenario, checker: Checker) -> None:
         self.entries: dict[int, Executed] = {}
-        """By index."""
-        self.timers: dict[int, ApplyContext] = {}
-        """The entries at which a replica has called ``on_timer``, by index."""
-        self._next_timers: dict[int, tuple[int | None, int]] = {}
-        """By the index of a command or a timer: ``next_timer`` after it, and the first node that got there."""
+        """Commands and timers, by index."""
+        self.digest = 0
+        """A checksum of all commands, results and states."""
         self.highest = 0
         """The highest index that any client was told of."""
         self.reads: list[tuple[int, Any, Any]] = []
         """The reads of all clients: the index of the state, the function that read it, and the result."""
         self.replies: list[tuple[Any, int, int, str]] = []
         """For proposals that were sent once: the process, their order there, their index, and their name."""
-        self._application = application
-        self._types = application.types
+        self.without_effect = False
+        """Whether no command has changed the state of a function. :meth:`check` finds that out."""
+        self._indexes = [0]
+        """The keys of :attr:`entries` in order, after a 0."""
+        self._scenario = scenario
+        self._types = scenario.new.types
         self._checker = checker
         self._allowed: dict[bytes, int] = {}
         """How often each command may be applied: once for each proposal that was not refused."""
@@ -80,57 +95,124 @@ class Ledger:
 
     # The replicas
 
-    def watched(self, machine: IStateMachine, node_id: int, version: int = 1) -> WatchedMachine:
-        """Return a machine that passes everything on to the given one, and reports it to this ledger."""
-        has_files = IStateMachineFiles.providedBy(machine)
-        return (_WatchedMachineFiles if has_files else WatchedMachine)(machine, self, node_id, version)
-
-    def executed(self, machine: WatchedMachine, raw: bytes, context: ApplyContext, outcome: bytes) -> None:
-        """A replica has applied a command."""
-        known = self.entries.get(context.index)
-        if known is None:
-            self.entries[context.index] = Executed(raw, context, outcome, machine.node_id)
-            done = self._done.setdefault(raw, [])
-            done.append(context.index)
-            if len(done) > self._allowed.get(raw, 0):
-                raise self._too_often(raw, done)
-        elif known.outcome != outcome and known.raw == raw:
-            text = (
-                f"entry {context.index}, {self.show(raw)}: node {machine.node_id}{machine.restored} has the result "
-                f"{self.show_outcome(outcome)}, node {known.node_id} had {self.show_outcome(known.outcome)}"
-            )
-            raise self._checker.violated("determinism", text)
-
-    def timer_fires(self, machine: WatchedMachine, context: ApplyContext) -> None:
-        """A replica is about to call ``on_timer``. The checks of the cluster time relate its context to real time."""
-        self._check_due(machine.inner, context, f"node {machine.node_id}", "timers")
-        self.timers[context.index] = context
-
-    def _check_due(self, machine: Any, context: ApplyContext, who: str, invariant: str) -> None:
-        due_ms = machine.next_timer()
-        if due_ms is None or due_ms > context.elapsed_ms:
-            text = f"timers fire at entry {context.index} at {context.elapsed_ms} ms, but the next timer of {who}"
-            raise self._checker.violated(invariant, f"{text} is {due_ms}")
-
-    def changed(self, machine: WatchedMachine, index: int) -> None:
-        """A replica has applied a command or a timer. Check that it has the same next timer as the others."""
-        if IStateTimers.providedBy(machine):
-            due_ms = machine.next_timer()
-            known, node_id = self._next_timers.setdefault(index, (due_ms, machine.node_id))
-            if due_ms != known:
-                text = f"after entry {index}, node {machine.node_id}{machine.restored} has the next timer {due_ms}"
-                raise self._checker.violated("determinism", f"{text}, node {node_id} had {known}")
-
-    def understood(self, machine: WatchedMachine, command: Any, raw: bytes, index: int) -> None:
-        """Check that a replica knows a command that it is about to apply, and that the cluster works at its level."""
-        needed = self._application.version_of(command)
-        if needed > machine.version:
-            text = f"node {machine.node_id} applies {self.show(raw)} at {index}, which it does not know"
+    def understood(self, source: Source, command: Any, index: int) -> bytes:
+        """Check that a replica may apply a command at the cluster's version; return the encoded command."""
+        command = source.version.client_command(command)
+        raw, needed = self._types.encode_request(command), self._scenario.version_needed(command)
+        if needed > source.version.number:
+            text = f"{source.name} applies {self.show(raw)} at {index}, which it does not know"
             raise self._checker.violated("feature levels", text)
-        levels = self._checker.levels_at(machine.node_id, index)
+        levels = self._checker.levels_at(source.node_id, index)
         if needed > levels.application:
             text = f"{self.show(raw)} at {index} needs level {needed}, and the cluster works at {levels}"
             raise self._checker.violated("feature levels", text)
+        return raw
+
+    def check_due(self, machine: Any, context: ApplyContext, source: Source, invariant: str) -> None:
+        """Check that ``on_timer`` may be called. The checks of the cluster time relate the context to real time."""
+        due_ms = machine.next_timer()
+        if due_ms is None or due_ms > context.elapsed_ms:
+            text = f"timers fire at entry {context.index} at {context.elapsed_ms} ms, but the next timer of"
+            raise self._checker.violated(invariant, f"{text} {source.name} is {due_ms}")
+
+    def applied(
+        self, source: Source, machine: Any, previous: int, raw: bytes | None, context: ApplyContext, result: Any
+    ) -> None:
+        """A replica has applied a command, or a timer if ``raw`` is None. Compare it with the first one that did.
+
+        :param previous: the index of the command or timer that it has applied before.
+        :param result: the result or domain error.
+        """
+        index, outcome = context.index, b"" if raw is None else self._outcome_at(source, machine, result)
+        known = self.entries.get(index)
+        expected = (raw, context, self._indexes[-1]) if known is None else known[:3]
+        if (raw, context, previous) != expected or (known is None and index < previous):
+            text = f"{source.name} applies {self.show(raw)} with {context} after entry {previous}"
+            others = f"{self.show(expected[0])} with {expected[1]} after entry {expected[2]}"
+            raise self._checker.violated("state machine safety", f"{text}, but it is {others}")
+        if known is not None:
+            self._compare(known, source, machine, outcome, "determinism")
+            return
+        try:
+            summary = summarize(machine)
+            state = b"".join(machine.snapshot_steps()) if isinstance(machine, FunctionStateMachine) else b""
+        except ConversionError as error:
+            raise self._unsaved(source, raw, context, error) from error
+        self.entries[index] = Executed(raw, context, previous, outcome, summary, state, source)
+        self._indexes.append(index)
+        self.digest = zlib.crc32(b"".join((raw or b"", outcome, summary.digest)), self.digest)
+        if raw is not None:
+            done = self._done.setdefault(raw, [])
+            done.append(index)
+            if len(done) > self._allowed.get(raw, 0):
+                raise self._too_often(raw, done)
+
+    def last_change(self, index: int) -> int:
+        """Return the index of the last command or timer up to an index; 0 if there is none."""
+        return self._indexes[bisect_right(self._indexes, index) - 1]
+
+    def restored(self, source: Source, machine: Any, index: int) -> None:
+        """A replica has restored a snapshot whose last command or timer has this index."""
+        known = self.entries[index]
+        self._compare(known, source, machine, known.outcome, "snapshot")
+
+    def _compare(self, known: Executed, source: Source, machine: Any, outcome: bytes, invariant: str) -> None:
+        """Check that a machine has the same result and state after an entry as the first replica."""
+        try:
+            summary = summarize(machine)
+        except ConversionError as error:
+            raise self._unsaved(source, known.raw, known.context, error) from error
+        if outcome != known.outcome:
+            found = "the result", self.show_outcome(outcome), self.show_outcome(known.outcome)
+        elif summary.state_differs(known.summary):
+            digests = "the state's digest", summary.digest.hex(), known.summary.digest.hex()
+            found = self._difference(machine, known.state) or digests
+        elif summary.timer_differs(known.summary):
+            found = "the next timer", str(summary.timer[0]), str(known.summary.timer[0])
+        else:
+            return
+        raise self._diverged(known, found, source, known.source, invariant)
+
+    def _difference(self, machine: Any, state: bytes) -> tuple[str, str, str] | None:
+        """Return where the state of a function differs from an encoded one, which may be of another version."""
+        if not state:
+            return None
+        one, other = self._replica(self._scenario.new), self._replica(self._scenario.new)
+        try:
+            # The machine's own snapshot would refuse a field that is too new for the cluster.
+            unlimited = machine.fresh()
+            unlimited.state = machine.state
+            one.start_from(b"".join(unlimited.snapshot_steps()))
+        except ConversionError:
+            return None
+        other.start_from(state)
+        return difference(one.state, other.state)
+
+    def _diverged(
+        self, entry: Executed, found: tuple[str, str, str], one: Source, other: Source, invariant: str
+    ) -> Exception:
+        """Return the violation if two machines differ; ``found`` has the place, and what each has there."""
+        what, mine, theirs = found
+        text = f"entry {entry.context.index}, {self.show(entry.raw)}: {what} is"
+        if one.version is other.version:
+            return self._checker.violated(invariant, f"{text} {mine} at {one.name}, but {theirs} at {other.name}")
+        text += f" {mine} at {one.name} with version {one.version.number}, but {theirs} at {other.name} with version "
+        text += f"{other.version.number}. The cluster works at version {entry.context.version} there, so both must "
+        return self._checker.violated("upgrade", f"{text}behave alike: guard the change with context.version")
+
+    def _unsaved(self, source: Source, raw: bytes | None, context: ApplyContext, error: Exception) -> Exception:
+        invariant = "upgrade" if source.version.number > context.version else "snapshot"
+        text = f"entry {context.index}, {self.show(raw)}: the state cannot be saved: {error}"
+        return self._checker.violated(invariant, text)
+
+    def _outcome_at(self, source: Source, machine: Any, result: Any) -> bytes:
+        """Like :meth:`outcome`, for a result in the classes of a machine's own version."""
+        try:
+            return self.outcome(result if isinstance(result, DomainError) else source.version.client_result(result))
+        except ConversionError as error:
+            text = f"apply has returned {short(result)}, which cannot be sent: {error}"
+            is_state = isinstance(machine, FunctionStateMachine) and type(result) is type(machine.state)
+            raise self._checker.violated("answers", f"{text}; {RULE}" if is_state else text) from error
 
     def _too_often(self, raw: bytes, done: list[int]) -> Exception:
         allowed = self._allowed.get(raw)
@@ -152,20 +234,16 @@ class Ledger:
         try:
             return _REFUSAL.encode(refusal)
         except Exception as problem:  # an object of the application may raise anything when it is converted
-            text = f"a command was refused with {_short(refusal)}, which cannot be sent: {problem}"
+            text = f"a command was refused with {short(refusal)}, which cannot be sent: {problem}"
             raise self._checker.violated("answers", text) from problem
 
-    def show(self, raw: bytes) -> str:
-        """Return a command as text."""
-        return _short(self._types.decode_request(raw))
+    def show(self, raw: bytes | None) -> str:
+        """Return a command, or None for a timer, as text."""
+        return "a timer" if raw is None else short(self._types.decode_request(raw))
 
     def show_outcome(self, outcome: bytes) -> str:
         """Return a result as text."""
-        return _short(_REFUSAL.decode(outcome[1:]) if outcome[:1] == b"!" else self._types.decode_response(outcome[1:]))
-
-    def unsaved(self, error: Exception) -> Exception:
-        """Return the violation if a machine cannot take a snapshot."""
-        return self._checker.violated("snapshot", f"the state cannot be saved: {error}")
+        return short(_REFUSAL.decode(outcome[1:]) if outcome[:1] == b"!" else self._types.decode_response(outcome[1:]))
 
     # The clients
 
@@ -184,7 +262,7 @@ class Ledger:
         """A client was told a result; return the index at which the command was applied, or 0 if it is ambiguous.
 
         :param floor: the highest index that any client knew of when the command was proposed.
-        :param index: the index in the answer. Domain errors have none.
+        :param index: the index in the answer, if it has one.
         """
         outcome = self.outcome(result)
         asked = [index] if index is not None else self._done.get(raw, [])
@@ -210,7 +288,9 @@ class Ledger:
 
     def _show_entry(self, index: int) -> str:
         entry = self.entries.get(index)
-        return "nothing" if entry is None else f"{self.show(entry.raw)} with {self.show_outcome(entry.outcome)}"
+        if entry is None or entry.raw is None:
+            return "no command"
+        return f"{self.show(entry.raw)} with {self.show_outcome(entry.outcome)}"
 
     def has_read(self, floor: int, index: int, read: Any, result: Any) -> None:
         """A client was given the result of a linearizable read.
@@ -231,16 +311,20 @@ class Ledger:
         done = self._done.get(raw, ())
         return done[0] if len(done) == 1 and self._allowed[raw] == 1 else None
 
-    def check(self, reached: int) -> None:
+    def check(self, reached: int, actions: Callable[[Random, int], Action]) -> None:
         """Check that a single machine would have given the same answers.
 
         :param reached: the highest index that the cluster has applied.
+        :param actions: returns further actions of the clients.
         """
         if reached < self.highest:
             text = f"clients know of entry {self.highest}, but the cluster has nothing after {reached}"
             raise self._checker.violated("acknowledged is durable", text)
         self._check_order()
-        self._replay()
+        files = SimulatedFileSystem()
+        machine = self._replica(self._scenario.new, files, "/one")
+        self._replay(machine)
+        self._round_trip(machine, self._replica(self._scenario.new, files, "/other"), actions)
 
     def _check_order(self) -> None:
         """Check that commands are applied in the order in which they were proposed at a node (H-88)."""
@@ -252,65 +336,101 @@ class Ledger:
                 raise self._checker.violated("proposal order", text)
             last[process] = index, name
 
-    def _replay(self) -> None:
-        """Apply all commands and timers to a single machine, and compare all results and reads."""
-        files = SimulatedFileSystem()
-        machine: Any = self._application.replica(files, "/one")
+    def _replica(self, version: Version, files: SimulatedFileSystem | None = None, directory: str = "/files") -> Any:
+        return self._scenario.replica(version, files or SimulatedFileSystem(), directory)
+
+    def _replay(self, machine: Any) -> None:
+        """Apply all commands and timers to a new machine of the latest version; compare results, states and reads."""
+        old, new = self._scenario.old, self._scenario.new
+        source, in_place = Source("a new machine", new), InPlaceCheck(machine)
+        # Without a digest, only snapshots show the state. Those of a restored machine may differ for an equal state, as
+        # in the order of keys. So they are compared with those of twins, which have applied the same entries.
+        opaque = not summarize(machine).kind and not IStateMachineFiles.providedBy(machine)
+        twins = {version: self._replica(version) for version in (old, new) if opaque}
         reads = sorted(self.reads, key=lambda read: read[0])
         position = 0
-        for index in (*sorted({*self.entries, *self.timers}), None):
-            while position < len(reads) and (index is None or reads[position][0] < index):
+        for entry in (*self.entries.values(), None):
+            while position < len(reads) and (entry is None or reads[position][0] < entry.context.index):
                 self._compare_read(machine, *reads[position])
                 position += 1
-            if index in self.timers:
-                self._check_due(machine, self.timers[index], "a new machine", "determinism")
-                machine.on_timer(self.timers[index])
-            elif index is not None:
-                entry = self.entries[index]
-                outcome = self._apply(machine, entry.raw, entry.context)
-                if outcome != entry.outcome:
-                    text = (
-                        f"entry {index}, {self.show(entry.raw)}: a new machine has the result "
-                        f"{self.show_outcome(outcome)}, node {entry.node_id} had {self.show_outcome(entry.outcome)}"
-                    )
-                    raise self._checker.violated("determinism", text)
-        self._round_trip(machine, self._application.replica(files, "/other"))
+            if entry is not None:
+                self._repeat(entry, source, machine)
+                in_place.applied(machine, None)
+                for version, twin in twins.items():
+                    if version.number >= entry.context.version:
+                        self._compare_twin(entry, source, machine, Source("another one", version), twin)
+        self.without_effect = in_place.unchanged
 
-    def _apply(self, machine: IStateMachine, raw: bytes, context: ApplyContext) -> bytes:
+    def _repeat(self, entry: Executed, source: Source, machine: Any) -> None:
+        """Apply a command or a timer to a machine outside the cluster, and compare it with the first replica."""
+        outcome = b""
+        if entry.raw is None:
+            self.check_due(machine, entry.context, source, "determinism")
+            machine.on_timer(entry.context)
+        else:
+            outcome = self._apply(source, machine, entry.raw, entry.context)
+        self._compare(entry, source, machine, outcome, "determinism")
+
+    def _compare_twin(self, entry: Executed, source: Source, machine: Any, other: Source, twin: Any) -> None:
+        """Let a twin apply an entry that a machine has applied, and compare their snapshots."""
+        self._repeat(entry, other, twin)
+        version = entry.context.version
+
+        def saved(each: Any) -> bytes:
+            try:
+                pieces = _snapshot(each, version)
+                if other.version is not source.version:  # the later version may write what the earlier one ignores
+                    restored = self._replica(other.version)
+                    _now(restore_snapshot(restored, pieces))
+                    pieces = _snapshot(restored, version)
+            except Exception as error:  # the application may raise anything
+                if other.version is source.version:
+                    raise self._unsaved(source, entry.raw, entry.context, error) from error
+                text = f"version {other.version.number} cannot restore what snapshot({version}) has written: {error!r}"
+                raise self._checker.violated("upgrade", f"entry {entry.context.index}: {text}") from error
+            return b"".join(pieces)
+
+        mine, theirs = saved(machine), saved(twin)
+        # A snapshot may contain the time at which it was taken. Then even two of one machine differ.
+        if mine != theirs and saved(machine) == mine:
+            raise self._diverged(entry, ("the snapshot", *_excerpts(mine, theirs)), source, other, "determinism")
+
+    def _apply(self, source: Source, machine: IStateMachine, raw: bytes, context: ApplyContext) -> bytes:
         # The snapshot of a machine with files does not show its whole state.
         held = getattr(machine, "exceptions_are_results", False) and not IStateMachineFiles.providedBy(machine)
-        before = b"".join(machine.snapshot(1)) if held else b""
+        before = b"".join(_snapshot(machine, context.version)) if held else b""
         try:
-            return self.outcome(apply_as_nodes_do(machine, self._types.decode_request(raw), context))
+            result = apply_as_nodes_do(machine, source.version.types.decode_request(raw), context)
         except DomainError as error:
-            if held and b"".join(machine.snapshot(1)) != before:
-                text = f"{self.show(raw)} was refused with {_short(error)}, but has changed the state"
+            if held and b"".join(_snapshot(machine, context.version)) != before:
+                text = f"{self.show(raw)} was refused with {short(error)}, but has changed the state"
                 raise self._checker.violated("exceptions are results", text) from error
-            return self.outcome(error)
+            result = error
+        return self._outcome_at(source, machine, result)
 
     def _compare_read(self, machine: IStateMachine, index: int, read: Any, result: Any) -> None:
         expected = _seen(read, machine)
         if _differ(expected, result):
-            text = f"a read after entry {index} returned {_short(result)}, but the state was {_short(expected)}"
+            text = f"a read after entry {index} returned {short(result)}, but the state was {short(expected)}"
             raise self._checker.violated("reads", text)
 
-    def _round_trip(self, machine: IStateMachine, other: IStateMachine) -> None:
+    def _round_trip(self, machine: Any, other: Any, actions: Callable[[Random, int], Action]) -> None:
         """Check that a machine that is restored from a snapshot has the same results as the one that took it.
 
         As in a node, commands are applied between the pieces of the snapshot.
         """
-        pieces = iter(machine.snapshot(1))
-        files = _files_of(machine)
+        pieces = iter(machine.snapshot(self._scenario.new.number))
+        files, new = _files_of(machine), Source("a new machine", self._scenario.new)
         steps: list[tuple[Any, bytes, ApplyContext, bytes]] = []
         taken: list[bytes] = []
-        for raw, context in self._further():
-            steps.append((self._read(machine), raw, context, self._apply(machine, raw, context)))
+        for raw, context in self._further(actions):
+            steps.append((self._read(machine), raw, context, self._apply(new, machine, raw, context)))
             taken += islice(pieces, 1)
         taken += pieces
         _now(restore_snapshot(other, taken, files))
         for expected, raw, context, outcome in steps:
             self._compare_restored(expected, self._read(other), "from the restored machine")
-            after = self._apply(other, raw, context)
+            after = self._apply(new, other, raw, context)
             if after != outcome:
                 text = (
                     f"{self.show(raw)} has the result {self.show_outcome(outcome)}, but {self.show_outcome(after)} "
@@ -335,84 +455,29 @@ class Ledger:
         if steps:
             self._compare_restored(steps[0][0], self._read(machine), "from a machine that had another state before")
 
-    def _further(self) -> Iterator[tuple[bytes, ApplyContext]]:
-        """Yield commands that could come next, with their contexts."""
-        contexts = [*(entry.context for entry in self.entries.values()), *self.timers.values()]
-        context = max(contexts, default=ApplyContext(0, 0, 0))
-        last = context.index
-        random, actions = Random("round trip"), self._application.actions(2)
+    def _further(self, actions: Callable[[Random, int], Action]) -> Iterator[tuple[bytes, ApplyContext]]:
+        """Yield commands that could come next, once the cluster is upgraded, with their contexts."""
+        last, random, version = self._indexes[-1], Random("round trip"), self._scenario.new.number
+        context = self.entries[last].context if last else ApplyContext(0, 0, 0)
         for index in range(last + 1, last + 1 + _ROUND_TRIP):
             action = actions(random, 1)
-            if isinstance(action, Propose):
-                yield self._types.encode_request(action.request), context._replace(index=index)
+            if isinstance(action, Propose) and self._scenario.version_needed(action.request) <= version:
+                yield self._types.encode_request(action.request), context._replace(index=index, version=version)
 
-    def _read(self, machine: Any) -> Any:
-        read = self._application.read
-        seen = None if read is None else _seen(read, machine)
-        return {"read": seen, "next_timer": machine.next_timer()} if IStateTimers.providedBy(machine) else seen
+    def _read(self, machine: Any) -> dict[str, Any]:
+        """Return all that a machine shows of its state."""
+        read, summary = self._scenario.read, summarize(machine)
+        seen: dict[str, Any] = {} if read is None else {"read": _seen(read, machine)}
+        if summary.timer:
+            seen["next_timer"] = summary.timer[0]
+        if summary.kind:
+            seen["digest"] = summary.digest.hex()
+        return seen
 
     def _compare_restored(self, expected: Any, found: Any, where: str) -> None:
         if _differ(expected, found):
-            text = f"{_short(expected)} is read before a snapshot, but {_short(found)} {where}"
+            text = f"{short(expected)} is read before a snapshot, but {short(found)} {where}"
             raise self._checker.violated("snapshot", text)
-
-
-@implementer(IStateMachine)
-class WatchedMachine:
-    """Passes everything on to the application's machine, and reports it to the ledger.
-
-    :param inner: the application's machine.
-    :param node_id: the node that runs it.
-    :param version: the version of the application.
-    """
-
-    def __init__(self, inner: IStateMachine, ledger: Ledger, node_id: int, version: int) -> None:
-        self.inner = inner
-        self.version = version
-        self.node_id = node_id
-        self.restored = ""
-        """A remark for messages if its state comes from a snapshot."""
-        self._ledger = ledger
-        self._encode = ledger._types.encode_request
-        self.restores_in_place = getattr(inner, "restores_in_place", False)
-        forward_timers(self, inner, self._on_timer)
-
-    def apply(self, command: Any, context: ApplyContext) -> Any:
-        """See :meth:`~zlayer_consensus.storage.IStateMachine.apply`."""
-        raw = self._encode(command)
-        self._ledger.understood(self, command, raw, context.index)
-        try:
-            result = apply_as_nodes_do(self.inner, command, context)
-        except DomainError as error:
-            self._ledger.executed(self, raw, context, self._ledger.outcome(error))
-            raise
-        self._ledger.executed(self, raw, context, self._ledger.outcome(result))
-        self._ledger.changed(self, context.index)
-        return result
-
-    def _on_timer(self, context: ApplyContext) -> Any:
-        self._ledger.timer_fires(self, context)
-        inner: Any = self.inner
-        result = inner.on_timer(context)
-        self._ledger.changed(self, context.index)
-        return result
-
-    def snapshot(self, version: int) -> Iterator[bytes]:
-        """See :meth:`~zlayer_consensus.storage.IStateMachine.snapshot`."""
-        try:
-            return self.inner.snapshot(version)
-        except Exception as error:  # a node would go on without a snapshot, and nobody would notice
-            raise self._ledger.unsaved(error) from error
-
-    async def restore(self, chunks: AsyncIterator[bytes], files: Sequence[StateFile] = ()) -> None:
-        """See :meth:`~zlayer_consensus.storage.IStateMachineFiles.restore`."""
-        self.restored = " (restored from a snapshot)"
-        await restore_snapshot(self.inner, chunks, files)
-
-
-@implementer(IStateMachineFiles)
-class _WatchedMachineFiles(WatchedMachine, ForwardsFiles):
-    """A :class:`WatchedMachine` around a machine with files."""
 
 
 def _now(value: Any) -> Any:
@@ -428,7 +493,7 @@ def _now(value: Any) -> Any:
 
 
 def _seen(read: Callable[[Any], Any], machine: IStateMachine) -> Any:
-    return _by_value(_now(ask(read, machine)))
+    return _by_value(_now(ask(read, machine.state if isinstance(machine, FunctionStateMachine) else machine)))
 
 
 def _by_value(answer: Any) -> Any:
@@ -445,16 +510,22 @@ def _differ(expected: Any, found: Any) -> bool:
         return False
     if deepcopy(expected) != expected:
         text = "does not equal its own copy: return plain values, or objects that have __eq__"
-        raise TypeError(f"{_short(expected)}, which was read from the state machine, {text}")
+        raise TypeError(f"{short(expected)}, which was read from the state machine, {text}")
     return True
+
+
+def _snapshot(machine: IStateMachine, version: int) -> list[bytes]:
+    return [piece for piece in machine.snapshot(version) if not isinstance(piece, Deferred)]
+
+
+def _excerpts(one: bytes, other: bytes) -> tuple[str, str]:
+    """Return the parts of two snapshots around their first difference, as text."""
+    same = next((at for at, pair in enumerate(zip_longest(one, other)) if pair[0] != pair[1]), 0)
+    part = slice(max(0, same - 40), same + 40)
+    return f"…{one[part]!r}…", f"…{other[part]!r}…"
 
 
 def _files_of(machine: Any) -> Sequence[StateFile]:
     """Return the files that belong to the snapshot that a machine has just begun."""
     files: Sequence[StateFile] = _now(machine.sealed()) if IStateMachineFiles.providedBy(machine) else ()
     return files
-
-
-def _short(value: Any) -> str:
-    text = repr(value)
-    return text if len(text) <= 200 else f"{text[:150]}… ({len(text)} characters)"

@@ -16,7 +16,10 @@ __all__ = ["APART", "BUFFER_BYTES", "KINDS", "WHOLE", "Fault", "Knobs", "Plan"]
 BUFFER_BYTES = 256 << 10
 """The default of :class:`~zlayer_consensus.storage.FileStateMachine`."""
 PIECES = PieceSizes()
-WHOLE: dict[str, int] = {**attrs.asdict(PIECES), "block_items": BLOCK_ITEMS}
+WHOLE: dict[str, int] = {
+    **attrs.asdict(PIECES, filter=attrs.filters.exclude("encode_step_seconds")),  # that follows from disk_latency
+    "block_items": BLOCK_ITEMS,
+}
 """The default sizes of the pieces in which a node does long work."""
 
 
@@ -315,11 +318,17 @@ class Plan:
     faults: tuple[Fault, ...]
 
     @classmethod
-    def draw(cls, seed: int) -> Plan:
-        """Draw the plan of a seed."""
+    def draw(cls, seed: int, *, upgrade: bool = False) -> Plan:
+        """Draw the plan of a seed.
+
+        :param upgrade: whether it is a test of an upgrade. It then has one in any case, and lasts twice as long, so
+            that clients get their turn before, during and after it.
+        """
         knobs = Knobs.draw(Random(f"{seed} knobs")).watched(Random(f"{seed} watch"))
         knobs = knobs.buffered(Random(f"{seed} buffer")).valued(Random(f"{seed} values"))
         knobs = knobs.cut(Random(f"{seed} pieces")).quickened(Random(f"{seed} quick"))
+        if upgrade:
+            knobs = attrs.evolve(knobs, duration=2 * knobs.duration)
         random = Random(f"{seed} faults")
         kinds = {name: weight * random.choice((0, 0, 0.3, 1, 3)) for name, weight in KINDS.items()}
         if not any(kinds.values()):
@@ -330,7 +339,7 @@ class Plan:
         faults = [Fault(at, random.choices(names, weights)[0], random.getrandbits(32)) for at in times]
         for name, share in APART.items():
             apart = Random(f"{seed} {name}")
-            if apart.random() < share:
+            if apart.random() < share or (upgrade and name == "upgrade"):
                 latest = 0.3 if name == "upgrade" else 0.9  # the new commands need time afterwards
                 faults.append(Fault(apart.uniform(0.1, latest) * knobs.duration, name, apart.getrandbits(32)))
                 if name == "lost disk":  # one member after the other, and successors, too
@@ -343,7 +352,7 @@ class Plan:
 
     @property
     def upgrades(self) -> bool:
-        """Whether nodes are upgraded to the next release."""
+        """Whether nodes are upgraded, if the application has a later version."""
         return any(fault.kind == "upgrade" for fault in self.faults)
 
     def without(self, **changes: Any) -> Plan:

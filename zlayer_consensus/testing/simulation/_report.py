@@ -22,11 +22,11 @@ _LISTED = 12
 class Report:
     """Adds up the outcomes of many runs.
 
-    :param application: the name of the application on the command line, or empty.
+    :param scenario: the name of the scenario on the command line, or empty.
     :param plan: the file with the plan that was run instead of a seed, or empty.
     """
 
-    def __init__(self, application: str = "", plan: str = "") -> None:
+    def __init__(self, scenario: str = "", plan: str = "") -> None:
         self.verdicts: Counter[str] = Counter()
         self.failures: list[Outcome] = []
         self.vacuous: list[int] = []
@@ -35,9 +35,10 @@ class Report:
         self.seconds = 0.0
         """Processor time, in seconds."""
         self._digest = 0
+        self._reasons: Counter[str] = Counter()
         self._counts: Counter[str] = Counter()
         self._seeds: Counter[str] = Counter()
-        self._application = application
+        self._scenario = scenario
         self._plan = plan
 
     def add(self, outcome: Outcome) -> None:
@@ -47,6 +48,7 @@ class Report:
             self.failures.append(outcome)
         elif outcome.verdict == "vacuous":
             self.vacuous.append(outcome.seed)
+            self._reasons[outcome.text] += 1
         self.simulated += outcome.at
         self.events += outcome.events
         self.seconds += outcome.seconds
@@ -59,6 +61,11 @@ class Report:
     def runs(self) -> int:
         """The number of runs."""
         return self.verdicts.total()
+
+    @property
+    def vacuous_reason(self) -> str:
+        """The most frequent reason for which runs were vacuous; empty if none was."""
+        return max(self._reasons, key=self._reasons.__getitem__, default="")
 
     @property
     def exit_code(self) -> ExitCode:
@@ -88,9 +95,9 @@ class Report:
 
     def replay(self, outcome: Outcome) -> str:
         """Return the command that repeats a run with a trace."""
-        application = f" --application {self._application}" if self._application else ""
+        scenario = f" --scenario {self._scenario}" if self._scenario else ""
         what = f"--plan {shlex.quote(self._plan)}" if self._plan else f"--seed {outcome.seed}"
-        return f"python -m zlayer_consensus.testing.simulate {what}{application} --trace"
+        return f"python -m zlayer_consensus.testing.simulate {what}{scenario} --trace"
 
     def lines(self, elapsed: float, events: bool = True) -> list[str]:
         """Return the summary.

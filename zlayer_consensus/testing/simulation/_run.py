@@ -23,14 +23,15 @@ from zope.interface import implementer
 
 from ...errors import StorageError
 from ..linearizability import Counterexample
-from ._application import Application
-from ._chain import ApplyBroken
 from ._checker import Violation
 from ._plan import Plan
+from ._replica import ApplyBroken
+from ._scenario import Scenario
+from ._store import key_value_store
 from ._trace import Line
 from ._world import World
 
-__all__ = ["VERDICTS", "Outcome", "load_application", "run_named", "run_plan", "run_seed"]
+__all__ = ["VERDICTS", "Outcome", "load_scenario", "run_named", "run_plan", "run_seed"]
 
 VERDICTS = ("passed", "safety", "liveness", "crash", "vacuous")
 """How a run can end: everything held; an invariant was violated; the cluster did not converge after the faults; there
@@ -94,16 +95,15 @@ class Outcome:
         return ": ".join(part for part in parts if part)
 
 
-def run_seed(
-    seed: int, application: Application | None = None, trace: Callable[[Line], object] | None = None
-) -> Outcome:
+def run_seed(seed: int, scenario: Scenario | None = None, trace: Callable[[Line], object] | None = None) -> Outcome:
     """Run the plan that a seed draws."""
-    return run_plan(Plan.draw(seed), application, trace)
+    scenario = scenario or key_value_store()
+    return run_plan(scenario.plan(seed), scenario, trace)
 
 
 def run_plan(
     plan: Plan,
-    application: Application | None = None,
+    scenario: Scenario | None = None,
     trace: Callable[[Line], object] | None = None,
     *,
     trace_disk: bool = False,
@@ -113,7 +113,7 @@ def run_plan(
     Log observers see nothing of the run; an unexpected failure that is logged is a crash. The garbage collector runs
     only at the end, so that the run does not depend on its timing.
 
-    :param application: the application to replicate; by default the key-value store.
+    :param scenario: the application and its clients; by default the key-value store.
     :param trace: called with each line of the trace.
     :param trace_disk: whether the trace has the operations of the disks, too.
     """
@@ -128,7 +128,7 @@ def run_plan(
     leftovers: list[str] = []
     hook, sys.unraisablehook = sys.unraisablehook, functools.partial(_unraisable, leftovers)
     try:
-        outcome = _run(plan, application or Application(), trace, trace_disk, observers)
+        outcome = _run(plan, scenario or key_value_store(), trace, trace_disk, observers)
         observers[:] = [_Leftovers(leftovers)]
         gc.collect()
         # Once more, for objects that suspended coroutines kept alive: no later collection would look at them.
@@ -154,14 +154,14 @@ def _unraisable(found: list[str], unraisable: sys.UnraisableHookArgs) -> None:
     found.append(f"in {unraisable.object!r}:\n{''.join(traceback.format_exception(error))}")
 
 
-def load_application(name: str) -> Application:
-    """Return the application with the name ``package.module:name``.
+def load_scenario(name: str) -> Scenario:
+    """Return the scenario with the name ``package.module:name``.
 
-    :param name: names an application, or a function without arguments that returns one; empty for the default.
-    :raises ValueError: if there is no such application.
+    :param name: names a scenario, or a function without arguments that returns one; empty for the default.
+    :raises ValueError: if there is no such scenario.
     """
     if not name:
-        return Application()
+        return key_value_store()
     module, _, attribute = name.partition(":")
     if not module or not attribute:
         raise ValueError(f"{name!r} is not of the form package.module:name")
@@ -171,23 +171,22 @@ def load_application(name: str) -> Application:
             found = getattr(found, part)
     except (ImportError, AttributeError) as error:
         raise ValueError(f"{name}: {error}") from error
-    if not isinstance(found, Application) and callable(found):
+    if not isinstance(found, Scenario) and callable(found):
         try:
             inspect.signature(found).bind()
         except TypeError as error:
             raise ValueError(f"{name} cannot be called without arguments: {error}") from None
         found = found()
-    if not isinstance(found, Application):
-        # The daemon has a class called Application, too.
-        kind = f"{type(found).__module__}.{type(found).__qualname__}"
-        raise ValueError(f"{name} is a {kind}, not an Application of zlayer_consensus.testing.simulation")
+    if not isinstance(found, Scenario):
+        kind = type(found).__qualname__
+        raise ValueError(f"{name} is of the type {kind}; name a Scenario(application, commands=...) instead")
     return found
 
 
-def run_named(application: str, seed: int) -> Outcome:
-    """Run a seed with an application that :func:`load_application` finds, and measure the processor time."""
+def run_named(scenario: str, seed: int) -> Outcome:
+    """Run a seed with a scenario that :func:`load_scenario` finds, and measure the processor time."""
     began = time.process_time()
-    outcome = run_seed(seed, load_application(application))
+    outcome = run_seed(seed, load_scenario(scenario))
     # The counterexample refers to the application's model, which need not be picklable.
     return attrs.evolve(outcome, seconds=time.process_time() - began, counterexample=None)
 
@@ -209,14 +208,14 @@ def _divert_log(observers: list[ILogObserver]) -> MonkeyPatcher:
 
 def _run(
     plan: Plan,
-    application: Application,
+    scenario: Scenario,
     trace: Callable[[Line], object] | None,
     trace_disk: bool,
     observers: list[ILogObserver],
 ) -> Outcome:
     seen: dict[str, Any] = {"verdict": "passed"}
     # Outside the try block: an error in here is one of the application or of the simulator, and no outcome of a run.
-    world = World(plan, application, trace, trace_disk=trace_disk)
+    world = World(plan, scenario, trace, trace_disk=trace_disk)
     observers[:] = [_Observer(world)]
     try:
         with _interruptible(world):
@@ -311,6 +310,7 @@ class _Leftovers:
         failure = event.get("log_failure")
         if event.get("log_level") is not LogLevel.critical or failure is None:
             return
-        # The collector closes the coroutines of a dead process, and one may pass its lock on to a closed one.
-        if failure.getErrorMessage() != "cannot reuse already awaited coroutine":
+        # The collector closes the coroutines of a dead process, and one may pass its lock on to a closed one, or
+        # cancel what it is waiting for itself.
+        if failure.getErrorMessage() not in ("cannot reuse already awaited coroutine", "coroutine already executing"):
             self._found.append(failure.getTraceback())

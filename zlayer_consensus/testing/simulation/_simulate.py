@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from random import Random
+from typing import Any
 
-from ._application import Application
+from .._disk import Testable
+from ..linearizability import Model
 from ._plan import Plan
 from ._plan_file import describe, dump_plan, read_plan
 from ._report import Report
 from ._run import Outcome, run_plan
+from ._scenario import Scenario
 from ._shrink import shrink
+from ._store import key_value_store
 from ._trace import Line
 
 __all__ = ["SimulationFailed", "simulate"]
@@ -34,8 +39,12 @@ class SimulationFailed(AssertionError):
 
 
 def simulate(
-    application: Application | None = None,
+    application: Testable[Any, Any, Any] | Scenario | None = None,
     *,
+    commands: Callable[[Random, int], Any] | None = None,
+    read: Callable[[Any], Any] | None = None,
+    upgrade_to: Testable[Any, Any, Any] | None = None,
+    model: Model | None = None,
     seeds: Iterable[int] = range(20),
     plan: Plan | str | Path | None = None,
     shrink_seconds: float = 20.0,
@@ -43,7 +52,9 @@ def simulate(
 ) -> Report:
     """Run clusters of an application under faults, one for each seed, in this process and without its reactor.
 
-    :param application: the application to replicate; by default the key-value store.
+    :param application: the :class:`~zlayer_consensus.Application` to replicate. Or a :class:`Scenario`, which includes
+        the next four arguments; by default that of the key-value store.
+    :param commands, read, upgrade_to, model: see :class:`Scenario`. An application needs ``commands``.
     :param seeds: each seed decides a whole run: settings, faults, requests of the clients, and the course of time.
     :param plan: a plan to run instead of the seeds, or the name of its file.
     :param shrink_seconds: how many seconds to search for a smaller plan if a run fails.
@@ -53,43 +64,51 @@ def simulate(
         significantly more than a quarter of them, to prove anything.
     :raises PlanFileError: if the file does not hold a valid plan.
     :raises ValueError: if there are no seeds.
+    :raises TypeError: if ``commands`` is missing. See also the errors of :class:`Scenario`.
     """
     if isinstance(plan, str | Path):
         plan = read_plan(plan)
-    application = application or Application()
+    if application is None or isinstance(application, Scenario):
+        if any(each is not None for each in (commands, read, upgrade_to, model)):
+            raise TypeError("commands, read, upgrade_to and model belong to an Application; a Scenario has its own")
+        scenario = application or key_value_store()
+    elif commands is None:
+        raise TypeError("commands is needed: a function commands(random, client) that returns what a client proposes")
+    else:
+        scenario = Scenario(application, commands=commands, read=read, upgrade_to=upgrade_to, model=model)
     report = Report()
-    for each in [plan] if plan is not None else map(Plan.draw, seeds):
-        outcome = run_plan(each, application)
+    for each in [plan] if plan is not None else map(scenario.plan, seeds):
+        outcome = run_plan(each, scenario)
         report.add(outcome)
         if outcome.failed:
-            raise _explain(application, each, outcome, shrink_seconds, save_plan)
+            raise _explain(scenario, each, outcome, shrink_seconds, save_plan)
     if not report.runs:
         raise ValueError("seeds: at least one is needed")
     vacuous = len(report.vacuous)
     if vacuous > 1 and report.proves_little:
         text = f"too little happened in {vacuous} of {report.runs} runs: seeds {', '.join(map(str, report.vacuous))}"
-        raise SimulationFailed(text)
+        raise SimulationFailed(f"{text}\nMost often: {report.vacuous_reason}")
     return report
 
 
 def _explain(
-    application: Application, plan: Plan, outcome: Outcome, seconds: float, path: str | Path | None
+    scenario: Scenario, plan: Plan, outcome: Outcome, seconds: float, path: str | Path | None
 ) -> SimulationFailed:
     """Search for a smaller plan that fails in the same way, and return the error with its description and trace."""
     began = time.monotonic()
     lines = [str(outcome), *outcome.shown()]
 
     def fails(smaller: Plan) -> bool:
-        return run_plan(smaller, application).same_failure(outcome)
+        return run_plan(smaller, scenario).same_failure(outcome)
 
-    again, trace = _traced(plan, application)
+    again, trace = _traced(plan, scenario)
     if not again.same_failure(outcome):
         lines.append("The failure cannot be repeated: the run or the state machine depends on more than the seed.")
     elif seconds > 0:
         shrunk = shrink(plan, fails, lambda _: time.monotonic() - began >= seconds, until=outcome.at)
         lines.append(f"A plan with {len(shrunk.plan.faults)} of its {len(plan.faults)} faults fails in the same way:")
         plan = shrunk.plan
-        again, trace = _traced(plan, application)
+        again, trace = _traced(plan, scenario)
     lines += [f"    {line}" for line in describe(plan)]
     lines.append(f"The end of its trace, up to {again.at:.3f} simulated seconds, without the messages:")
     lines += [f"    {line}" for line in trace]
@@ -102,7 +121,7 @@ def _explain(
     return SimulationFailed("\n".join(lines), outcome, plan)
 
 
-def _traced(plan: Plan, application: Application) -> tuple[Outcome, Iterable[str]]:
+def _traced(plan: Plan, scenario: Scenario) -> tuple[Outcome, Iterable[str]]:
     """Run a plan; return the outcome and the end of the trace, without the messages."""
     trace: deque[str] = deque(maxlen=_TRACE_LINES)
 
@@ -110,4 +129,4 @@ def _traced(plan: Plan, application: Application) -> tuple[Outcome, Iterable[str
         if line.category != "message":
             trace.append(str(line))
 
-    return run_plan(plan, application, show), trace
+    return run_plan(plan, scenario, show), trace

@@ -1,14 +1,16 @@
-"""The application that is simulated by default: the key-value store, with appending and tagged commands."""
+"""The scenario that is simulated by default: the key-value store, with appending and tagged commands."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from random import Random
 from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred
 
+from ...application import Application
 from ...kv import (
     TYPES,
     Compare,
@@ -26,22 +28,13 @@ from ...kv import (
 )
 from ...kv.disk import FileKeyValueMachine
 from ...storage import ApplyContext
-from .._disk import Disk
+from .._disk import Disk, Testable
 from ..linearizability import VersionedRegister
 from ._actions import Action, Propose, Query, Record
+from ._plan import Plan
+from ._scenario import Scenario
 
-__all__ = [
-    "TYPES",
-    "AppendingFileStore",
-    "AppendingStore",
-    "actions",
-    "command_version",
-    "encode_append",
-    "encode_tagged",
-    "model",
-    "on_disk",
-    "read",
-]
+__all__ = ["AppendingStore", "encode_append", "encode_tagged", "key_value_store", "values_on_disk"]
 
 _APPEND = b"+"
 _TAG = b"#"
@@ -60,7 +53,7 @@ def encode_tagged(tag: bytes, command: bytes) -> bytes:
     return _TAG + bytes([len(tag)]) + tag + command
 
 
-def command_version(command: bytes) -> int:
+def _command_version(command: bytes) -> int:
     """Return the version that a command needs. Version 2 adds the commands with the last prefix."""
     return 2 if command[:1] == _NEW else 1
 
@@ -96,7 +89,7 @@ class AppendingFileStore(FileKeyValueMachine):
         return b"" if record is None else KeyValue.of(key, self._whole(key, record)).value
 
 
-def on_disk(disk: Disk) -> AppendingFileStore:
+def _on_disk(disk: Disk) -> AppendingFileStore:
     """Return a store with its values on a disk, and with files, buffers and rates of any size."""
     choice = disk.random.choice
     return AppendingFileStore(
@@ -137,25 +130,43 @@ def _plain(command: bytes, value: Callable[[bytes], bytes]) -> bytes:
     return encode(Put(key, value(key) + suffix))
 
 
-def actions(keys: int, value_bytes: int = 0, *, upgraded: bool = False) -> Callable[[Random, int], Action]:
-    """Return a function that returns the next action of a client.
+def key_value_store() -> Scenario:
+    """Return the scenario that is simulated by default: the key-value store with its values in memory."""
+    return _StoreScenario(lambda version: _application(AppendingStore, version))
 
-    :param keys: the number of keys.
-    :param value_bytes: the least size of the values.
-    :param upgraded: whether clients also use the commands of the next release.
+
+def values_on_disk() -> Scenario:
+    """Return the scenario of the key-value store with its values on disk."""
+    return _StoreScenario(lambda version: lambda disk: _application(partial(_on_disk, disk), version))
+
+
+def _application(machine: Callable[[], Any], version: int) -> Application:
+    return Application(machine, types=TYPES, version=version, command_version=_command_version)
+
+
+class _StoreScenario(Scenario):
+    """The store, whose clients learn from their results, and follow the settings of the run.
+
+    :param application: returns the application of a version.
     """
-    clients = _Clients(keys, value_bytes)
-    return clients.next_of_both if upgraded else clients.next
 
+    def __init__(self, application: Callable[[int], Testable[Any, Any, Any]]) -> None:
+        super().__init__(
+            application(1),
+            upgrade_to=application(2),
+            commands=_Clients(1, 0).next,
+            read=lambda machine: (machine.revision, machine.digest()),
+            model=VersionedRegister(),
+        )
 
-def read(machine: KeyValueMachine) -> tuple[int, bytes]:
-    """Return the revision and the digest of a store, which differ between different states."""
-    return machine.revision, machine.digest()
+    def plan(self, seed: int) -> Plan:
+        """Draw a plan, which has an upgrade only by chance: it is one fault among many."""
+        return Plan.draw(seed)
 
-
-def model() -> VersionedRegister:
-    """Return the model that checks a history of the store."""
-    return VersionedRegister()
+    def actions(self, plan: Plan, version: Callable[[], int]) -> Callable[[Random, int], Action]:
+        """See :meth:`Scenario.actions`."""
+        clients = _Clients(plan.knobs.keys, plan.knobs.value_bytes)
+        return clients.next_of_both if plan.upgrades else clients.next
 
 
 class _Clients:

@@ -35,7 +35,9 @@ class Timer:
 
     def cancel(self) -> None:
         """See ``IDelayedCall``."""
-        self._check()
+        # The timers of a dead process are dropped, but its coroutines may still cancel them when they are collected.
+        if self._clock is None or not self._clock.dead:
+            self._check()
         self._state, self._call = "cancelled", None
 
     def getTime(self) -> float:

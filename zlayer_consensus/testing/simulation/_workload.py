@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from twisted.python.failure import Failure
 
 from ...errors import (
+    CommandTooNew,
     ConsensusError,
     ConversionError,
     DomainError,
@@ -22,8 +24,8 @@ from ...errors import (
     TransferFailed,
 )
 from ...node import Applied
+from .._in_place import RULE
 from ._actions import Query
-from ._application import Application
 from ._checker import Checker
 from ._client import Attempt, Client, Task
 from ._cluster import Cluster
@@ -31,6 +33,7 @@ from ._context import Context
 from ._history import RunHistory
 from ._host import Process
 from ._ledger import Ledger
+from ._scenario import Scenario
 from ._working_time import WorkingTime
 
 __all__ = ["Workload"]
@@ -47,7 +50,7 @@ LEAST_SHARE = 0.05
 class Workload:
     """All clients, and the accounts of their requests and of the answers.
 
-    :param application: chooses the requests of the clients.
+    :param scenario: chooses the requests of the clients.
     :param ledger: knows the commands that the state machines have applied.
     :param checker: takes violations.
     :param working: judges whether a session may have expired.
@@ -56,13 +59,13 @@ class Workload:
     def __init__(
         self,
         context: Context,
-        application: Application,
+        scenario: Scenario,
         cluster: Cluster,
         ledger: Ledger,
         checker: Checker,
         working: WorkingTime,
     ) -> None:
-        self.history = RunHistory(application.model)
+        self.history = RunHistory(scenario.model)
         self.done = self.written = self.ended = 0
         """Successful operations, successful commands, and all operations that have ended."""
         self._context = context
@@ -71,9 +74,8 @@ class Workload:
         self._checker = checker
         self._working = working
         self._usual_timeout = context.config.effective_proposal_timeout
-        knobs = context.knobs
-        actions = application.actions(knobs.keys, knobs.value_bytes, upgraded=context.plan.upgrades)
-        encode = application.types.encode_request
+        self._scenario = scenario
+        actions, encode = scenario.actions(context.plan, self._version), scenario.new.types.encode_request
         self._clients = [
             Client(number, context, cluster, self, actions, encode) for number in range(1, context.knobs.clients + 1)
         ]
@@ -83,6 +85,9 @@ class Workload:
         """The simulated time before which the clients begin no operation."""
         self._waiting: dict[Attempt, None] = {}
         self._order = 0
+
+    def _version(self) -> int:
+        return self._checker.levels().application
 
     # Their course
 
@@ -140,14 +145,15 @@ class Workload:
         self._waiting[attempt] = None
         node, tasks = process.node, attempt.tasks
         if attempt.many:
-            attempt.open = 1
-            requests = [task.action.request for task in tasks]  # type: ignore[union-attr]
-            _ = node.propose_many(requests, timeout=timeout, forward=forward).addBoth(self._answered_many, attempt)
-            return
+            with suppress(CommandTooNew):  # then they are sent one by one
+                requests = [process.own_command(task.action.request) for task in tasks]  # type: ignore[union-attr]
+                attempt.open = 1
+                _ = node.propose_many(requests, timeout=timeout, forward=forward).addBoth(self._answered_many, attempt)
+                return
         attempt.open = len(tasks)
         for task in tasks:
             self._context.trace("client", task.client.number, "asks", process.host.node_id, task.name)
-            _ = task.send(node, timeout, forward, style, process.clock, limit).addBoth(self._answered, task, attempt)
+            _ = task.send(process, timeout, forward, style, limit).addBoth(self._answered, task, attempt)
 
     def _answered_many(self, results: Any, attempt: Attempt) -> None:
         if isinstance(results, Failure):
@@ -187,8 +193,10 @@ class Workload:
                 if isinstance(error, NotLeader):
                     leader = error.leader_id
         elif task.effect:
-            index, value = result.result if isinstance(result, Applied) else result
-            self._carried_out(task, attempt, index, value)
+            index, value = result if isinstance(result, Applied) else (None, result)
+            value = attempt.process.version.client_result(value)
+            # A repeated command of a session has an entry of its own, at which it is not applied again.
+            result = self._carried_out(task, attempt, None if task.session else index, value) or None, value
         if kind == "ok" and (task.session or task.name == "register"):
             self._working.used(task.session or result, attempt.since_ms)
         if kind == "ok" and not task.effect and task.name != "register":
@@ -216,8 +224,11 @@ class Workload:
             raise self._checker.violated("sessions", f"{task.name} of a session of its own: {error}")
         return "refused", error.code
 
-    def _carried_out(self, task: Task, attempt: Attempt, index: int | None, value: Any) -> None:
-        """A node says that a command was applied. Check this, and that repeated commands get the same answer (H-82)."""
+    def _carried_out(self, task: Task, attempt: Attempt, index: int | None, value: Any) -> int:
+        """A node says that a command was applied. Check this, and that repeated commands get the same answer (H-82).
+
+        :returns: the index at which it was applied; 0 if that is ambiguous.
+        """
         place = self._ledger.acknowledged(task.raw, task.floor, index, value)
         outcome = (place, self._ledger.outcome(value))
         if task.first is None:
@@ -228,6 +239,7 @@ class Workload:
             what = f"{task.name} {task.sequence} of session {task.session}"
             text = f"{what} had {self._show(task.first)}, and has {self._show(outcome)} when it is asked again"
             raise self._checker.violated("sessions", text)
+        return place
 
     def _show(self, outcome: tuple[int, bytes]) -> str:
         return f"{self._ledger.show_outcome(outcome[1])} at {outcome[0]}"
@@ -257,7 +269,7 @@ class Workload:
         elif isinstance(result, Failure):
             index, value = None, result.value
         else:
-            index, value = result.result if isinstance(result, Applied) else result
+            index, value = result
         self.end(task, "ok", "", index, value)
         if action is not None and action.seen is not None and not isinstance(value, DomainError):
             action.seen(value)
@@ -320,9 +332,10 @@ class Workload:
         :raises Violation: if one is wrong.
         """
         alive = [host.process for host in self._cluster.hosts.values() if host.process is not None]
-        reached = max((process.machine.index for process in alive), default=0)
+        reached = max((process.replica.index for process in alive), default=0)
         # Without a quorum, the nodes that are still alive need not have the latest entries.
-        self._ledger.check(max(reached, self._ledger.highest) if self._context.counts["unrecoverable"] else reached)
+        reached = max(reached, self._ledger.highest) if self._context.counts["unrecoverable"] else reached
+        self._ledger.check(reached, self._scenario.actions(self._context.plan, lambda: self._scenario.new.number))
         wrong = self.history.check(self._ledger.place)
         self._context.count(f"history {self.history.verdict}", bool(self.history.verdict))
         if wrong:
@@ -336,4 +349,6 @@ class Workload:
             return "the linearizability checker has exhausted its budget"
         if self.done < LEAST_DONE or self.written < LEAST_WRITTEN or self.done < LEAST_SHARE * self.ended:
             return f"only {self.done} of {self.ended} operations were successful, {self.written} of them commands"
+        if self._ledger.without_effect:
+            return f"no command has changed the state; {RULE}"
         return ""

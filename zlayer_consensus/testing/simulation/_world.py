@@ -7,7 +7,6 @@ from functools import partial
 from random import Random
 
 from .._memory_network import MemoryNetwork
-from ._application import Application
 from ._calm import Calm
 from ._checker import Checker
 from ._cluster import Cluster
@@ -26,6 +25,7 @@ from ._host import Host, Process
 from ._ledger import Ledger
 from ._plan import Plan
 from ._quorums import Quorums
+from ._scenario import Scenario
 from ._time import ProcessClock, Timeline
 from ._trace import Line, Recorder
 from ._traffic import Traffic
@@ -39,7 +39,7 @@ class World:
     """A cluster under faults, its clients, and the parts that check both.
 
     :param plan: the plan to play.
-    :param application: the application to replicate.
+    :param scenario: the application to replicate, and its clients.
     :param trace: called with each line of the trace; None for no trace.
     :param trace_disk: whether the trace has the operations of the disks, too.
     """
@@ -47,7 +47,7 @@ class World:
     def __init__(
         self,
         plan: Plan,
-        application: Application,
+        scenario: Scenario,
         trace: Callable[[Line], object] | None = None,
         *,
         trace_disk: bool = False,
@@ -59,7 +59,7 @@ class World:
         checker = Checker()
         quorums = Quorums(timeline, checker)
         working = WorkingTime(context, checker)
-        ledger = Ledger(application, checker)
+        ledger = Ledger(scenario, checker)
         network = MemoryNetwork(ProcessClock(timeline), Random(f"{plan.seed} network"))
 
         hosts: dict[int, Host] = {}
@@ -70,14 +70,14 @@ class World:
             network=network,
             checker=checker,
             ledger=ledger,
-            application=application,
+            scenario=scenario,
             stopped=self._node_stopped,
         )
         operator = Operator(context, hosts, checker, quorums)
         make = partial(Host, context=context, checker=checker, quorums=quorums, launch=launch, repair=operator.repair)
         cluster = Cluster(context, hosts, make)
         traffic = Traffic(context, hosts, network, recorder, checker, working)
-        workload = Workload(context, application, cluster, ledger, checker, working)
+        workload = Workload(context, scenario, cluster, ledger, checker, working)
 
         processes = ProcessFaults(context, cluster, traffic, working)
         links = NetworkFaults(context, cluster, network)
@@ -86,7 +86,7 @@ class World:
         members = MemberFaults(context, cluster, quorums)
         changes = ChangeFaults(context, cluster, network, quorums, members)
         strangers = StrangerFaults(context, cluster, network, checker)
-        around = ApplicationFaults(context, cluster, application, workload, working)
+        around = ApplicationFaults(context, cluster, scenario, workload, working)
         self.faults = Faults(processes, links, disks, copies, members, changes, strangers, around)
         self._calm = Calm(context, cluster, network, traffic, quorums, checker, workload, working)
 
@@ -178,11 +178,11 @@ class World:
         counts["feature levels raised"] += checker.raised
         counts["snapshot taken"] += max(0, checker.snapshots - checker.received)
         counts["snapshot received"] += checker.received
-        if self._ledger.timers:
-            counts["timer fired"] += len(self._ledger.timers)
-        self.recorder.cover(checker.committed, sorted(counts.items()))
+        if timers := sum(entry.raw is None for entry in self._ledger.entries.values()):
+            counts["timer fired"] += timers
+        self.recorder.cover(checker.committed, self._ledger.digest, sorted(counts.items()))
         for host in self._cluster.hosts.values():
-            machine = host.process.machine.digest if host.process is not None else None
+            machine = host.process.replica.index if host.process is not None else None
             self.recorder.cover(host.node_id, host.starts, host.gone, len(host.files.operations), machine)
 
     def expected(self, code: str) -> bool:

@@ -1,0 +1,288 @@
+"""The simulator compares whole states: between replicas, after snapshots, and between the versions of an upgrade."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, replace
+from itertools import count
+from random import Random
+from typing import Any
+
+import attrs
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
+
+from zlayer_consensus import Application, ApplyContext, IStateMachine
+from zlayer_consensus.errors import DomainError, TypesChanged
+from zlayer_consensus.node._applier import Applier
+from zlayer_consensus.node._pauses import Pauses
+from zlayer_consensus.testing.simulation import Outcome, Query, Scenario, SimulationFailed, run_seed, simulate
+from zlayer_consensus.testing.simulation._states import difference
+
+from ..kits import alarms
+from ..kits.limiters import limiter, upgrade
+
+SEEDS = (0, 4, 7)
+"""Short runs."""
+
+
+def keys(random: Random, _client: int) -> str:
+    return random.choice("abcdefgh")
+
+
+def tally(state: dict[str, int], key: str) -> None:
+    state[key] = state.get(key, 0) + 1
+
+
+@implementer(IStateMachine)
+class Tally:
+    """Has no digest, and no result shows its state."""
+
+    def __init__(self) -> None:
+        self.state: dict[str, Any] = {}
+
+    def apply(self, command: Any, context: ApplyContext) -> None:
+        tally(self.state, command)
+
+    def snapshot(self, version: int) -> Iterator[bytes]:
+        return iter([json.dumps({"state": self.state}).encode()])
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
+        self.state = json.loads(b"".join([chunk async for chunk in chunks]))["state"]
+
+
+class StatesTestCase(SynchronousTestCase):
+    def failure(self, application: Any, **clients: Any) -> Outcome:
+        failed = self.assertRaises(SimulationFailed, simulate, application, seeds=SEEDS, shrink_seconds=0, **clients)
+        outcome: Outcome = failed.outcome
+        return outcome
+
+    def passes(self, scenario: Scenario, seeds: tuple[int, ...] = SEEDS) -> Counter[str]:
+        """Check that the runs pass; return how often each event has happened in them."""
+        outcomes = [run_seed(seed, scenario) for seed in seeds]
+        self.assertEqual([str(each) for each in outcomes if each.failed], [])
+        self.assertIn("passed", [each.verdict for each in outcomes])
+        return sum((Counter(each.counts) for each in outcomes), Counter())
+
+
+class FunctionTests(StatesTestCase):
+    def test_a_clock_that_no_result_shows_is_found(self) -> None:
+        def stamp(state: dict[str, float], key: str) -> None:
+            state[key] = time.time()
+
+        outcome = self.failure(Application({}, stamp), commands=keys)
+        self.assertEqual(outcome.invariant, "determinism")
+        self.assertRegex(outcome.text, r"entry \d+, '(.)': state\['\1'\] is [\d.]+ at .+, but [\d.]+ at node \d")
+
+    def test_a_state_that_cannot_be_saved_for_a_moment_is_found(self) -> None:
+        def share(state: dict[str, list[str]], key: str) -> None:
+            state.clear()
+            state["one"] = [key]
+            if key == "a":
+                state["other"] = state["one"]
+
+        outcome = self.failure(Application({}, share), commands=keys)
+        self.assertEqual(outcome.invariant, "snapshot")
+        self.assertIn("state['other'] is the same object as state['one']", outcome.text)
+
+    def test_reads_get_the_state_and_may_return_it_or_refuse(self) -> None:
+        def read(state: dict[str, int]) -> dict[str, int]:
+            if len(state) % 2:
+                raise DomainError("odd", details={"keys": len(state)})
+            return state
+
+        def commands(random: Random, client: int) -> Any:
+            return Query(read) if random.random() < 0.4 else keys(random, client)
+
+        counts = self.passes(Scenario(Application({}, tally), commands=commands), (0,))
+        self.assertGreater(counts["ok read"], 10)
+
+    def test_other_things_happen_while_a_node_encodes_its_state(self) -> None:
+        run, seconds = Pauses.run, []
+
+        async def timed(pauses: Pauses, purpose: str, steps: Iterator[bytes]) -> tuple[list[bytes], float]:
+            result = await run(pauses, purpose, steps)
+            seconds.append(result[1])
+            return result
+
+        self.patch(Pauses, "run", timed)
+        self.passes(Scenario(Application({}, tally), commands=keys), (2, 12))
+        self.assertGreater(max(seconds), 0)
+
+    def test_the_work_of_the_leader_does_not_run(self) -> None:
+        """It would propose commands of which the simulator knows nothing."""
+        application: Application = Application({}, tally, while_leader=lambda node, leadership: leadership.propose("z"))
+        self.passes(Scenario(application, commands=keys), (0,))
+        self.assertIsNotNone(application.while_leader)
+
+    def test_the_initial_state_fits_whatever_limit_is_drawn(self) -> None:
+        scenario = Scenario(Application({str(number): 0 for number in range(50)}, tally), commands=keys)
+        seed = next(seed for seed in count() if scenario.plan(seed).knobs.config.max_proposal_bytes <= 200)
+        self.assertFalse(run_seed(seed, scenario).failed)
+
+
+class NewStateTests(StatesTestCase):
+    def test_an_apply_that_makes_a_new_state_is_pointed_out(self) -> None:
+        application = Application({"count": 0}, lambda state, _: {"count": state["count"] + 1})
+        failed = self.assertRaises(SimulationFailed, simulate, application, commands=keys, seeds=SEEDS)
+        self.assertIn("no command has changed the state; apply must change its first argument in place", str(failed))
+
+    def test_also_if_it_cannot_be_sent(self) -> None:
+        @dataclass
+        class State:
+            count: int = 0
+
+        outcome = self.failure(Application(State(), lambda state, _: replace(state, count=1)), commands=keys)
+        self.assertIn("apply must change its first argument in place", outcome.text)
+
+
+class ClassTests(StatesTestCase):
+    def test_a_clock_that_no_result_shows_is_found(self) -> None:
+        class Stamping(Tally):
+            def apply(self, command: Any, context: ApplyContext) -> None:
+                self.state[command] = time.time()
+
+        outcome = self.failure(Application(Stamping), commands=keys)
+        self.assertEqual(outcome.invariant, "determinism")
+        self.assertIn('the snapshot is …b\'{"state": {', outcome.text)
+
+    def test_snapshots_of_equal_states_may_differ(self) -> None:
+        class Reordering(Tally):
+            async def restore(self, chunks: AsyncIterator[bytes]) -> None:
+                await super().restore(chunks)
+                self.state = dict(reversed(self.state.items()))
+
+        class Dated(Tally):
+            def snapshot(self, version: int) -> Iterator[bytes]:
+                return iter([json.dumps({"state": self.state, "number": 10**9 + next(numbers)}).encode()])
+
+        numbers = count()
+        for machine in (Reordering, Dated):
+            self.passes(Scenario(Application(machine), commands=keys), (0,))
+
+    def test_the_machine_is_left_as_it_is(self) -> None:
+        """It may have slots and pickle itself, and reads get the instance."""
+
+        def read(machine: Pickled) -> list[str]:
+            self.assertIs(type(machine), Pickled)
+            return machine.keys
+
+        self.passes(Scenario(Application(Pickled), commands=keys, read=read), (0,))
+
+
+@implementer(IStateMachine)
+@attrs.define
+class Pickled:
+    keys: list[str] = attrs.Factory(list)
+
+    def apply(self, command: Any, context: ApplyContext) -> None:
+        self.keys.append(command)
+
+    def snapshot(self, version: int) -> Iterator[bytes]:
+        return iter([pickle.dumps(self)])
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
+        self.keys = pickle.loads(b"".join([chunk async for chunk in chunks])).keys
+
+
+class UpgradeTests(StatesTestCase):
+    def test_every_run_is_an_upgrade(self) -> None:
+        scenario = upgrade(read=lambda limits: {key: window.used for key, window in limits.windows.items()})
+        counts = [self.passes(scenario, (seed,)) for seed in SEEDS]
+        self.assertTrue(all(each["upgrade"] for each in counts))
+        for event in ("feature levels raised", "failed: command_too_new", "ok read"):
+            self.assertTrue(any(each[event] for each in counts), event)
+
+    def test_a_new_field_that_is_filled_without_a_guard(self) -> None:
+        outcome = self.failure(upgrade("elif context.version >= 2:", "else:"))
+        self.assertEqual(outcome.invariant, "upgrade")
+        self.assertRegex(outcome.text, r"state\.refused is .* context\.version")
+
+    def test_another_result_without_a_guard(self) -> None:
+        outcome = self.failure(upgrade("return allowed", "return not allowed"))
+        self.assertEqual(outcome.invariant, "upgrade")
+        self.assertRegex(outcome.text, r"the result is \w+ at .* with version \d, but \w+ at .* with version \d")
+
+    def test_another_state_without_a_guard_and_with_one(self) -> None:
+        outcome = self.failure(upgrade("60_000", "90_000"))
+        self.assertEqual(outcome.invariant, "upgrade")
+        self.assertRegex(outcome.text, r"state\.windows\['[ab]'\]\.until_ms is \d+ at ")
+        self.passes(upgrade("60_000", "(90_000 if context.version >= 2 else 60_000)"), (0,))
+
+    def test_changes_that_nodes_refuse_are_refused_at_once(self) -> None:
+        error = self.assertRaises(TypesChanged, upgrade, "used: int = 0", "used: int = 1")
+        self.assertIn("used", str(error))
+        self.assertIn("higher version", str(self.assertRaises(ValueError, upgrade, "version=2", "version=1")))
+        self.assertRaises(ValueError, Scenario, limiter(2).limiter, upgrade_to=limiter(1).limiter, commands=keys)
+
+    def test_upgraded_nodes_start_from_the_recorded_initial_state(self) -> None:
+        old, new = Application({"a": 1}, tally), Application({"a": 2, "z": 0}, tally, version=2)
+        scenario = Scenario(old, upgrade_to=new, commands=keys)
+        self.passes(scenario, (0,))
+        self.patch(Applier, "_start_from", lambda *_: None)
+        self.assertEqual(self.failure(scenario).invariant, "upgrade")
+
+    def test_the_first_timers(self) -> None:
+        old: Application = Application({}, alarms.set_alarm)
+        new: Application = Application(
+            {}, alarms.set_alarm, next_timer=alarms.next_alarm, on_timer=alarms.ring, version=2
+        )
+        self.assertGreater(self.passes(Scenario(old, upgrade_to=new, commands=alarms.commands))["timer fired"], 0)
+
+    def test_plain_commands_that_need_the_new_version(self) -> None:
+        def strict(state: dict[str, int], key: str) -> None:
+            state[key] = state.get(key, 0) + "abcd".index(key)
+
+        def more(state: dict[str, int], key: str) -> None:
+            state[key] = state.get(key, 0) + "abcdefgh".index(key)
+
+        old: Application = Application({}, strict)
+        new: Application = Application({}, more, version=2, command_version=lambda key: 1 if key in "abcd" else 2)
+        self.passes(Scenario(old, upgrade_to=new, commands=keys), (0,))
+        careless: Application = Application({}, more, version=2)
+        self.assertEqual(self.failure(old, upgrade_to=careless, commands=keys).invariant, "ValueError")
+
+    def test_a_class(self) -> None:
+        class Doubling(Tally):
+            def apply(self, command: Any, context: ApplyContext) -> None:
+                for _ in range(2):
+                    tally(self.state, command)
+
+        class Guarded(Tally):
+            def apply(self, command: Any, context: ApplyContext) -> None:
+                for _ in range(context.version):
+                    tally(self.state, command)
+
+            def snapshot(self, version: int) -> Iterator[bytes]:
+                return iter([json.dumps({"ignored": True, "state": self.state}).encode()])
+
+        class NewFormat(Tally):
+            def snapshot(self, version: int) -> Iterator[bytes]:
+                return iter([json.dumps({"new": self.state}).encode()])
+
+            async def restore(self, chunks: AsyncIterator[bytes]) -> None:
+                [self.state] = json.loads(b"".join([chunk async for chunk in chunks])).values()
+
+        def scenario(machine: type[Tally]) -> Scenario:
+            return Scenario(Application(Tally), upgrade_to=Application(machine, version=2), commands=keys)
+
+        self.passes(scenario(Guarded), (0,))
+        self.assertRegex(str(self.failure(scenario(Doubling))), "upgrade: .* the snapshot is .* guard the change")
+        self.assertRegex(str(self.failure(scenario(NewFormat))), "cannot restore what snapshot|could not be loaded")
+
+
+class DifferenceTests(SynchronousTestCase):
+    def test_the_first_difference_is_named(self) -> None:
+        for one, other, expected in (
+            ({"a": [1, {2}], "b": float("nan")}, {"a": [1, {2}], "b": float("nan")}, None),
+            ({"a": [1, 2]}, {"a": [1, 3]}, ("state['a'][1]", "2", "3")),
+            ({"a": []}, {"a": [1]}, ("state['a'][0]", "missing", "1")),
+            ({"a": 1}, {"a": 1.0}, ("state['a']", "1", "1.0")),
+            ([{1}], [{2}], ("state[0]", "{1}", "{2}")),
+            ({1: 0, 2: 0}, {2: 0, 1: 0}, ("the order of the keys of state", "[1, 2]", "[2, 1]")),
+        ):
+            self.assertEqual(difference(one, other), expected)

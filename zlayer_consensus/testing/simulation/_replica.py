@@ -1,0 +1,121 @@
+"""The state machine of one process, whose calls the simulator sees."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from ...errors import DomainError
+from ...storage import ApplyContext, FunctionStateMachine, IStateTimers
+from .._machine_contracts import apply_as_nodes_do
+from ._checker import Checker
+from ._ledger import Ledger, Source
+from ._scenario import Version
+
+__all__ = ["ApplyBroken", "Replica"]
+
+
+class ApplyBroken(MemoryError):
+    """The exception of an ``apply`` that fails because of a fault. Like its base class, it is never a result."""
+
+
+class Replica:
+    """Reports to the ledger what a node does with its state machine.
+
+    :param machine: the application's machine.
+    :param version: the version of the application.
+    :param node_id: the node that runs it.
+    :param changed: called with the index after each command and timer, and with whether a snapshot was restored.
+    :param timers_hidden: returns whether the machine is to deny its timers at this moment.
+    """
+
+    def __init__(
+        self,
+        machine: Any,
+        version: Version,
+        node_id: int,
+        ledger: Ledger,
+        checker: Checker,
+        changed: Callable[[int, bool], object] = lambda *_: None,
+        timers_hidden: Callable[[], bool] = bool,
+    ) -> None:
+        self.machine = machine
+        self.index = 0
+        """The index of the last command or timer that the state includes."""
+        self.will_raise = False
+        """Whether the next ``apply`` raises."""
+        self._has_raised = False
+        self._source = Source(f"node {node_id}", version, node_id)
+        self._ledger = ledger
+        self._checker = checker
+        self._changed = changed
+        replaced: dict[str, Any] = {"apply": self._apply}
+        if IStateTimers.providedBy(machine):
+            replaced["on_timer"] = self._on_timer
+            replaced["next_timer"] = lambda: None if timers_hidden() else machine.next_timer()
+        if not isinstance(machine, FunctionStateMachine):  # the ledger saves such a state after every command
+            replaced["snapshot"] = self._snapshot
+        self.watched: Any = _Proxy(machine, replaced)
+        """The machine as the node gets it."""
+
+    def _apply(self, command: Any, context: ApplyContext) -> Any:
+        if self.will_raise:
+            self.will_raise, self._has_raised = False, True
+            raise ApplyBroken("the application ran out of memory")
+        raw = self._ledger.understood(self._source, command, context.index)
+        try:
+            result = apply_as_nodes_do(self.machine, command, context)
+        except DomainError as error:
+            self._done(raw, context, error)
+            raise
+        self._done(raw, context, result)
+        return result
+
+    def _on_timer(self, context: ApplyContext) -> Any:
+        self._ledger.check_due(self.machine, context, self._source, "timers")
+        result = self.machine.on_timer(context)
+        self._done(None, context, None)
+        return result
+
+    def _done(self, raw: bytes | None, context: ApplyContext, result: Any) -> None:
+        if self._has_raised:
+            text = f"{self._source.name} applies {context.index}, although its application has failed before"
+            raise self._checker.violated("stop", text)
+        previous, self.index = self.index, context.index
+        self._changed(context.index, False)
+        self._ledger.applied(self._source, self.machine, previous, raw, context, result)
+
+    def _snapshot(self, version: int) -> Iterator[bytes]:
+        try:
+            pieces: Iterator[bytes] = self.machine.snapshot(version)
+        except Exception as error:  # a node would go on without a snapshot, and nobody would notice
+            raise self._checker.violated("snapshot", f"the state cannot be saved: {error}") from error
+        return pieces
+
+    def restored(self, index: int) -> None:
+        """The node says that it has replaced the state with that after entry ``index``."""
+        self.index = self._ledger.last_change(index)
+        self._changed(index, True)
+        if self.index:
+            self._source = self._source._replace(name=f"node {self._source.node_id} (restored from a snapshot)")
+            self._ledger.restored(self._source, self.machine, self.index)
+
+
+class _Proxy:
+    """Stands for a machine with some methods replaced. It has the same class, interfaces and attributes.
+
+    So the node treats it like the machine itself. The machine stays as it is: it may have slots, or pickle itself.
+    """
+
+    def __init__(self, machine: Any, replaced: dict[str, Any]) -> None:
+        vars(self).update(replaced, _machine=machine)
+
+    @property  # type: ignore[misc]  # read-only, unlike that of object
+    def __class__(self) -> type:
+        return type(self._machine)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._machine, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._machine, name, value)

@@ -1,0 +1,195 @@
+"""What a simulation plays: an application, its clients, and perhaps an upgrade."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from functools import cached_property
+from random import Random
+from typing import Any
+
+from twisted.internet.defer import Deferred
+
+from ...application import Application
+from ...errors import CommandTooNew
+from ...node._upgrades import Release
+from ...raft import Membership
+from ...storage import FunctionStateMachine, IFileSystem, IStateMachine, IStateMachineFiles
+from .._disk import Disk, Testable, application_on, inline_disk
+from ..linearizability import Model
+from ._actions import Action, Propose, Query
+from ._plan import Plan
+
+__all__ = ["Scenario", "Version"]
+
+_READS = 0.3
+_TOO_NEW = 0.2
+"""The share of a client's commands that may be too new for the cluster."""
+_DRAWS = 20
+"""How often a client tries to find a command that is not."""
+
+
+class Scenario:
+    """An application under test, with the behaviour of its clients.
+
+    The application's ``main``, ``while_leader`` and ``resource`` do not run. Let the clients propose their commands.
+
+    :param application: an :class:`~zlayer_consensus.Application`; see :class:`~zlayer_consensus.testing.Disk` if its
+        machine has files.
+    :param commands: ``commands(random, client)`` returns the next request of client number ``client``: a command, a
+        :class:`Propose` or a :class:`Query`. All randomness must come from ``random``. If the commands all differ, the
+        simulator can tell a command that is applied twice from two equal commands.
+    :param read: a function that clients pass to ``read_state`` between their commands. The result is copied
+        (``copy.deepcopy``) and compared by value (``==``). A :class:`~zlayer_consensus.errors.DomainError` is a result,
+        too. None: clients read only if ``commands`` returns a :class:`Query`.
+    :param upgrade_to: a later version of the application. Every cluster then starts with ``application``, and is
+        upgraded one node at a time. ``commands`` returns commands of the later version; those that the earlier one
+        knows are converted for its nodes. ``read`` is called with the states of both, and must return equal values.
+    :param model: checks the history of the actions that have records; see
+        :mod:`zlayer_consensus.testing.linearizability`. None: no history is kept.
+    :raises TypeError: if an argument has the wrong type.
+    :raises TypesChanged: if the types of ``upgrade_to`` have changed in a way that nodes refuse.
+    :raises ValueError: if the version of ``upgrade_to`` is not higher.
+    """
+
+    def __init__(
+        self,
+        application: Testable[Any, Any, Any],
+        *,
+        commands: Callable[[Random, int], Any],
+        read: Callable[[Any], Any] | None = None,
+        upgrade_to: Testable[Any, Any, Any] | None = None,
+        model: Model | None = None,
+    ) -> None:
+        self.new = Version(application if upgrade_to is None else upgrade_to)
+        """The version whose classes the clients use."""
+        self.old = self.new if upgrade_to is None else Version(application, self.new)
+        """The version with which a cluster starts."""
+        if not callable(commands):
+            raise TypeError(f"commands must be a function commands(random, client), not {commands!r}")
+        if upgrade_to is not None:
+            _check_upgrade(self.old, self.new)
+        self.read = None if read is None else _copied(read)
+        self.model = model
+        self._commands = commands
+
+    def plan(self, seed: int) -> Plan:
+        """Draw the plan of a seed."""
+        return Plan.draw(seed, upgrade=self.old is not self.new)
+
+    def upgrades(self, plan: Plan) -> bool:
+        """Return whether the nodes are upgraded in a run of this plan."""
+        return plan.upgrades and self.old is not self.new
+
+    def actions(self, plan: Plan, version: Callable[[], int]) -> Callable[[Random, int], Action]:
+        """Return a function that returns the next action of a client, in one run of this plan.
+
+        :param version: returns the version at which the cluster works.
+        """
+
+        def draw(random: Random, client: int) -> Action:
+            command = self._commands(random, client)
+            return command if isinstance(command, Propose | Query) else Propose(command)
+
+        def choose(random: Random, client: int) -> Action:
+            if self.read is not None and random.random() < _READS:
+                return Query(self.read)
+            # Before the upgrade is complete, a few new commands are enough: they are only refused.
+            for _ in range(_DRAWS if version() < self.new.number and random.random() > _TOO_NEW else 0):
+                action = draw(random, client)
+                if isinstance(action, Query) or self.version_needed(action.request) <= version():
+                    return action
+            return draw(random, client)
+
+        return choose
+
+    def version_needed(self, command: Any) -> int:
+        """Return the first version that knows a command of the clients, as far as the application says."""
+        old, new = self.old.application, self.new.application
+        if old is not new and new.types.request_codec.misfit(command, old.types.request_codec.shape):
+            return new.version
+        try:
+            return 1 if new.command_version is None else new.command_version(command)
+        except Exception:  # the application's way to say that it does not know the command
+            return new.version + 1
+
+    def command_for(self, version: Version, command: Any) -> Any:
+        """Return a command of the clients in the classes of a version.
+
+        :raises CommandTooNew: if that is the old version, whose own code would never propose the command.
+        """
+        if version is self.new:
+            return command
+        if self.version_needed(command) > version.number:
+            raise CommandTooNew(f"version {version.number} does not know it")
+        return version.types.decode_request(self.new.types.encode_request(command))
+
+    def replica(self, version: Version, file_system: IFileSystem, directory: str) -> IStateMachine:
+        """Return a machine outside the cluster in the cluster's initial state, to compare the nodes with.
+
+        :param file_system: where it has its files, if it has any.
+        :param directory: the directory of these files.
+        """
+        machine: Any = version.on(lambda: inline_disk(file_system, directory)).make_machine()
+        if IStateMachineFiles.providedBy(machine):
+            opened: Deferred[None] = machine.open()
+            assert opened.called, "a machine with files must work at once, if its executor does"
+        elif isinstance(machine, FunctionStateMachine) and version.release.initial_state != self.initial_state:
+            machine.start_from(self.initial_state)
+        replica: IStateMachine = machine
+        return replica
+
+    @property
+    def initial_state(self) -> bytes:
+        """The initial state that a cluster records; empty for a state machine class."""
+        return self.old.release.initial_state
+
+
+class Version:
+    """One version of the application.
+
+    :param later: the version whose classes the clients use, if it is not this one.
+    """
+
+    def __init__(self, application: Testable[Any, Any, Any], later: Version | None = None) -> None:
+        self.application = application_on(application)
+        self.number, self.types = self.application.version, self.application.types
+        self._recipe = application
+        self._later = later
+
+    @cached_property
+    def release(self) -> Release:
+        """The version as a node describes it."""
+        return Release(self.number, None, self.types, self.application.make_machine())
+
+    def on(self, disk: Callable[[], Disk]) -> Application:
+        """Return the application for one process, without work that would propose commands of its own."""
+        application = copy.copy(application_on(self._recipe, disk))
+        application.while_leader = None
+        return application
+
+    def client_command(self, command: Any) -> Any:
+        """Return a command of this version in the classes that the clients use."""
+        later = self._later
+        return command if later is None else later.types.decode_request(self.types.encode_request(command))
+
+    def client_result(self, result: Any) -> Any:
+        """Return a result of this version in the classes that the clients use."""
+        later = self._later
+        return result if later is None else later.types.decode_response(self.types.encode_response(result))
+
+
+def _check_upgrade(old: Version, new: Version) -> None:
+    if new.number <= old.number:
+        raise ValueError(f"upgrade_to must have a higher version than {old.number}: Application(..., version=...)")
+    new.release.check_cluster(Membership(levels=old.release.levels, schema=old.release.schema))
+
+
+def _copied(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Return a function that returns copies of the results of ``read``."""
+
+    def copied(state: Any) -> Any:
+        found = read(state)
+        return found.addCallback(copy.deepcopy) if isinstance(found, Deferred) else copy.deepcopy(found)
+
+    return copied
