@@ -43,7 +43,6 @@ from zlayer_consensus._codec import _slices
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._config import ConfigFileError, load_config
-from zlayer_consensus.daemon._transport import peer_site
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.errors import (
     ConsensusError,
@@ -106,7 +105,7 @@ from zlayer_consensus.storage.snapshots.format import (
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
 from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS
 from zlayer_consensus.types import declare_raft_types
-from zlayer_consensus.web import LimitedSite
+from zlayer_consensus.web import LimitedSite, SiteLimits, limited_site
 
 from ._logs import open_log, segment_seeds
 
@@ -249,7 +248,9 @@ def _http(listener: str, serve: Callable[[LimitedSite, Clock], None]) -> Callabl
     config, clock = parse(BOOTSTRAP), Clock()
 
     def check(data: bytes) -> None:
-        site = peer_site(clock, 10) if listener == "peer" else client_site(config, clock, 10, Turns(clock))
+        site = client_site(config, clock, 10, Turns(clock))
+        if listener == "peer":  # as raft_site, which would take longer to make its resource than a request takes
+            site = limited_site(Resource(), limits=SiteLimits(body_rate=0), reactor=clock)
         serve(site, clock)
         wire = StringTransport()
         with capturedLogs() as logged:

@@ -1,6 +1,7 @@
 """The server connection: what it refuses while a request arrives, and how it paces a response."""
 
 import re
+import socket
 from functools import partial
 from io import BytesIO
 from itertools import cycle
@@ -9,12 +10,13 @@ from typing import Any, ClassVar, cast
 
 from hypothesis import given
 from hypothesis import strategies as st
+from twisted.internet import tcp
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ConnectionDone
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.internet.task import Clock
-from twisted.internet.testing import StringTransport
+from twisted.internet.testing import MemoryReactor, StringTransport
 from twisted.logger import capturedLogs
 from twisted.protocols.basic import FileSender
 from twisted.python.failure import Failure
@@ -251,11 +253,6 @@ class BodyTests(Case):
         self.assertTrue(self.wire.disconnecting)
         self.assert_no_timers()
 
-    def test_no_length(self) -> None:
-        """A-12"""
-        self.post()
-        self.assert_refused(411)
-
     def test_large_bodies_are_whole(self) -> None:
         for size in (100_000, (4 << 20) + 1):
             self.post(b"Content-Length: %d" % size, path=b"/large", body=b"x" * size)
@@ -329,7 +326,7 @@ class UnauthenticatedTests(Case):
 class FriendlyTests(Case):
     """The site as the clients' listener has it."""
 
-    limits: ClassVar = {"body": 10, "require_length": False}
+    limits: ClassVar = {"body": 10}
 
     def test_no_length_is_an_empty_body(self) -> None:
         self.post()
@@ -1199,6 +1196,50 @@ class AcknowledgementTests(Case):
         self.post(b"Content-Length: 1")
         self.channel.dataReceived(b"x")
         self.assertEqual(self.status(), 200)
+
+
+class UnbufferedTests(Case):
+    """A complete response goes to a plain socket at once, but never past what the transport still has."""
+
+    direct = True
+
+    def setUp(self) -> None:
+        super().setUp()
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            self.client = socket.create_connection(listener.getsockname(), 10)
+            accepted, address = listener.accept()
+        self.addCleanup(self.client.close)
+        self.addCleanup(accepted.close)
+        self.channel = self.site.buildProtocol(None)
+        reactor: Any = MemoryReactor()  # it never calls doWrite
+        self.transport = tcp.Server(accepted, self.channel, address, reactor, 0, reactor)
+        self.channel.makeConnection(self.transport)
+
+    def receive_all(self) -> bytes:
+        received = b""
+        while len(received) < self.site.sent:
+            self.transport.doWrite()
+            self.turns()
+            received += self.client.recv(1 << 20)
+        return received
+
+    def test_at_once(self) -> None:
+        self.post(b"Content-Length: 1", body=b"a")
+        self.assertTrue(self.client.recv(1000).endswith(b"<a>"))
+
+    def test_behind_a_buffered_response(self) -> None:
+        for direct, body in ((False, b"a"), (True, b"b")):
+            self.direct = direct
+            self.post(b"Content-Length: 1", body=body)
+        self.assertEqual(re.findall(b"<.>", self.receive_all()), [b"<a>", b"<b>"])
+
+    def test_behind_the_rest_of_a_large_response(self) -> None:
+        large = b"a" * (self.transport.SEND_LIMIT + 100)
+        self.post(b"Content-Length: %d" % len(large), path=b"/large", body=large)
+        self.post(b"Content-Length: 1", body=b"b")
+        received = self.receive_all()
+        self.assertTrue(re.findall(b"<(.*?)>", received) == [large, b"b"])
+        self.assertEqual(self.site.sent, len(received))
 
 
 class DirectBodyTests(BodyTests):

@@ -99,8 +99,6 @@ def client_site(
         # The listener may accept a hundred connections in one turn, and each could replace the one before.
         reserved=min(connections // 4, 256),
         memory=max(64 << 20, 8 * config.consensus.max_proposal_bytes),
-        # Many clients send no Content-Length when there is no body.
-        require_length=False,
     )
     recovering = Recovering(errors)
     site = limited_site(recovering, limits=limits, reactor=reactor, turns=turns)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from twisted.internet.interfaces import IAddress
-from twisted.web.resource import Resource
 
 from ..network import (
     HttpNetwork,
@@ -13,13 +12,12 @@ from ..network import (
     IRaftService,
     StreamNetwork,
     Traffic,
-    serve_raft,
+    raft_site,
 )
-from ..web import LimitedSite, SiteLimits, limited_site
 from ._config import NodeConfig
 from ._listen import SiteListener
 
-__all__ = ["PeerTransport", "make_transport", "peer_site"]
+__all__ = ["PeerTransport", "make_transport"]
 
 
 class PeerTransport(Protocol):
@@ -48,12 +46,6 @@ def make_transport(config: NodeConfig, reactor: Any, connections: int) -> PeerTr
     return _TcpTransport(config, reactor, connections)
 
 
-def peer_site(reactor: Any, connections: int) -> LimitedSite:
-    """Return an empty site with the limits for peers."""
-    limits = SiteLimits(body_rate=0, connections=connections, clients="peers")
-    return limited_site(Resource(), limits=limits, reactor=reactor)
-
-
 class _TcpTransport:
     """Calls peers with streams or with HTTP requests. Its listener accepts both."""
 
@@ -63,15 +55,19 @@ class _TcpTransport:
         self.network: INetwork = network
         self.traffic = network.traffic
         self._reactor = reactor
-        site = peer_site(reactor, connections)
-        self._listener = SiteListener(reactor, "listen.peer", config.peer_endpoint, site, config.peer_tls)
+        self._config = config
+        self._connections = connections
+        self._listener: SiteListener | None = None
 
     def listen(self, node: IRaftService) -> IAddress:
         """See :meth:`PeerTransport.listen`."""
-        serve_raft(self._listener.site, node, self._reactor, self.traffic)
+        config, reactor = self._config, self._reactor
+        site = raft_site(node, reactor, connections=self._connections, traffic=self.traffic)
+        self._listener = SiteListener(reactor, "listen.peer", config.peer_endpoint, site, config.peer_tls)
         return self._listener.listen()
 
     async def close(self) -> None:
         """See :meth:`PeerTransport.close`."""
-        await self._listener.stop_listening()
-        await self._listener.disconnect()
+        if self._listener is not None:
+            await self._listener.stop_listening()
+            await self._listener.disconnect()

@@ -50,7 +50,6 @@ from .http._client import (
 from .http._service import (
     raft_service_resource as raft_service_resource,
     raft_site as raft_site,
-    serve_raft as serve_raft,
 )
 from .http._streams import (
     StreamNetwork as StreamNetwork,

@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from twisted.web.http_headers import Headers
 from twisted.web.server import Request
 
-from ._headers import Head
+from ._headers import Head, header_lines
 from ._site import LimitedSite
 
 __all__ = ["Channel"]
@@ -105,8 +105,8 @@ class Channel:
 
     def writeHeaders(self, _version: bytes, code: bytes, reason: bytes, headers: Headers) -> None:
         """Start the response."""
-        lines = b"".join(b"%b: %b\r\n" % (name, each) for name, values in headers.getAllRawHeaders() for each in values)
-        self.connection.start_response(int(code), reason, lines, is_stream=not headers.hasHeader(b"content-length"))
+        is_stream = not headers.hasHeader(b"content-length")
+        self.connection.start_response(int(code), reason, header_lines(headers), is_stream=is_stream)
 
     def write(self, data: bytes) -> None:
         """Write a part of the response."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 from twisted.web.http_headers import Headers
@@ -61,7 +60,7 @@ class Head(NamedTuple):
 class RequestRefused(Exception):
     """A request is not valid HTTP, or exceeds a limit of the site. Nothing was executed.
 
-    :param status: the status of the response: 400, 408, 411, 413, 431 or 503.
+    :param status: the status of the response: 400, 408, 413, 431 or 503.
     :param details: for a body that is too large, the ``limit``, and its ``size`` if that is known.
     """
 
@@ -92,18 +91,8 @@ class HttpResponse(NamedTuple):
         return b"" if request.method == b"HEAD" else self.body
 
 
-def header_lines(headers: Mapping[bytes, bytes]) -> bytes:
-    """Return headers as they are sent, each with the end of its line, and its name in twisted.web's capitals.
-
-    :raises ValueError: if the value of a header has more than one line.
-    """
-    lines = _lines_of(tuple(headers)) % tuple(headers.values())
-    if not lines.count(b"\r") == lines.count(b"\n") == len(headers):
-        raise ValueError("the value of a header has more than one line")
-    return lines
-
-
-@lru_cache(256)
-def _lines_of(names: tuple[bytes, ...]) -> bytes:
-    """Return the lines of these headers, to be formatted with the values."""
-    return b"".join(b"%b: %%b\r\n" % name for name, _ in Headers({each: [b""] for each in names}).getAllRawHeaders())
+def header_lines(headers: Headers | Mapping[bytes, bytes]) -> bytes:
+    """Return headers as twisted.web sends them, each with the end of its line. Line breaks in values become spaces."""
+    if not isinstance(headers, Headers):
+        headers = Headers({name: [value] for name, value in headers.items()})
+    return b"".join(b"%b: %b\r\n" % (name, value) for name, values in headers.getAllRawHeaders() for value in values)

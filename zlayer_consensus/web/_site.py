@@ -55,8 +55,6 @@ class SiteLimits:
         theirs sooner, otherwise a request may be lost when the site closes first.
     :param linger_timeout: how long the rest of a refused body is read and dropped. Closing at once would reset the
         connection, and the client would lose the response.
-    :param require_length: whether POST, PUT and PATCH without a length or chunks are refused with 411. Otherwise their
-        body counts as empty.
     """
 
     body: int = 0
@@ -69,7 +67,6 @@ class SiteLimits:
     body_rate: int = 64 << 10
     idle_timeout: float = 75.0
     linger_timeout: float = 2.0
-    require_length: bool = True
 
     def slots(self) -> dict[Kind, int]:
         """Return how many requests of each kind may be in progress at a time."""

@@ -339,13 +339,6 @@ class RefusalTests(Case):
         self.body = b"x" * (request_limits()["append"] + 1)
         self.assert_refused(413, "body_too_large")
 
-    def test_limits_can_be_given(self) -> None:
-        limits = {**request_limits(), "vote": len(self.body)}
-        self.root.putChild(b"raft", raft_service_resource(self.node, limits=limits, clock=self.clock))
-        self.assertEqual(self.send().code, 200)
-        self.body += b"x"
-        self.assert_refused(413, "body_too_large", asked=1)
-
     def test_web_pages(self) -> None:
         """A page can make its own host name lead here, and then send any headers. Its Origin gives it away."""
         self.headers["Origin"] = "http://evil.example:7000"

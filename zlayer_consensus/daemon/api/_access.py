@@ -13,7 +13,6 @@ from typing import Any, Final
 import attrs
 from cryptography.x509.oid import NameOID
 from twisted.logger import Logger, LogLevel
-from zope.interface import Interface
 
 from ...admission import Kind, RefusalLog
 from ...errors import WrongCluster
@@ -23,21 +22,7 @@ from .._clients import NOBODY, Client, Clients, Right
 from ._browsers import BrowserRules
 from ._http import ApiError, bad
 
-__all__ = [
-    "Gate",
-    "IMountedHead",
-    "Policy",
-    "Visitor",
-    "client_of",
-    "clients_only",
-    "head_of",
-    "may",
-    "need",
-    "need_administration",
-    "need_some_writes",
-    "need_to_read_all",
-    "need_to_write_all",
-]
+__all__ = ["Gate", "Policy", "Visitor", "visitor_of"]
 
 _CLUSTER_ID: Final = re.compile(rb"[0-9a-f]{32}")
 _VERBS: Final = {
@@ -82,19 +67,23 @@ class Visitor:
 class Policy:
     """What a route declares about its requests. All of it applies as soon as the head of a request has arrived.
 
-    :param needs: checks the rights of a known client, and raises :exc:`ApiError`; None if the route is public. Rights
-        for particular keys have to be checked later, with :meth:`Visitor.need`.
+    :param right: what a client needs, for all keys; None if it only has to be known.
     :param kind: the kind of slot that a request takes, once it has passed this check.
     :param label: the ``operation`` in the metrics.
     :param body: the longest body in bytes.
+    :param public: whether unknown clients are served, too.
+    :param some_keys: whether it is enough to have the right for some keys. The route then has to check each key with
+        :meth:`Visitor.need`.
     :param proposes_body: whether a body may also have the size of a proposal, if that is more.
     :param for_members_pages: whether the web pages of other members may send requests.
     """
 
-    needs: Callable[[Visitor], None] | None
+    right: Right | None
     kind: Kind
     label: str
     body: int = 0
+    public: bool = False
+    some_keys: bool = False
     proposes_body: bool = False
     for_members_pages: bool = False
 
@@ -116,7 +105,7 @@ class Gate:
         self._browsers = BrowserRules(node, allowed_hosts)
         self._clients = clients
         self._refusals = RefusalLog(self._log, seconds)
-        self._open: dict[Any, Client] = {}
+        self._open: dict[Any, tuple[Head, Client]] = {}
         """The requests that :meth:`follow` was given and that have not ended, with their clients."""
         self.revocations = 0
         """How often tokens were revoked. An earlier admission holds as long as this has not changed."""
@@ -135,7 +124,7 @@ class Gate:
                 self._check_cluster(wanted, policy)
         except ApiError as error:
             raise refused(error) from None
-        if policy.needs is None:
+        if policy.public:
             return Visitor(NOBODY, refused)
         client = self._identify(head)
         if client is None:
@@ -145,13 +134,15 @@ class Gate:
             headers = {b"www-authenticate": b'Bearer realm="zconsensus"'}
             raise refused(ApiError(401, "unauthorized", message, headers))
         visitor = Visitor(client, refused)
-        policy.needs(visitor)
+        if policy.right is not None:
+            check = visitor.need_somewhere if policy.some_keys else visitor.need
+            check(policy.right)
         return visitor
 
-    def follow(self, request: Any, visitor: Visitor) -> None:
+    def follow(self, request: Any, head: Head, visitor: Visitor) -> None:
         """Abort an admitted request if its token is revoked before it ends, as a stream or a backup may take long."""
         if self._clients and visitor.client is not NOBODY:
-            self._open[request] = visitor.client
+            self._open[request] = head, visitor.client
             _ = request.notifyFinish().addBoth(self._ended, request)
 
     def _ended(self, _result: object, request: Any) -> None:
@@ -159,8 +150,8 @@ class Gate:
 
     def _abort_revoked(self) -> None:
         self.revocations += 1
-        for request, client in list(self._open.items()):
-            if request in self._open and self._identify(head_of(request)) is not client:
+        for request, (head, client) in list(self._open.items()):
+            if request in self._open and self._identify(head) is not client:
                 self._log.warn("Aborted a request of client {name}, whose token is revoked", name=client.name)
                 request.channel.transport.abortConnection()
 
@@ -190,55 +181,10 @@ class Gate:
         return error
 
 
-class IMountedHead(Interface):
-    """The key under which a request in another program's site has its :class:`Head` as a component."""
-
-
-def head_of(request: Any) -> Head:
-    """Return the head of a request. In another program's site, its path begins below the mounted resource."""
-    mounted: Head | None = request.getComponent(IMountedHead)
-    return mounted or Head.of(request)
-
-
-def need(request: Any, right: Right, start: bytes = b"", end: bytes | None = None) -> None:
-    """Check the rights of a request's client; see :meth:`Visitor.need`."""
-    request.getComponent(Visitor).need(right, start, end)
-
-
-def clients_only(_visitor: Visitor) -> None:
-    """Need no right: it is enough that the client is known."""
-
-
-def need_some_writes(visitor: Visitor) -> None:
-    """Check that the client may write any keys: what it asks for adds to the log."""
-    visitor.need_somewhere(Right.WRITE)
-
-
-def need_to_read_all(visitor: Visitor) -> None:
-    """Check that the client may read all keys."""
-    visitor.need(Right.READ)
-
-
-def need_to_write_all(visitor: Visitor) -> None:
-    """Check that the client may write all keys."""
-    visitor.need(Right.WRITE)
-
-
-def need_administration(visitor: Visitor) -> None:
-    """Check that the client may administer the cluster."""
-    visitor.need(Right.ADMINISTER)
-
-
-def may(request: Any, right: Right) -> bool:
-    """Return whether the client of a request has a right for all keys."""
+def visitor_of(request: Any) -> Visitor:
+    """Return who has sent a twisted.web request that was admitted."""
     visitor: Visitor = request.getComponent(Visitor)
-    return visitor.client.may(right)
-
-
-def client_of(request: Any) -> Client:
-    """Return the client of a request."""
-    visitor: Visitor = request.getComponent(Visitor)
-    return visitor.client
+    return visitor
 
 
 def _certified(transport: Any) -> str:

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, BinaryIO, Final
 
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
 from twisted.web.resource import Resource
+from twisted.web.server import NOT_DONE_YET
 
 from ... import errors
 from ...node import ConsensusNode
 from ...web import Head, HttpResponse, RequestRefused, header_lines
 from ._http import ApiError, Headers, to_json
 
-__all__ = ["ErrorResource", "ErrorResponses"]
+__all__ = ["DirectResource", "ErrorResponses"]
 
 _log = Logger()
 
@@ -72,20 +74,38 @@ class ErrorResponses:
         self.counts[error.code] += 1
         return _answer_for(error, self._node)
 
+    def resource(self, error: Exception) -> Resource:
+        """Return a resource that responds to every request with one error."""
+        return DirectResource(lambda _content: succeed(self.response(error, None)), self)
 
-class ErrorResource(Resource):
-    """Responds to every request with one error."""
+
+class DirectResource(Resource):
+    """Serves requests with a function that gets the body as a file, and returns a complete response.
+
+    If the client disconnects, its Deferred is cancelled. That ends the wait, and does not undo the operation (A-17).
+    """
 
     isLeaf = True
 
-    def __init__(self, responses: ErrorResponses, error: Exception) -> None:
+    def __init__(self, serve: Callable[[BinaryIO], Deferred[HttpResponse]], responses: ErrorResponses) -> None:
         super().__init__()
+        self._serve = serve
         self._responses = responses
-        self._error = error
 
-    def render(self, request: IRequest) -> bytes:
-        """Return the error."""
-        return self._responses.reply(request, self._error)
+    def render(self, request: Any) -> int:
+        """Serve a request."""
+
+        def finish(result: HttpResponse | Failure) -> None:
+            if request.channel is not None:  # otherwise the client has disconnected
+                if isinstance(result, Failure):
+                    result = self._responses.response(result.value, Head.of(request))
+                request.write(result.set_up(request))
+                request.finish()
+
+        waiting = maybeDeferred(self._serve, request.content)
+        request.notifyFinish().addErrback(lambda _: waiting.cancel())
+        _ = waiting.addBoth(finish)
+        return NOT_DONE_YET
 
 
 def _answer_for(error: ApiError | errors.ConsensusError, node: ConsensusNode | None) -> HttpResponse:

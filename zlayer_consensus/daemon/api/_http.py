@@ -6,16 +6,11 @@ import base64
 import json
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
 from twisted.web.http import parse_qs
 from twisted.web.iweb import IRequest
-from twisted.web.server import NOT_DONE_YET
-
-from ...web import HttpResponse
 
 __all__ = [
     "MAX_JSON_BYTES",
@@ -23,7 +18,6 @@ __all__ = [
     "ApiError",
     "Headers",
     "Options",
-    "answer",
     "bad",
     "has_broken_escape",
     "integer_field",
@@ -94,28 +88,6 @@ def _plain(value: Any) -> Any:
     if isinstance(value, set | frozenset):
         return sorted(value)
     return str(value)
-
-
-def answer(request: Any, waiting: Deferred[HttpResponse], show_error: Callable[[BaseException | None], bytes]) -> int:
-    """Answer a request when ``waiting`` fires; return the result for ``render``.
-
-    If the client disconnects, ``waiting`` is cancelled. That ends the wait only, and does not undo the operation
-    (A-17).
-    """
-    hung_up: list[Failure] = []
-
-    def gone(reason: Failure) -> None:
-        hung_up.append(reason)
-        waiting.cancel()
-
-    def finish(result: HttpResponse | Failure) -> None:
-        if not hung_up:
-            request.write(show_error(result.value) if isinstance(result, Failure) else result.set_up(request))
-            request.finish()
-
-    request.notifyFinish().addErrback(gone)
-    _ = waiting.addBoth(finish)
-    return NOT_DONE_YET
 
 
 class Options:

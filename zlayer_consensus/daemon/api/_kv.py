@@ -27,7 +27,7 @@ from ...kv import RangeResult as _RangeResult
 from ...node import Applied, ConsensusNode
 from ...web import Head, HttpResponse, header_lines
 from .._clients import ANYBODY, Client, Right
-from ._access import Visitor, client_of, need
+from ._access import Visitor, visitor_of
 from ._http import (
     NO_STORE,
     ApiError,
@@ -202,7 +202,7 @@ class KeyValueApi:
         """Serve ``GET /v1/kv``."""
         options = Options(request.uri, (*_READ_OPTIONS, "prefix", "start", "end", "limit"))
         start, end = _bounds(options)
-        need(request, Right.READ, start, end)
+        visitor_of(request).need(Right.READ, start, end)
         limit, revision = options.number("limit"), options.number("revision")
 
         def read(machine: Any) -> tuple[Any, int]:
@@ -220,7 +220,8 @@ class KeyValueApi:
         keywords = write_options(Head.of(request))
         txn = parse_txn(read_json(request))
         _check_rights(request, txn)
-        applied = await self._propose(client_of(request), encode(txn), keywords | {"frees_space": frees_space(txn)})
+        keywords["frees_space"] = frees_space(txn)
+        applied = await self._propose(visitor_of(request).client, encode(txn), keywords)
         result: Any = decode_result(applied.result)
         headers = {
             b"x-zlayer-revision": b"%d" % result.revision,
@@ -233,7 +234,7 @@ class KeyValueApi:
         keywords = write_options(Head.of(request))
         body = json_fields(read_json(request), "the body", ("revision",))
         command = Compact(integer_field(body["revision"], "revision", 1))
-        applied = await self._propose(client_of(request), encode(command), keywords | {"frees_space": True})
+        applied = await self._propose(visitor_of(request).client, encode(command), keywords | {"frees_space": True})
         result: Any = decode_result(applied.result)
         value = {"revision": result.revision, "compacted_revision": result.compacted}
         return reply_json(request, value, headers={b"x-zlayer-index": b"%d" % applied.index})
@@ -254,10 +255,10 @@ def _key_of(head: Head, visitor: Visitor, right: Right) -> bytes:
 def _check_rights(request: IRequest, txn: Txn) -> None:
     """Check the client's rights for both lists: which of them is carried out is only known later."""
     for compare in txn.compare:
-        need(request, Right.READ, compare.key, compare.key + b"\0")
+        visitor_of(request).need(Right.READ, compare.key, compare.key + b"\0")
     for operation in (*txn.success, *txn.failure):
         right = Right.READ if isinstance(operation, Range) else Right.WRITE
-        need(request, right, operation.key, operation.key + b"\0")
+        visitor_of(request).need(right, operation.key, operation.key + b"\0")
 
 
 def _show_put(applied: Applied) -> HttpResponse:

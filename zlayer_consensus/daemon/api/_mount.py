@@ -10,9 +10,7 @@ from twisted.python.failure import Failure
 from twisted.web.resource import IResource, Resource
 
 from ...errors import NodeStopped
-from ...web import Head
-from ._access import IMountedHead
-from ._errors import ErrorResource, ErrorResponses
+from ._errors import ErrorResponses
 from ._http import reply
 
 __all__ = ["MountedResource"]
@@ -31,11 +29,8 @@ class MountedResource(Resource):
         self._unfinished: set[Any] = set()
 
     def getChildWithDefault(self, path: bytes, request: Any) -> IResource:
-        """Attach a :class:`Head` with the path below this resource to the request, and return the target."""
+        """Return the target, which gets the whole path below this resource."""
         request.postpath.insert(0, request.prepath.pop())
-        # Without the transport, no certificate identifies a client: this site may trust any CA, or verify nothing.
-        head = Head.of(request)._replace(segments=tuple(request.postpath), transport=None)
-        request.setComponent(IMountedHead, head)
         request.processingFailed = partial(self._failed, request)
         self._unfinished.add(request)
         request.notifyFinish().addBoth(lambda _: self._unfinished.discard(request))
@@ -56,6 +51,6 @@ class MountedResource(Resource):
 
     def close(self) -> None:
         """Abort unfinished requests, such as the web page's stream, and refuse new ones."""
-        self.target = ErrorResource(self._errors, NodeStopped())
+        self.target = self._errors.resource(NodeStopped())
         for request in list(self._unfinished):
             request.transport.abortConnection()

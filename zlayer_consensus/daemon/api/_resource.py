@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import attrs
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import Deferred
 from twisted.web.resource import IResource, Resource
 
 from ...config import ConsensusConfig
@@ -15,11 +15,11 @@ from ...kv import KeyValueMachineBase
 from ...node import ConsensusNode
 from ...web import Head, HttpResponse, LimitedSite, Route
 from .._clients import Clients
-from ._access import Gate, Visitor, head_of
+from ._access import Gate, Visitor
 from ._admin import AdminApi
 from ._backup import BackupApi
-from ._errors import ErrorResource, ErrorResponses
-from ._http import ApiError, answer
+from ._errors import DirectResource, ErrorResponses
+from ._http import ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi, NodeCollector
 from ._surroundings import Surroundings
@@ -91,18 +91,22 @@ class ClientResource(Resource):
 
     def getChildWithDefault(self, path: bytes, request: Any) -> IResource:
         """Return the resource that serves a request, or refuses it."""
-        head = head_of(request)
+        head = Head.of(request)._replace(segments=(path, *request.postpath))
+        if request.site.resource is not self:
+            # No certificate identifies a client in another program's site, which may trust any CA, or verify nothing.
+            head = head._replace(transport=None)
         endpoint = self._routes.find(head)
         try:
             visitor = self._gate.admit(head, endpoint.policy)
         except ApiError as error:
-            return ErrorResource(self._errors, error)
+            return self._errors.resource(error)
         request.setComponent(Visitor, visitor)
-        self._gate.follow(request, visitor)
+        self._gate.follow(request, head, visitor)
         if endpoint.resource is not None:
             return endpoint.resource(self._routes, request)
-        assert endpoint.serve is not None
-        return _DirectResource(partial(endpoint.serve, self._routes, head, visitor), self._errors)
+        serve = endpoint.serve
+        assert serve is not None
+        return DirectResource(lambda content: serve(self._routes, head, visitor, content.read()), self._errors)
 
     def serve_at(self, site: LimitedSite) -> None:
         """Have a site serve this resource, and apply the policies before it reads a body."""
@@ -130,19 +134,3 @@ class ClientResource(Resource):
             visitor = self._gate.admit(head, endpoint.policy)
         assert endpoint.serve is not None
         return endpoint.serve(self._routes, head, visitor, body)
-
-
-class _DirectResource(Resource):
-    """Serves a direct endpoint in a site that does not call it by itself."""
-
-    isLeaf = True
-
-    def __init__(self, serve: Callable[[bytes], Deferred[HttpResponse]], errors: ErrorResponses) -> None:
-        super().__init__()
-        self._serve = serve
-        self._errors = errors
-
-    def render(self, request: Any) -> int:
-        """Serve a request."""
-        waiting = maybeDeferred(self._serve, request.content.read())
-        return answer(request, waiting, partial(self._errors.reply, request))

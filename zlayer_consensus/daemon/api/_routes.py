@@ -18,18 +18,11 @@ from werkzeug.exceptions import MethodNotAllowed, NotFound
 
 from ...admission import Kind
 from ...web import Head, HttpResponse
-from ._access import (
-    Policy,
-    Visitor,
-    clients_only,
-    need_administration,
-    need_some_writes,
-    need_to_read_all,
-    need_to_write_all,
-)
+from .._clients import Right
+from ._access import Policy, Visitor
 from ._admin import AdminApi
 from ._backup import BackupApi
-from ._errors import ErrorResource, ErrorResponses
+from ._errors import ErrorResponses
 from ._http import MAX_JSON_BYTES, ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi
@@ -42,11 +35,11 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 _SMALL: Final = 16 << 10
 """Longest JSON body of a request that has few fields, in bytes."""
-_HEALTH: Final = Policy(None, Kind.PROBE, "probe")
-_STATUS: Final = Policy(clients_only, Kind.PROBE, "probe")
-_ADMINISTER: Final = Policy(need_administration, Kind.ADMINISTRATION, "administration", _SMALL)
-_PAGE: Final = Policy(None, Kind.DATA, "ui", _SMALL)
-_UNKNOWN: Final = Policy(clients_only, Kind.DATA, "other", _SMALL)
+_HEALTH: Final = Policy(None, Kind.PROBE, "probe", public=True)
+_STATUS: Final = Policy(None, Kind.PROBE, "probe")
+_ADMINISTER: Final = Policy(Right.ADMINISTER, Kind.ADMINISTRATION, "administration", _SMALL)
+_PAGE: Final = Policy(None, Kind.DATA, "ui", _SMALL, public=True)
+_UNKNOWN: Final = Policy(None, Kind.DATA, "other", _SMALL)
 _OTHERS: Final = "*"
 """Stands for all methods that have no route of their own."""
 _REST: Final = b"..."
@@ -132,7 +125,7 @@ class Routes:
         self._backup = backup
         self._watch = watch
         self._store = store
-        self._pages = ErrorResource(errors, _not_found()) if pages is None else pages
+        self._pages = errors.resource(_not_found()) if pages is None else pages
         self._ui = PageResource(errors)
         self._klein: IResource = self.app.resource()
         self._klein_paths = _app.url_map.bind("localhost")
@@ -164,21 +157,21 @@ class Routes:
         request.requestHeaders.setRawHeaders(b"host", [b"localhost"])
         return self._klein
 
-    @_direct("GET HEAD", "/v1/kv/...", Policy(clients_only, Kind.DATA, "get"))
+    @_direct("GET HEAD", "/v1/kv/...", Policy(None, Kind.DATA, "get"))
     def _get(self, head: Head, visitor: Visitor, _body: bytes) -> Deferred[HttpResponse]:
         return self._key_values().get(head, visitor)
 
-    @_direct("PUT", "/v1/kv/...", Policy(need_some_writes, Kind.DATA, "put", proposes_body=True))
+    @_direct("PUT", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "put", proposes_body=True, some_keys=True))
     def _put(self, head: Head, visitor: Visitor, body: bytes) -> Deferred[HttpResponse]:
         return self._key_values().put(head, visitor, body)
 
-    @_direct("DELETE", "/v1/kv/...", Policy(need_some_writes, Kind.DATA, "delete"))
+    @_direct("DELETE", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "delete", some_keys=True))
     def _delete(self, head: Head, visitor: Visitor, _body: bytes) -> Deferred[HttpResponse]:
         return self._key_values().delete(head, visitor)
 
     # The application's paths have no keys, so they need a right for all.
-    @_child("GET HEAD OPTIONS", "/app", Policy(need_to_read_all, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
-    @_child(_OTHERS, "/app", Policy(need_to_write_all, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
+    @_child("GET HEAD OPTIONS", "/app", Policy(Right.READ, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
+    @_child(_OTHERS, "/app", Policy(Right.WRITE, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
     def _application(self, _request: IRequest) -> IResource:
         return self._pages
 
@@ -218,11 +211,11 @@ class Routes:
     def _show_metrics(self, request: IRequest) -> Deferred[bytes]:
         return self._metrics.serve(request)
 
-    @_route("GET", "/v1/kv", Policy(clients_only, Kind.DATA, "range"))
+    @_route("GET", "/v1/kv", Policy(None, Kind.DATA, "range"))
     def _range(self, request: IRequest) -> Deferred[bytes]:
         return self._key_values().range(request)
 
-    @_route("POST", "/v1/txn", Policy(need_some_writes, Kind.DATA, "txn", MAX_JSON_BYTES))
+    @_route("POST", "/v1/txn", Policy(Right.WRITE, Kind.DATA, "txn", MAX_JSON_BYTES, some_keys=True))
     async def _transact(self, request: IRequest) -> bytes:
         return await self._key_values().transact(request)
 
@@ -230,11 +223,11 @@ class Routes:
     async def _compact(self, request: IRequest) -> bytes:
         return await self._key_values().compact(request)
 
-    @_route("POST", "/v1/sessions", Policy(need_some_writes, Kind.DATA, "session", _SMALL))
+    @_route("POST", "/v1/sessions", Policy(Right.WRITE, Kind.DATA, "session", _SMALL, some_keys=True))
     async def _open_session(self, request: IRequest) -> bytes:
         return await self._admin.open_session(request)
 
-    @_route("GET", "/v1/members", Policy(clients_only, Kind.ADMINISTRATION, "administration"))
+    @_route("GET", "/v1/members", Policy(None, Kind.ADMINISTRATION, "administration"))
     def _members(self, request: IRequest) -> bytes:
         return self._admin.members(request)
 
@@ -270,7 +263,7 @@ class Routes:
     async def _check_writes(self, request: IRequest) -> bytes:
         return await self._admin.check_writes(request)
 
-    @_route("GET", "/v1/backup", Policy(need_to_read_all, Kind.ADMINISTRATION, "administration"))
+    @_route("GET", "/v1/backup", Policy(Right.READ, Kind.ADMINISTRATION, "administration"))
     async def _save(self, request: IRequest) -> bytes:
         return await self._backup.backup(request)
 

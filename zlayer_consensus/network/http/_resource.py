@@ -10,8 +10,7 @@ from collections.abc import Callable
 from klein import Klein
 from twisted.internet.defer import Deferred
 from twisted.web.iweb import IRequest
-from twisted.web.resource import IResource
-from zope.interface import implementer
+from twisted.web.resource import IResource, Resource
 
 from ...web import Head, Route
 from .._schema import ENDPOINTS
@@ -21,8 +20,7 @@ from ._server import Refused, RpcServer
 __all__ = ["RpcResource"]
 
 
-@implementer(IResource)
-class RpcResource:
+class RpcResource(Resource):
     """Checks requests before Klein sees them.
 
     A Host header with a long label, or a path that is not UTF-8, makes Klein answer 500 and log a traceback before any
@@ -30,15 +28,11 @@ class RpcResource:
     """
 
     isLeaf = True
-    server = None
 
     def __init__(self, server: RpcServer) -> None:
+        super().__init__()
         self._server = server
         self._klein = _app(server).resource()
-
-    def getChildWithDefault(self, name: bytes, request: IRequest) -> IResource:
-        """Return this resource, because Klein does the routing below it."""
-        return self
 
     def putChild(self, path: bytes, child: IResource) -> None:
         """Raise an error, because all paths below belong to the protocol."""

@@ -27,7 +27,7 @@ from ...tls import certified_name
 from ...web import Channel, Head, HttpResponse, Route, header_lines
 from .._codec import UNDERSTOOD, Frame, decode_request, encode_reply
 from .._errors import encode_error, error_body
-from .._schema import ENDPOINTS
+from .._schema import ENDPOINTS, request_limits
 from ..interfaces import Envelope, IRaftService, RpcReply, RpcRequest
 from ..stream._frames import Traffic, request_frame_limits
 from ..stream._server import ServerStream
@@ -70,7 +70,6 @@ class RpcServer:
     """Answers the requests to one node.
 
     :param service: the node.
-    :param limits: maximum size of each request in bytes, by the name of the RPC.
     :param clock: limits the rate of log lines.
     :param turns: divides the time of the event loop among all streams.
     :param traffic: counts the bytes of requests and replies.
@@ -79,7 +78,6 @@ class RpcServer:
     def __init__(
         self,
         service: IRaftService,
-        limits: Mapping[str, int],
         clock: IReactorTime,
         turns: Turns,
         traffic: Traffic | None = None,
@@ -88,8 +86,8 @@ class RpcServer:
         self._service = service
         self._clock = clock
         self._turns = turns
-        self._limits = dict(limits)
-        self._frames = request_frame_limits(limits)
+        self._limits = request_limits()
+        self._frames = request_frame_limits(self._limits)
         self._refusals = RefusalLog(_log, clock.seconds)
 
     def route(self, name: str, head: Head) -> Route:

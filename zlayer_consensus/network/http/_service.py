@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from twisted.internet.interfaces import IReactorTime
@@ -10,7 +9,6 @@ from twisted.web.resource import Resource
 
 from ...admission import Turns
 from ...web import LimitedSite, SiteLimits, limited_site
-from .._schema import request_limits
 from ..interfaces import IRaftService
 from ..stream._frames import Traffic
 from ._server import RpcServer
@@ -18,13 +16,12 @@ from ._server import RpcServer
 if TYPE_CHECKING:
     from ._resource import RpcResource
 
-__all__ = ["raft_service_resource", "raft_site", "serve_raft"]
+__all__ = ["raft_service_resource", "raft_site"]
 
 
 def raft_service_resource(
     service: IRaftService,
     *,
-    limits: Mapping[str, int] | None = None,
     clock: IReactorTime | None = None,
     turns: Turns | None = None,
     traffic: Traffic | None = None,
@@ -42,7 +39,6 @@ def raft_service_resource(
     This function installs the default reactor if there is none, because Klein does so.
 
     :param service: the node.
-    :param limits: maximum size of each request in bytes, by the name of the RPC; the default is ``request_limits()``.
     :param clock: limits the rate of log lines; the default is the reactor.
     :param turns: divides the time of the event loop among all streams; by default they have their own share.
     :param traffic: counts the bytes of requests and replies.
@@ -54,26 +50,21 @@ def raft_service_resource(
         from twisted.internet import reactor
 
         clock = IReactorTime(reactor)
-    limits = request_limits() if limits is None else limits
-    return RpcResource(RpcServer(service, limits, clock, turns or Turns(clock), traffic))
+    return RpcResource(RpcServer(service, clock, turns or Turns(clock), traffic))
 
 
-def raft_site(service: IRaftService, reactor: Any) -> LimitedSite:
+def raft_site(
+    service: IRaftService, reactor: Any, *, connections: int = 1000, traffic: Traffic | None = None
+) -> LimitedSite:
     """Return a site that serves the peers' requests to a node and nothing else. It does not log requests.
 
     :param service: the node.
-    """
-    site = limited_site(Resource(), limits=SiteLimits(body_rate=0), reactor=reactor)
-    serve_raft(site, service, reactor)
-    return site
-
-
-def serve_raft(site: LimitedSite, service: IRaftService, reactor: Any, traffic: Traffic | None = None) -> None:
-    """Have a site serve the peers' requests to a node, and nothing else.
-
+    :param connections: the most connections that peers may open.
     :param traffic: counts the bytes of requests and replies.
     """
     root = Resource()
+    site = limited_site(root, limits=SiteLimits(body_rate=0, connections=connections, clients="peers"), reactor=reactor)
     raft = raft_service_resource(service, clock=reactor, turns=site.admission.turns, traffic=traffic)
     root.putChild(b"raft", raft)
     site.serve(root, raft.route)
+    return site
