@@ -1212,7 +1212,9 @@ class UnbufferedTests(Case):
         self.addCleanup(accepted.close)
         self.channel = self.site.buildProtocol(None)
         reactor: Any = MemoryReactor()  # it never calls doWrite
-        self.transport = tcp.Server(accepted, self.channel, address, reactor, 0, reactor)
+        self.transport = tcp.Server(
+            accepted, self.channel, address, tcp.Port(0, self.site, reactor=reactor), 0, reactor
+        )
         self.channel.makeConnection(self.transport)
 
     def receive_all(self) -> bytes:
