@@ -111,7 +111,7 @@ class EntryTests(DigestCase):
         self.assertTrue(digest_of(self.lead).alarm)
         self.cluster.isolate(node)
         self.write({"c", "d", "e"})
-        self.wait()
+        self.wait(14)  # until the leader has stopped polling for this digest, or it may see the wrong one again
         self.cluster.result(self.lead.trigger("snapshot"))
         self.cluster.result(self.lead.trigger("purge"))
         self.cluster.network.heal()

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-import cbor2
+import attrs
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -136,7 +136,7 @@ class ForwardingTests(NodeTestCase):
 
     def test_few_that_wait_travel_with_the_next(self) -> None:
         """Whoever gets a result often proposes again at once, and a batch costs more than a few proposals in it."""
-        for waiting, sizes in ((3, [1, 4]), (40, [1, 40, 1])):
+        for waiting, sizes in ((3, [1, 4]), (40, [1, 41])):
             watched = self.watch()
             self.propose_behind_another(self.follower, waiting)
             self.assertEqual(watched.sizes, sizes)
@@ -172,17 +172,6 @@ class ForwardingTests(NodeTestCase):
             outcomes(self.cluster, waiting)
             self.assertEqual(sizes, [10, 10])
             self.cluster.run(0.1)
-
-    def test_the_leader_appends_a_lone_forwarded_proposal_at_once(self) -> None:
-        """With several callers it waits for the end of the reactor turn, so that their proposals share a write."""
-        core, envelope = parts(self.lead).core, envelope_from(self.follower, self.lead)
-        proposal = ForwardedProposal(cbor2.dumps(["set", "x", 1]), 1, 0, 0, 1000)
-        for number, (count, at_once) in enumerate([(1, 1), (1, 1), (2, 0), (1, 0), (1, 1)], 1):
-            before = core.last.index
-            waiting = self.lead.handle(envelope, ProposeRequest(core.term, number, number, (proposal,) * count))
-            self.assertEqual(core.last.index - before, at_once, f"request {number}")
-            self.cluster.result(waiting)
-            self.assertEqual(core.last.index - before, count)
 
     def test_few_wait_only_a_moment_for_a_slow_batch(self) -> None:
         self.cluster.network.default.delay = (0.5, 0.5)
@@ -246,7 +235,8 @@ class ForwardingTests(NodeTestCase):
         """A-28: what waits for the leader counts like everything that waits."""
         _ = self.hold(self.watch())
         node = self.follower
-        parts(node).proposals._max_count = 300
+        proposals = parts(node).proposals
+        proposals._config = attrs.evolve(proposals._config, max_pending_proposals=300)
         waiting = [node.propose(["set", "x", n], timeout=1.0) for n in range(310)]
         for late in waiting[300:]:
             self.failureResultOf(late, Overloaded)

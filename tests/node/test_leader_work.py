@@ -150,19 +150,19 @@ class ProposeTests(LeaderWorkTestCase):
         ordinary, own = self.lead.propose(["add", "ordinary", 1]), self.leadership.propose(["add", "own", 1])
         self.cluster.clock.advance(0)
         self.failureResultOf(own, TransferInProgress)
-        self.assertEqual(list(parts(self.lead).proposals.waiting), [ordinary])
+        self.assertEqual(list(parts(self.lead).forwards._waiting), [ordinary])
         self.cluster.error(transfer)
         self.cluster.result(ordinary)
         self.assertEqual(self.cluster.result(self.leadership.propose(["add", "own", 1])), 1, "the term goes on")
 
     def test_a_command_that_is_still_queued_does_not_get_into_a_later_term(self) -> None:
-        held = self.patch(parts(self.lead).proposals, "_route_oldest_batch", list)
+        held = self.patch(parts(self.lead).proposals, "_take_batch", list)
         proposal = self.leadership.propose(["add", "own", 1], timeout=600)
         outcomes: list[Failure] = []
         _ = proposal.addErrback(outcomes.append)
         self.lead_again()
         held.restore()
-        parts(self.lead).proposals.flush()
+        parts(self.lead).proposals.flush_soon()
         self.cluster.settle()
         self.assertEqual(([each.type for each in outcomes], self.cluster.states()), ([NotLeader], [{}] * 3))
 

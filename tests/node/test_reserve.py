@@ -139,4 +139,4 @@ class NothingLeftTests(SynchronousTestCase):
         self.assertLess(c.clock.seconds() - began, 1.0)
         self.assertIsInstance(c.error(waiting, DeadlineExceeded, 60.0), DeadlineExceeded)
         c.run(0.1)
-        self.assertEqual(0, parts(leader).proposals.count)
+        self.assertEqual(0, leader.metrics().pending_proposals)

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import gatherResults
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.raft import LogWrite
 from zlayer_consensus.storage import MemLogStore, MemStateMachine
 
-from ..kits.node_cluster import NodeCluster, NodeTestCase
+from ..kits.node_cluster import NodeCluster
 from ..kits.turns import turn
 
 
@@ -101,7 +100,7 @@ class SliceTests(SynchronousTestCase):
         lagging = next(node_id for node_id, node in cluster.nodes.items() if node is not lead)
         commands, path = applied[lagging - 1], (lead.address, cluster.address(lagging))
         cluster.network.clog(*path)
-        for number in range(6):  # in pairs, because a single entry gets a turn of its own anyway
+        for number in range(6):
             cluster.result(gatherResults([lead.propose(f"{number}a"), lead.propose(f"{number}b")]))
         cluster.network.unclog(*path)
         cluster.clock.rightNow += 0.01
@@ -109,34 +108,3 @@ class SliceTests(SynchronousTestCase):
         self.assertTrue(commands)
         self.assertLessEqual(len(commands), 3)
         cluster.until(lambda: len(commands) == 12)
-
-
-class SlowDiskTests(NodeTestCase):
-    def test_an_entry_gives_way_to_the_write_that_the_leader_waits_for(self) -> None:
-        """Whoever waits for the entry gets it at once, however slow the disk is."""
-        follower = self.follower
-        log = self.cluster.logs[follower.node_id]
-        self.cluster.settle()
-        write = log.write
-        syncs: list[Deferred[None]] = []
-
-        def slow(changes: LogWrite) -> Deferred[None]:
-            _ = write(changes)
-            syncs.append(Deferred())
-            return syncs[-1]
-
-        self.patch(log, "write", slow)
-        self.cluster.result(self.lead.propose(["set", "a", 1]))
-        self.cluster.run(1.0)
-        self.assertEqual({}, follower.machine.state)
-        while syncs:
-            syncs.pop(0).callback(None)
-        self.assertEqual({}, follower.machine.state, "the reply to the leader has to leave first")
-        self.cluster.clock.advance(0)
-        self.assertEqual({"a": 1}, follower.machine.state)
-        self.cluster.result(self.lead.propose(["set", "b", 2]))
-        self.cluster.run(1.0)
-        self.assertEqual({"a": 1}, follower.machine.state)
-        self.assertEqual({"a": 1, "b": 2}, self.cluster.result(follower.read_state(lambda state: dict(state))))
-        while syncs:
-            syncs.pop(0).callback(None)

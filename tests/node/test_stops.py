@@ -193,7 +193,7 @@ class HalfwayTests(SynchronousTestCase):
                 node = self.node
                 if name == "forward":
                     node = self.cluster.followers()[0]
-                    parts(node).proposals._forward = raises
+                    self.patch(parts(node).peers, "call", raises)
                 else:
                     self.patch(parts(node).core, name, raises)
                 seen: list[Any] = []

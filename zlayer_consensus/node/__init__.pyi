@@ -27,7 +27,7 @@ from ._metrics import (
 from ._node import (
     ConsensusNode as ConsensusNode,
 )
-from ._proposals import (
+from ._proposal import (
     Applied as Applied,
 )
 from ._wait import (

@@ -16,13 +16,13 @@ from ..errors import ApplyFailed, ConsensusError, DomainError, InvariantBroken, 
 from ..raft import Entry, EntryKind, Membership, RaftCore
 from ..storage.interfaces import ApplyContext, ILogStore, IStateMachineStore
 from ..types import RaftTypes
+from ._appended import AppendedProposals
 from ._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
 from ._changes import Change, CommandApplied, SnapshotRestored, TimerFired
 from ._context import NodeContext, Part
 from ._digests import DIGEST_EVERY, Digests
 from ._lifecycle import end_all
 from ._observers import Observers
-from ._proposals import Proposals
 from ._replies import KeptReply, Replies, describe, refusal_for
 
 __all__ = ["Applier"]
@@ -53,7 +53,7 @@ class Applier(Part):
         types: RaftTypes,
         state: AppliedState,
         replies: Replies,
-        proposals: Proposals,
+        proposals: AppendedProposals,
         digests: Digests,
         observers: Observers,
     ) -> None:
@@ -104,37 +104,24 @@ class Applier(Part):
         heappush(self._waiters, (index, next(self._numbers), waiter))
         return waiter
 
-    def pump(self, *, own_turn: bool = False) -> None:
-        """Apply committed entries for one slice; the rest follows in later reactor turns.
-
-        A single entry that nobody here waits for must not delay a reply that the leader waits for. So it is applied
-        after the write to the log under way, whose end pumps again, and in a reactor turn of its own.
-
-        :param own_turn: whether this is such a turn.
-        """
+    def pump(self) -> None:
+        """Apply committed entries for one slice; the rest follows in later reactor turns."""
         if self._pumping or self._paused or self._reading or self._later or self._state.index >= self._may_apply:
             return
         if self._preparing is not None or self._state.holds:
             return
-        if own_turn or self._proposals.waits or self._waiters or self._state.index + 1 < self._may_apply:
-            self._run(self._slice)
-        elif self._core.durable >= self._core.last.index:
-            self._later = self._clock.callLater(0, self._next_slice)
+        self._pumping = True
+        try:
+            self._slice()
+        except Exception as error:
+            self._life.broke("Applying", error)
+        finally:
+            self._pumping = False
 
     def pump_later(self) -> None:
         """Call :meth:`pump` in a reactor turn of its own."""
         if not self._paused and self._later is None:
             self._later = self._clock.callLater(0, self._next_slice)
-
-    def _run(self, work: Callable[..., object], *args: object) -> None:
-        """Call ``work``, which applies entries. If it fails, the node stops."""
-        self._pumping = True
-        try:
-            work(*args)
-        except Exception as error:
-            self._life.broke("Applying", error)
-        finally:
-            self._pumping = False
 
     def _slice(self) -> None:
         clock = self._clock
@@ -179,8 +166,7 @@ class Applier(Part):
             if self._change is not None:
                 change, self._change = self._change, None
                 self._observers.publish(change)
-            if proposals.waits:
-                proposals.settle(index, term, value, as_is)
+            proposals.settle(index, term, value, as_is)
             if self._paused or state.holds:  # a callback has stopped the node, or the state is being encoded
                 return False
             work += len(raw) + _ENTRY_WORK
@@ -316,7 +302,7 @@ class Applier(Part):
 
     def _next_slice(self) -> None:
         self._later = None
-        self.pump(own_turn=True)
+        self.pump()
 
     def _progress(self) -> None:
         """Announce the applied index to waiting callers and to subscribers."""

@@ -12,9 +12,9 @@ from dataclasses import replace
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from ..errors import ConsensusError, ConversionError
+from ..errors import ConversionError
 from ..network import DigestAt, DigestReply, DigestRequest
-from ..raft import EntryKind, NewEntry, Proposed, RaftCore
+from ..raft import EntryKind, NewEntry, RaftCore
 from ._applied import AppliedState
 from ._context import NodeContext
 from ._digest_comparison import Verdict, compare
@@ -175,14 +175,12 @@ class DefaultDigests(Digests):
         else:
             rest = _REST_FACTOR * self._cost
             needed = regular and (self._state.changed_at > self._entry or self._is_missed(reports))
+        await self._life.sleep(0)  # the last call may have ended during a step, when nothing can be proposed
         # Until it has applied an entry of its own term, this node does not know the last DIGEST entry.
         up_to_date = self._state.last >= max(self._appended, (term, 0)) and self._hashing is None
         if needed and up_to_date and self._has_rested(rest) and core.takes_proposals and not core.full_members:
-            self._driver.propose(lambda: [NewEntry(b"", EntryKind.DIGEST)], self._proposed)
-
-    def _proposed(self, outcome: Proposed | ConsensusError) -> None:
-        if isinstance(outcome, Proposed):
-            self._appended = outcome.term, outcome.first
+            self._appended = core.term, core.last.index + 1
+            self._driver.propose([NewEntry(b"", EntryKind.DIGEST)])
 
     def _is_missed(self, reports: dict[int, DigestReply]) -> bool:
         """Return whether a member has passed the last ``DIGEST`` entry, and has no digest for it."""

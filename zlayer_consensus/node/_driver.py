@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
-from ..errors import ConsensusError, InvalidMessage, InvariantBroken, LogCompacted, NodeRemoved, NodeStopped, NotLeader
+from ..errors import InvalidMessage, InvariantBroken, LogCompacted, NodeRemoved, NodeStopped, NotLeader
 from ..raft import (
     Answer,
     Effects,
@@ -29,7 +29,6 @@ from ..raft import (
     PeerAlarm,
     PeerRepair,
     Persist,
-    Proposed,
     RaftCore,
     Reply,
     Request,
@@ -53,7 +52,7 @@ class Outlets:
     :param send: ``Peers.send`` sends a message to a peer; the reply comes back through :meth:`Driver.replied`.
     :param answer: ``PeerRequests.answer`` replies to a message that :meth:`Driver.request` took in.
     :param send_snapshot: ``SnapshotSenders.start`` sends the newest snapshot; ends with :meth:`Driver.snapshot_sent`.
-    :param truncated: ``Proposals.truncated``: the log no longer has the entries after this index.
+    :param truncated: ``AppendedProposals.truncated``: the log no longer has the entries after this index.
     :param committed: ``Applier.committed``: entries up to this index may be applied, once the driver is idle.
     :param committed_membership: the committed configuration, which may be another one than before.
     :param changed: role, term, leader or configuration have changed.
@@ -139,29 +138,19 @@ class Driver(Part):
         """A message got no answer. The peer may have received it all the same."""
         self._input(self._core.send_failed, peer, message)
 
-    def propose(
-        self, take: Callable[[], Sequence[NewEntry]], told: Callable[[Proposed | ConsensusError], object]
-    ) -> None:
-        """Append entries.
+    def propose(self, entries: Sequence[NewEntry]) -> None:
+        """Append entries right after ``core.last``, in ``core.term``.
 
-        :param take: called when the step is made. Returns the entries to append, or an empty list if they wait, were
-            refused, or go to another node.
-        :param told: called with their position in the log, or with the error if they were refused, before anything else
-            happens.
+        The caller has checked that the core accepts them. Neither the check nor the position would hold if the input
+        had to wait for others, so call this from a timer, and never during a step.
         """
-        self._input(self._propose, take, told)
+        assert not self._running, "entries were proposed during a step"
+        self._input(self._propose, entries)
 
-    def _propose(
-        self,
-        take: Callable[[], Sequence[NewEntry]],
-        told: Callable[[Proposed | ConsensusError], object],
-        now: float,
-    ) -> Effects | None:
-        entries = take()
-        if not entries:
-            return None
+    def _propose(self, entries: Sequence[NewEntry], now: float) -> Effects:
         effects = self._core.propose(entries, self._now_ms(), now)
-        told(effects.proposed or _refusal(effects))
+        if effects.refused:
+            raise InvariantBroken(f"the core refused a checked proposal: {effects.refused[0].error}")
         return effects
 
     def forwarded(self, peer: int) -> None:
@@ -239,13 +228,6 @@ class Driver(Part):
     def snapshot_installed(self, point: SnapshotPoint) -> None:
         """A leader's snapshot is published here."""
         self._input(self._core.install, point)
-
-    def after_step(self, callback: Callable[[], object]) -> None:
-        """Call ``callback`` when the present step has ended, or at once."""
-        self._input(self._call, callback)
-
-    def _call(self, callback: Callable[[], object], _now: float) -> None:
-        callback()
 
     def until_durable(self, index: int) -> Deferred[None]:
         """Return a Deferred that fires once the log is durable up to ``index``. Cancelling it ends the wait."""
@@ -364,8 +346,7 @@ class Driver(Part):
             if not (token := _waiting(done.token)).called:
                 token.callback(done.value)
         for refused in effects.refused:
-            # A batch of proposals has no token: the step itself has reported the refusal.
-            if refused.token is not None and not (token := _waiting(refused.token)).called:
+            if not (token := _waiting(refused.token)).called:
                 error = refused.error
                 token.errback(self._outlets.not_leader(error.leader_id) if isinstance(error, NotLeader) else error)
 
@@ -443,12 +424,6 @@ class Driver(Part):
     def _drop(self, token: Deferred[Any] | None) -> None:
         if token is not None:
             self._unanswered.append(token)
-
-
-def _refusal(effects: Effects) -> ConsensusError:
-    """Return why the core did not append a batch of proposals."""
-    errors = (refused.error for refused in effects.refused if refused.token is None)
-    return next(errors, InvariantBroken("the core neither took nor refused a proposal"))
 
 
 def _waiting(token: object) -> Deferred[Any]:

@@ -7,7 +7,8 @@ that was sent and got no reply has an unknown outcome.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -44,9 +45,8 @@ from ..raft import EntryKind, RaftCore
 from ..types import RaftTypes
 from ._address_book import AddressBook
 from ._context import NodeContext, Part
-from ._driver import Driver
 from ._peers import Peers
-from ._proposals import FEW, GATHER_SECONDS, Proposal, Proposals
+from ._proposal import Proposal
 from ._replies import describe
 
 __all__ = ["ForwardClient"]
@@ -59,14 +59,12 @@ _LARGE_BYTES = 64 << 10
 class _Sent:
     """A batch of proposals that was sent to a leader.
 
-    :param number: the value of ``Proposals.batches_sent`` that includes this batch.
     :param moved_at: when it was sent, or when more of its bytes last arrived.
     """
 
     leader_id: int
     term: int
     proposals: list[Proposal]
-    number: int
     moved_at: float
 
 
@@ -78,41 +76,34 @@ class ForwardClient(Part):
     that may be lost holds up the next one for an election timeout, or a large one for ``rpc_timeout``; the leader never
     appends it after a later one.
 
-    After a batch, a few proposals wait a moment for others: callers that get a result often propose again at once.
-    Otherwise, small and large batches would alternate.
+    :param has_become_leader: called while proposals wait here that this node could append; see :meth:`take_back`.
     """
 
     def __init__(
         self,
         node: NodeContext,
         core: RaftCore,
-        driver: Driver,
         types: RaftTypes,
         book: AddressBook,
         peers: Peers,
-        proposals: Proposals,
+        *,
+        has_become_leader: Callable[[], object],
     ) -> None:
         super().__init__(node)
         self._core = core
-        self._driver = driver
         self._types = types
         self._book = book
         self._peers = peers
-        self._proposals = proposals
+        self._has_become_leader = has_become_leader
         self._number = 0
         """Number of the last request."""
         self._awaited: dict[int, None] = {}
         """The numbers of the requests that have no reply yet, oldest first."""
-        self._waiting = proposals.waiting
+        self._waiting: deque[Proposal] = deque()
         self._under_way: set[_Sent] = set()
         self._latest: _Sent | None = None
-        """The newest batch under way. The next batch to the same leader waits for its end."""
-        self._scheduled = False
-        self._gathering: IDelayedCall | None = None
-        """Sends the queued proposals, unless enough arrive before."""
-        self._enough = 1
-        """How many proposals need not wait for others."""
-        self._retry: IDelayedCall | None = None
+        """The batch in progress after which nothing was sent or appended. The next one to its leader waits for it."""
+        self._timer: IDelayedCall | None = None
         self._retry_interval = node.config.heartbeat_interval / 4
         self._not_before = -math.inf
         """When the leader is tried again, after it has refused a batch."""
@@ -120,18 +111,26 @@ class ForwardClient(Part):
         """From then on, proposals do not wait for a leader. Infinite while there is one."""
         self._is_member = bool(core.membership.members)
 
-    def proposal(self, proposal: Proposal) -> None:
-        """Queue a proposal for the leader, or refuse it. The proposal must have its own deadline."""
-        waiting = self._waiting
-        while waiting and waiting[0].called:  # expired ones must not fill the queue
-            self._proposals.release(waiting.popleft())
-        proposal.refusal = refusal = self._refusal()
-        if not proposal.forward or (refusal is not None and self._clock.seconds() >= self._wait_until):
-            self._proposals.fail(proposal, refusal or self._book.not_leader())
-            return
-        waiting.append(proposal)
-        if self._gathering is None or len(waiting) >= self._enough:
-            self._schedule()
+    def add(self, batch: Sequence[Proposal]) -> None:
+        """Queue proposals for the leader, and send what can be sent. Refuse those that may not wait."""
+        may_wait = self._refusal() is None or self._clock.seconds() < self._wait_until
+        refused: list[Proposal] = []
+        for proposal in batch:
+            proposal.refusal = self._refusal()
+            (self._waiting if may_wait and proposal.forward else refused).append(proposal)
+        for proposal in refused:
+            proposal.fail(proposal.refusal or self._book.not_leader())
+        self._send_next()
+
+    @property
+    def queued(self) -> int:
+        """The number of proposals that wait to be sent."""
+        return len(self._waiting)
+
+    def take_back(self) -> deque[Proposal]:
+        """Remove and return the queued proposals, because this node is about to append them, or later ones."""
+        waiting, self._waiting, self._latest = self._waiting, deque(), None
+        return waiting
 
     def _refusal(self) -> ConsensusError | None:
         """Return why there is no other node to send proposals to, or None if there is one."""
@@ -148,33 +147,30 @@ class ForwardClient(Part):
         elif self._wait_until == math.inf or not was_member:
             self._wait_until = self._clock.seconds() + 2 * self._config.election_timeout_max
         self._not_before = -math.inf
-        self._schedule()
+        self._send_in(0)
 
-    def _schedule(self) -> None:
-        if self._gathering is not None:
-            self._gathering.cancel()
-            self._gathering = None
-        # When the driver's present step has ended, all proposals of this reactor turn are queued.
-        if self._waiting and not self._scheduled:
-            self._scheduled = True
-            self._driver.after_step(self._send_next)
+    def _send_in(self, seconds: float) -> None:
+        """Try to send the queued proposals after ``seconds``, instead of at any other scheduled time."""
+        self._cancel_timer()
+        if self._waiting:
+            self._timer = self._clock.callLater(seconds, self._send_next)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
 
     def _send_next(self) -> None:
-        self._scheduled = False
         core, now = self._core, self._clock.seconds()
-        if core.takes_proposals:
-            self._proposals.flush()
-            return
-        refusal = self._refusal()
         while self._waiting and (self._waiting[0].called or (self._life.leaving and core.leader_id is None)):
-            self._proposals.fail(self._waiting.popleft(), NodeStopped())
-        if refusal is None and now >= self._not_before and not self._awaits_reply(now):
+            self._waiting.popleft().fail(NodeStopped())
+        if not self._waiting or not self._life.running:
+            return
+        if core.takes_proposals:
+            self._has_become_leader()
+        elif self._refusal() is None and now >= self._not_before and not self._awaits_reply(now):
             assert core.leader_id is not None
-            if proposals := self._next_batch():
-                self._proposals.batches_sent += 1
-                self._send(_Sent(core.leader_id, core.term, proposals, self._proposals.batches_sent, now))
-        if self._waiting and self._retry is None:
-            self._retry = self._clock.callLater(self._retry_interval, self._try_again)
+            self._send(_Sent(core.leader_id, core.term, self._next_batch(), now))
+        self._send_in(self._retry_interval)
 
     def _awaits_reply(self, now: float) -> bool:
         """Return whether the next batch has to wait for the one before."""
@@ -187,10 +183,6 @@ class ForwardClient(Part):
             and sum(len(each.entry.payload) for each in latest.proposals) > _LARGE_BYTES
         )
 
-    def _try_again(self) -> None:
-        self._retry = None
-        self._schedule()
-
     def _next_batch(self) -> list[Proposal]:
         """Take as many proposals from the front of the queue as fit into one request."""
         batch: list[Proposal] = []
@@ -198,7 +190,7 @@ class ForwardClient(Part):
         while self._waiting and len(batch) < MAX_FORWARDED:
             proposal = self._waiting[0]
             if proposal.called:  # expired or cancelled, and never sent
-                self._proposals.release(self._waiting.popleft())
+                self._waiting.popleft().release()
                 continue
             size += len(proposal.entry.payload)
             if batch and size > limit:
@@ -232,33 +224,22 @@ class ForwardClient(Part):
         if sent not in self._under_way:
             return
         self._under_way.discard(sent)
-        if self._latest is sent:
+        newest = self._latest is sent
+        if newest:
             self._latest = None
         ended = list(zip(sent.proposals, outcomes, strict=True))
         # Only from the end of the newest batch, so that none is sent again after a later one.
-        newest = sent.number == self._proposals.batches_sent
         while newest and ended and isinstance(refusal := ended[-1][1], NotLeader | TransferInProgress):
             proposal = ended.pop()[0]
             proposal.sent, proposal.refusal = False, refusal
             self._waiting.appendleft(proposal)
             self._not_before = self._clock.seconds() + self._retry_interval
-        waiting = len(self._waiting)
-        self._enough = min(waiting + len(ended), FEW)
-        if waiting >= self._enough:
-            self._schedule()
-        elif self._enough > 1 and self._gathering is None:
-            self._gathering = self._clock.callLater(GATHER_SECONDS, self._gathered)
         for proposal, outcome in ended:
             if isinstance(outcome, ForwardedOutcome):
                 self._settle(proposal, outcome)
             else:
-                self._proposals.fail(
-                    proposal, self._book.not_leader() if isinstance(outcome, TransferInProgress) else outcome
-                )
-
-    def _gathered(self) -> None:
-        self._gathering = None
-        self._schedule()
+                proposal.fail(self._book.not_leader() if isinstance(outcome, TransferInProgress) else outcome)
+        self._send_in(0)
 
     def _replied(self, reply: RpcReply, sent: _Sent) -> None:
         if not isinstance(reply, ProposeReply) or len(reply.outcomes) != len(sent.proposals):
@@ -267,17 +248,14 @@ class ForwardClient(Part):
             self._end(sent, [self._error_of(each) if each.error else each for each in reply.outcomes])
 
     def _settle(self, proposal: Proposal, outcome: ForwardedOutcome) -> None:
-        proposals = self._proposals
         value: Any = outcome.index
         try:
             if proposal.entry.kind == EntryKind.COMMAND:
                 value = self._types.decode_response(outcome.payload)
         except Exception as error:  # an error in the application's conversion concerns this proposal only
-            proposals.fail(proposal, ResultUnavailable(outcome.index, describe(error)))
-            return
-        proposals.release(proposal)
-        if not proposal.called:
-            proposal.done(outcome.index, value)
+            proposal.fail(ResultUnavailable(outcome.index, describe(error)))
+        else:
+            proposal.succeed(outcome.index, value)
 
     def _failed(self, failure: Failure, sent: _Sent) -> None:
         self._end(sent, [self._meaning(failure)] * len(sent.proposals))
@@ -343,14 +321,14 @@ class ForwardClient(Part):
         return self._book.not_leader(error.leader_id) if isinstance(error, NotLeader) else error
 
     def stop(self) -> None:
-        """Fail the proposals that were sent: their outcome is unknown."""
-        under_way, self._under_way, self._latest = self._under_way, set(), None
-        for timer in (self._gathering, self._retry):
-            if timer is not None:
-                timer.cancel()
-        self._gathering = self._retry = None
+        """Fail all proposals: those that were sent have an unknown outcome, the others have done nothing."""
+        under_way, self._under_way = self._under_way, set()
+        waiting = self.take_back()
+        self._cancel_timer()
         for proposal in [each for sent in under_way for each in sent.proposals]:
-            self._proposals.fail(proposal, OutcomeUnknown("the node stopped after it had forwarded the request"))
+            proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
+        for proposal in waiting:
+            proposal.fail(NodeStopped(self._life.cause))
 
 
 def _milliseconds(seconds: float) -> int:

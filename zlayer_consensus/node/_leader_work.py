@@ -15,7 +15,7 @@ from ..raft import RaftCore
 from ..types import Request, Response
 from ._applied import AppliedState
 from ._context import NodeContext, Part
-from ._proposals import Proposal
+from ._proposal import Proposal
 
 __all__ = ["LeaderWork", "Leadership"]
 
@@ -56,8 +56,6 @@ class Leadership(Generic[Request, Response]):
         """
         if self._refusal is not None:
             return self._fail_later(Failure(self._refusal.with_traceback(None)))
-        if timeout is None:  # only a proposal with a deadline of its own knows whether it was appended
-            timeout = self._node.config.effective_proposal_timeout
         proposal = self._propose(request, timeout=timeout, forward=False, frees_space=frees_space)
         if not isinstance(proposal, Proposal):
             return proposal.addErrback(self._fail_later)
@@ -77,7 +75,7 @@ class Leadership(Generic[Request, Response]):
         unknown = OutcomeUnknown(f"the leader's work in term {self.term} ended before the command was applied")
         for proposal in list(self._proposals):
             if not proposal.called:
-                proposal.errback(unknown if proposal.appended else refusal)
+                proposal.errback(unknown if proposal.term else refusal)
 
 
 class LeaderWork(Part):

@@ -21,7 +21,7 @@ from ..config import ConsensusConfig
 from ..errors import ConfigError, ConsensusError, DeadlineExceeded, NodeRemoved, NodeStopped
 from ..network import StatusReply
 from ..network.interfaces import Envelope, INetwork, IRaftService, RpcReply, RpcRequest
-from ..raft import EntryKind, Member, Membership, RaftCore, Role, name_rule
+from ..raft import EntryKind, Member, Membership, NewEntry, RaftCore, Role, name_rule
 from ..storage.interfaces import ILogStore, ISnapshotReader, IStateMachineStore
 from ..types import RaftTypes, Request, Response, State, declare_raft_types
 from ._admin import membership_of
@@ -41,7 +41,7 @@ from ._metrics import Metrics
 from ._observers import Observers
 from ._parts import Parts
 from ._probe import LoopProbe
-from ._proposals import Applied, Proposal, check_session
+from ._proposal import Applied, Proposal, check_session
 from ._recovery import recover
 from ._sessions import SessionSettings
 from ._upgrades import Release
@@ -414,7 +414,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             payload = self._encode(request)
             self._node.release.check_command(request, parts.core.settled_membership)
             parts.command_check.check(request, session, sequence)
-            proposal = parts.proposals.submit(payload, EntryKind.COMMAND, session, sequence, timeout, frees_space)
+            entry = NewEntry(payload, EntryKind.COMMAND, session, sequence, frees_space)
+            proposal = parts.proposals.submit(entry, timeout)
             if not (self._forward if forward is None else forward):
                 proposal.forward = False
             return proposal
@@ -472,7 +473,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         config, clock = self._node.config, self._node.clock
         seconds, began = timeout or config.effective_proposal_timeout, clock.seconds()
         padding = bytes(min(_CHECK_BYTES, config.max_proposal_bytes))
-        proposal = parts.proposals.submit(padding, EntryKind.NOOP, 0, 0, seconds)
+        proposal = parts.proposals.submit(NewEntry(padding, EntryKind.NOOP), seconds)
         index: int = await proposal
 
         def late(_result: object, _seconds: float) -> None:
@@ -497,7 +498,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             parts = self._running()
             check_timeout(timeout)
             payload = SessionSettings.of(self._node.config).encode(owner)
-            proposal = parts.proposals.submit(payload, EntryKind.SESSION, 0, 0, timeout)
+            proposal = parts.proposals.submit(NewEntry(payload, EntryKind.SESSION), timeout)
             proposal.forward = self._forward if forward is None else forward
             return proposal
         except (ConsensusError, ValueError) as error:

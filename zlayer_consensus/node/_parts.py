@@ -20,6 +20,7 @@ from ..storage.interfaces import ILogStore, IStateDigest, IStateMachineStore, IS
 from ..types import RaftTypes
 from ._address_book import AddressBook
 from ._admin import Admin
+from ._appended import AppendedProposals
 from ._applied import AppliedState
 from ._applier import Applier
 from ._bootstrap import Bootstrap
@@ -112,18 +113,13 @@ class Parts:
         )
         self.deadlines = Deadlines(node.clock)
         replies = Replies(types)
-        self.proposals = Proposals(
-            node,
-            core,
-            self.driver,
-            applied,
-            self.deadlines,
-            self.book,
-            self.space,
-            replies,
-            forward=lambda proposal: self.forwards.proposal(proposal),
+        self.appended = AppendedProposals(node, self.book, replies)
+        self.forwards = ForwardClient(
+            node, core, types, self.book, self.peers, has_become_leader=lambda: self.proposals.flush_soon()
         )
-        self.forwards = ForwardClient(node, core, self.driver, types, self.book, self.peers, self.proposals)
+        self.proposals = Proposals(
+            node, core, self.driver, applied, self.deadlines, self.space, self.appended, self.forwards
+        )
         pauses = Pauses(node, applied, resume=lambda: self.applier.pump_later())
         self.digests = (
             DefaultDigests(node, core, self.driver, self.peers, applied, pauses)
@@ -131,7 +127,7 @@ class Parts:
             else Digests(node, core, self.peers, applied)
         )
         self.applier = Applier(
-            node, core, log_store, store, types, applied, replies, self.proposals, self.digests, observers
+            node, core, log_store, store, types, applied, replies, self.appended, self.digests, observers
         )
         self.timers = Timers(node, core, self.driver, applied) if IStateTimers.providedBy(applied.machine) else None
         self.reads = Reads(node, core, self.driver, applied, self.deadlines, self.book, self.space, self.applier)
@@ -179,7 +175,7 @@ class Parts:
         self.scrubber = Scrubber(node, log_store, store)
 
         # Subscriptions.
-        applied_entries = self.snapshots.consider, self.space.entries_applied, self.proposals.entries_applied
+        applied_entries = self.snapshots.consider, self.space.entries_applied
         for told in (observers.notify, *applied_entries, observers.check_state, self._update_leader_duties):
             self.applier.subscribe(told)
         self.driver.connect(
@@ -187,7 +183,7 @@ class Parts:
                 send=self.peers.send,
                 answer=self.requests.answer,
                 send_snapshot=self.snapshot_senders.start,
-                truncated=self.proposals.truncated,
+                truncated=self.appended.truncated,
                 committed=self.applier.committed,
                 committed_membership=self._committed_membership,
                 changed=self._changed,
@@ -271,7 +267,8 @@ class Parts:
         limit = 2 * node.config.election_timeout_max
         end = node.clock.seconds() + limit
         if core.role is Role.LEADER:
-            self.proposals.flush()  # earlier proposals are still appended
+            self.proposals.flush_soon()  # earlier proposals are still appended
+            await node.life.sleep(0)
             token: Deferred[int] = Deferred()
             _ = token.addTimeout(limit, node.clock)
             self.driver.transfer(token, None)
@@ -285,7 +282,7 @@ class Parts:
                 return
             # The others may still forward to this node, until they hear the new leader. It has to answer them.
             await node.life.sleep(node.config.heartbeat_interval)
-        while self.proposals.count and node.clock.seconds() < end and node.life.running:
+        while self.proposals.counts.pending and node.clock.seconds() < end and node.life.running:
             await node.life.sleep(node.config.heartbeat_interval / 4)
 
     async def _watch_target(self, target: int, transfer: Deferred[int]) -> None:
@@ -318,8 +315,9 @@ class Parts:
         self.snapshot_receiver.stop()
         # Outcomes that the core knows already are valid, so the driver delivers them before all other calls fail.
         self.driver.stop()
-        self.proposals.stop()
+        self.appended.stop()
         self.forwards.stop()
+        self.proposals.stop()
         self.reads.stop()
         self.requests.stop()
         self.applier.stop()
@@ -370,22 +368,22 @@ class Parts:
             remedy=self._node.me.remedy or self.book.remedy(),
             recovered=applied.index >= self._commit_at_start,
             transferring=core.transferring,
-            pending_proposals=self.proposals.count,
+            pending_proposals=self.proposals.counts.pending,
             pending_reads=self.reads.count,
             applied_id=applied.last,
             repair=core.repair,
             full=self.space.full,
             free_bytes=self.space.free,
             needed_bytes=self.space.needed,
-            writes=self.proposals.applied,
-            write_seconds=self.proposals.seconds,
+            writes=self.appended.applied,
+            write_seconds=self.appended.seconds,
             replacing=applied.replacing,
             digest=self.digests.metrics(),
             scrub=self.scrubber.metrics(),
             snapshot_problem=self.snapshots.problem,
             leader_changes=self.observers.leader_changes,
             elections=self.observers.elections,
-            failed_proposals=self.proposals.failed,
+            failed_proposals=self.proposals.counts.failed,
             sessions=len(applied.sessions),
             calls=self.peers.calls,
             **rest,

@@ -55,6 +55,7 @@ from ..raft import (
     HardState,
     HeartbeatRequest,
     Life,
+    NewEntry,
     RaftCore,
     Reply,
     Request,
@@ -73,7 +74,8 @@ from ._driver import Driver
 from ._initial_members import name_digest
 from ._lifecycle import end_all, error_in
 from ._lives import Lives
-from ._proposals import Applied, Proposal, Proposals, check_session, is_proposable
+from ._proposal import Applied, Proposal, check_session
+from ._proposals import Proposals
 from ._replies import describe
 from ._sessions import SessionSettings, decode_registration
 from ._snapshot_transfer import SnapshotReceiver
@@ -378,7 +380,6 @@ class ForwardServer(Part):
             _ = proposal.addCallbacks(
                 results.applied, results.refused, callbackArgs=(position, forwarded.kind), errbackArgs=(position,)
             )
-        self._proposals.hurry()
         return results.ended
 
     def _submit(self, forwarded: ForwardedProposal) -> Proposal:
@@ -388,7 +389,7 @@ class ForwardServer(Part):
             command must never get into the log, where it would stop every node.
         """
         payload, kind, session, sequence, timeout_ms, frees = forwarded
-        if not is_proposable(kind):
+        if kind not in (EntryKind.COMMAND, EntryKind.SESSION, EntryKind.NOOP):
             raise InvalidMessage(f"an entry of kind {kind} cannot be proposed")
         check_session(session, sequence)
         if not 0 < timeout_ms <= MAX_TIMEOUT_MS:
@@ -402,7 +403,7 @@ class ForwardServer(Part):
             command = self._types.decode_request(payload)
             self._node.release.check_command(command, self._core.settled_membership)
             self._command_check.check(command, session, sequence)
-        proposal = self._proposals.submit(payload, kind, session, sequence, timeout_ms / 1000, frees)
+        proposal = self._proposals.submit(NewEntry(payload, kind, session, sequence, frees), timeout_ms / 1000)
         proposal.forward, proposal.indexed, proposal.encoded = False, True, True
         return proposal
 

@@ -29,7 +29,7 @@ from collections.abc import Callable
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
-from ..errors import ConsensusError
+from ..errors import ConsensusError, OutOfSpace
 from ..raft import RaftCore
 from ..storage import DiskSpace
 from ..storage.interfaces import ILogStore, IStateMachineStore
@@ -158,6 +158,20 @@ class Space(Part):
     def writes_must_wait(self) -> bool:
         """Whether writes to the log should wait, because a snapshot is about to make room in it."""
         return self._log_store.needs_purge and (self._snapshot_under_way() or self._is_urgent())
+
+    def refusal(self) -> OutOfSpace | None:
+        """Return the error for proposals that do not free space, if full disks keep this leader from appending them."""
+        members = self._core.full_members
+        return OutOfSpace(members, self.missing_bytes) if members else None
+
+    @property
+    def holds_proposals_back(self) -> bool:
+        """Whether even the proposals that free space have to wait.
+
+        They are written one batch at a time, so that a shrinking reserve is noticed before it is used up.
+        """
+        core = self._core
+        return bool(core.full_members) and (self.writes_must_wait or core.durable < core.last.index)
 
     def reserved_for_log(self) -> int:
         """Return how many bytes a new snapshot must leave to the log."""

@@ -5,8 +5,7 @@ from __future__ import annotations
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
-from ..errors import ConsensusError
-from ..raft import EntryKind, NewEntry, Proposed, RaftCore
+from ..raft import EntryKind, NewEntry, RaftCore
 from ..storage.interfaces import IStateTimers
 from ._applied import AppliedState
 from ._context import NodeContext, Part
@@ -98,11 +97,9 @@ class Timers(Part):
         self._still_due += still_due
         if self._still_due == _STUCK_AFTER:
             self._report_stuck(due_ms)
-        self._driver.propose(lambda: [NewEntry(b"", EntryKind.TIMER)], self._appended)
-
-    def _appended(self, outcome: Proposed | ConsensusError) -> None:
-        assert isinstance(outcome, Proposed), "the check has ruled out every refusal"
-        self._index, self._elapsed_ms = outcome.first, self._core.elapsed_ms
+        self._index = core.last.index + 1
+        self._driver.propose([NewEntry(b"", EntryKind.TIMER)])
+        self._elapsed_ms = core.elapsed_ms
 
     def _report_stuck(self, due_ms: int) -> None:
         problem = (

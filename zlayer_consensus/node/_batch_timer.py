@@ -1,0 +1,81 @@
+"""Decides when the queued proposals leave as a batch.
+
+A batch costs the cluster as much processor time as about fifteen proposals, and callers that get a result often propose
+again at once. So a small batch waits for the end of the previous one, and then a moment for that one's callers. Without
+this, a put takes 70 % more processor time with 4 clients, and 15 to 20 % more with 16 to 64. A single caller does not
+wait.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.interfaces import IDelayedCall
+
+__all__ = ["BatchTimer"]
+
+_ENOUGH = 32
+"""So many proposals do not wait for others."""
+_WAIT_FOR_BATCH = 0.01
+"""How long fewer proposals wait for the end of the previous batch, in seconds."""
+_WAIT_FOR_CALLERS = 0.001
+"""How long they wait after its end, in seconds."""
+
+
+class BatchTimer:
+    """Calls ``flush`` when the queued proposals have waited long enough, always in a reactor turn of its own.
+
+    :param clock: monotonic time.
+    """
+
+    def __init__(self, clock: Any, flush: Callable[[], object]) -> None:
+        self._clock = clock
+        self._flush = flush
+        self._call: IDelayedCall | None = None
+        self._due = math.inf
+        self._callers = 0
+        """An estimate of the number of callers: the most proposals that were pending at once since the last batch."""
+        self._batch_ended_at = -math.inf
+        """When the last batch ended; infinite while it is in progress."""
+
+    def queued(self, waiting: int, pending: int) -> None:
+        """Record that a proposal was queued.
+
+        :param waiting: the number of proposals that would leave together now.
+        :param pending: the number of all proposals that have not ended, including these.
+        """
+        self._callers = max(self._callers, pending)
+        if waiting >= min(self._callers, _ENOUGH):
+            self.flush_within(0)
+        elif self._call is None:
+            until_callers_are_back = self._batch_ended_at + _WAIT_FOR_CALLERS - self._clock.seconds()
+            self.flush_within(min(max(until_callers_are_back, 0), _WAIT_FOR_BATCH))
+
+    def batch_started(self, pending: int) -> None:
+        """Record that a batch has left the queue; ``pending`` is as for :meth:`queued`."""
+        self._callers, self._batch_ended_at = pending, math.inf
+
+    def batch_ended(self) -> None:
+        """Record that the last proposal of the latest batch has ended."""
+        self._batch_ended_at = self._clock.seconds()
+        if self._call is not None:
+            self.flush_within(_WAIT_FOR_CALLERS)
+
+    def flush_within(self, seconds: float) -> None:
+        """Call ``flush`` after ``seconds``, unless it is due sooner."""
+        due = self._clock.seconds() + seconds
+        if due < self._due:
+            self.cancel()
+            self._call, self._due = self._clock.callLater(seconds, self._fire), due
+
+    def _fire(self) -> None:
+        self._call, self._due = None, math.inf
+        self._flush()
+
+    def cancel(self) -> None:
+        """Cancel the scheduled call, if there is one."""
+        if self._call is not None:
+            self._call.cancel()
+        self._call, self._due = None, math.inf
