@@ -8,7 +8,6 @@ import random
 import stat
 import subprocess
 import sys
-from threading import Event
 from typing import Any
 from unittest import mock
 
@@ -487,27 +486,6 @@ class ThreadExecutorTests(TestCase):
     async def test_an_exception_comes_back(self) -> None:
         with self.assertRaises(ValueError):
             await self.executor.run(int, "x")
-
-    async def test_a_quick_call_has_ended_after_a_wait(self) -> None:
-        calls = [self.executor.run(int, "3"), self.executor.run(int, "x")]
-        while not calls[1].called:
-            self.executor.wait(60)
-        self.assertEqual(3, self.successResultOf(calls[0]))
-        self.failureResultOf(calls[1], ValueError)
-
-    async def test_a_wait_ends_before_a_long_call(self) -> None:
-        end = Event()
-        call = self.executor.run(end.wait)
-        self.executor.wait(0)
-        self.assertNoResult(call)
-        end.set()
-        self.assertTrue(await call)
-
-    async def test_no_result_is_lost_between_wait_and_reactor(self) -> None:
-        for _ in range(500):
-            call = self.executor.run(int)
-            self.executor.wait(1e-6)
-            self.assertEqual(0, await call)
 
     async def test_stop_waits_for_what_was_handed_over(self) -> None:
         ran: list[int] = []

@@ -30,9 +30,7 @@ if TYPE_CHECKING:
 __all__ = ["Recovering", "build_node", "client_root", "client_site", "initial_members", "make_stores"]
 
 
-def make_stores(
-    config: NodeConfig, application: Application, reactor: Any, *, block_reactor: bool
-) -> tuple[FileLogStore, FileStateMachine]:
+def make_stores(config: NodeConfig, application: Application, reactor: Any) -> tuple[FileLogStore, FileStateMachine]:
     """Return the stores of the log and of the snapshots. Nothing is opened yet.
 
     Both use the data directory. The log store owns its lock and identity file.
@@ -43,7 +41,6 @@ def make_stores(
         reactor=reactor,
         segment_bytes=config.storage.segment_bytes,
         reserve_bytes=config.storage.reserve_bytes,
-        block_reactor=block_reactor,
     )
     return log_store, FileStateMachine(config.data_dir, application.make_machine(), reactor=reactor)
 

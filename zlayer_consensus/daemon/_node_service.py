@@ -142,7 +142,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         limits = connection_limits(descriptor_limit(reactor) // 2 if owned is None else owned.descriptors)
         turns = Turns(reactor)
         self._transport = make_transport(config, reactor, limits.peers)
-        log_store, snapshots = make_stores(config, application, reactor, block_reactor=owned is not None)
+        log_store, snapshots = make_stores(config, application, reactor)
         self.node: ConsensusNode[Request, Response, State] = build_node(
             config, application, (log_store, snapshots), self._transport.network, reactor, turns
         )

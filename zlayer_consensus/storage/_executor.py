@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from threading import Thread
 from typing import Any, TypeVar
 
@@ -55,10 +55,6 @@ class ThreadExecutor:
     def __init__(self, reactor: Any, name: str) -> None:
         self._reactor = reactor
         self._calls: SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...], Deferred[Any]] | None] = SimpleQueue()
-        self._ended: SimpleQueue[tuple[Deferred[Any], Any]] = SimpleQueue()
-        """The results of calls whose Deferreds have not fired."""
-        self._awaited = False
-        """Whether the reactor's thread waits for the next result, and need not be called."""
         # A daemon thread, so that neither a hanging disk nor a missing stop() keeps the process alive.
         self._thread = Thread(target=self._work, name=name, daemon=True)
         self._stopped = False
@@ -76,27 +72,6 @@ class ThreadExecutor:
         self._calls.put((call, args, done))
         return done
 
-    def wait(self, seconds: float) -> None:
-        """Let the reactor's thread wait until a call ends, at most for ``seconds``, and fire its Deferred.
-
-        This makes a quick call quicker: its thread gets the interpreter at once, and its result need not wake the
-        reactor.
-        """
-        self._awaited = True
-        try:
-            done, result = self._ended.get(timeout=seconds)
-        except Empty:
-            self._awaited = False
-        else:
-            self._awaited = False
-            done.callback(result)
-        self._fire()  # a call may have ended while the flag was still set
-
-    def _fire(self) -> None:
-        while not self._ended.empty():
-            done, result = self._ended.get()
-            done.callback(result)
-
     def _work(self) -> None:
         while (next_call := self._calls.get()) is not None:
             call, args, done = next_call
@@ -104,9 +79,7 @@ class ThreadExecutor:
                 result = call(*args)
             except BaseException:
                 result = Failure()
-            self._ended.put((done, result))
-            if not self._awaited:
-                self._reactor.callFromThread(self._fire)
+            self._reactor.callFromThread(done.callback, result)
 
     def stop(self) -> Deferred[None]:
         """See :meth:`IExecutor.stop`."""

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from dataclasses import replace
-from queue import SimpleQueue
-from typing import Any
 
 from twisted.internet.defer import Deferred
-from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.executor import HeldExecutor
@@ -35,7 +31,6 @@ from zlayer_consensus.errors import (
 )
 from zlayer_consensus.raft import NO_LOG, Entry, EntryKind, HardState, LogId, LogWrite, RecoveredState
 from zlayer_consensus.storage import FileLogStore, Identity, MemLogStore
-from zlayer_consensus.storage.log import _store
 from zlayer_consensus.storage.log.identity import write_identity
 from zlayer_consensus.testing import SimulatedFileSystem
 
@@ -245,65 +240,6 @@ class GroupCommitTests(SynchronousTestCase):
         result(closed)
         self.assertEqual([1, 2, 3], self.fired)
         self.assertEqual(3, opened(self.disk)[1].last.index)
-
-
-class _Reactor(Clock):
-    """A clock whose turns a test takes one by one."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
-
-    def callFromThread(self, call: Callable[[], object]) -> None:
-        self._calls.put(call)
-
-    def turn(self) -> None:
-        """Make the next call from a thread."""
-        self._calls.get(timeout=60)()
-
-
-class QuickDiskTests(SynchronousTestCase):
-    """Small writes with the store's own thread. The clock says that the disk needs no time, until it is advanced."""
-
-    def setUp(self) -> None:
-        self.patch(_store, "_QUICK_SECONDS", 60.0)
-        self.reactor = _Reactor()
-        self.log = self.opened(block_reactor=True)
-
-    def opened(self, **options: Any) -> FileLogStore:
-        log = FileLogStore(DIRECTORY, 1, reactor=self.reactor, file_system=SimulatedFileSystem(), **options)
-        self.fire(log.open())
-        self.fire(log.write(LogWrite(entries=(entry(1),))))
-        self.addCleanup(lambda: self.fire(log.close()))
-        return log
-
-    def fire(self, waiting: Deferred[Any]) -> None:
-        while not waiting.called:
-            self.reactor.turn()
-        self.successResultOf(waiting)
-
-    def test_a_small_write_is_durable_when_the_call_returns(self) -> None:
-        for index in range(2, 10):
-            self.successResultOf(self.log.write(LogWrite(entries=(entry(index),))))
-
-    def test_by_default_the_reactor_never_waits(self) -> None:
-        write = self.opened().write(LogWrite(entries=(entry(2),)))
-        self.assertNoResult(write)
-        self.fire(write)
-
-    def test_nobody_waits_for_a_large_write(self) -> None:
-        write = self.log.write(LogWrite(entries=(entry(2), entry(3))))
-        self.assertNoResult(write)
-        self.fire(write)
-
-    def test_nobody_waits_after_a_slow_write(self) -> None:
-        slow = self.log.write(LogWrite(entries=(entry(2), entry(3))))
-        self.reactor.advance(61)
-        self.fire(slow)
-        write = self.log.write(LogWrite(entries=(entry(4),)))
-        self.assertNoResult(write)
-        self.fire(write)
-        self.successResultOf(self.log.write(LogWrite(entries=(entry(5),))))
 
 
 class ReadTests(SynchronousTestCase):

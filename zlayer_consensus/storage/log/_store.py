@@ -33,8 +33,6 @@ _FULL_PATIENCE = 100
 """Factor for the idle time on a full disk, because an empty record takes a page of the remaining space."""
 _SLOW_SECONDS = 1.0
 """Slower writes are logged as a warning (S-21)."""
-_QUICK_SECONDS = 0.002
-"""How long the reactor's thread waits for the write of a single entry, if the last write took less than that."""
 
 
 @implementer(ILogStore)
@@ -57,8 +55,6 @@ class FileLogStore:
     :param tail_bytes: approximate size of the newest entries that ``open`` returns.
     :param idle_seconds: after this time without a write, the store writes an empty record. It proves to a later opening
         that damage before it is not an unfinished write. On a full disk, the time is 100 times as long.
-    :param block_reactor: whether the reactor's thread waits up to 2 ms for the write of a single entry, while the disk
-        is that quick. This shortens the latency of a single client. Set it only if nothing else uses the reactor.
     """
 
     log = Logger()
@@ -76,7 +72,6 @@ class FileLogStore:
         reserve_bytes: int = 4 << 20,
         tail_bytes: int = 4 << 20,
         idle_seconds: float = 0.1,
-        block_reactor: bool = False,
     ) -> None:
         if not _MIN_SEGMENT_BYTES <= segment_bytes <= _MAX_SEGMENT_BYTES:
             rule = f"must be between {_MIN_SEGMENT_BYTES} and {_MAX_SEGMENT_BYTES}"
@@ -98,7 +93,6 @@ class FileLogStore:
         self.place = os.path.abspath(self._directory)
         self._reactor = reactor
         self._idle_seconds = idle_seconds
-        self._block_reactor = block_reactor
         self._owned = ThreadExecutor(reactor, f"log-{node_id}") if executor is None else None
         self._executor: IExecutor = executor if self._owned is None else self._owned  # type: ignore[assignment]
         self._writer = LogWriter(
@@ -125,8 +119,6 @@ class FileLogStore:
         self._purged = 0
         self._marked = True
         self._started_at = 0.0
-        self._quick = False
-        """Whether the last write was quick."""
         self._idle_call: Any = None
 
     def _waits(self) -> bool:
@@ -178,8 +170,7 @@ class FileLogStore:
 
     def write(self, write: LogWrite) -> Deferred[None]:
         """See :meth:`ILogStore.write`."""
-        # A write of several entries means that more requests are arriving, and these need the reactor's thread.
-        return self._submit(write, wait=self._block_reactor and self._quick and len(write.entries) < 2)
+        return self._submit(write)
 
     def purge(self, upto: LogId) -> Deferred[None]:
         """See :meth:`ILogStore.purge`. Space is freed in whole segments.
@@ -276,21 +267,18 @@ class FileLogStore:
 
     # Group commit
 
-    def _submit(self, item: LogWrite | Purge, wait: bool = False) -> Deferred[None]:
+    def _submit(self, item: LogWrite | Purge) -> Deferred[None]:
         refusal = self._refusal("write")
         if refusal is not None:
             return fail(refusal)
         done: Deferred[None] = Deferred()
         self._pending.append((item, done))
         if not self._writing:
-            self._write_group(self._owned if wait else None)
+            self._write_group()
         return done
 
-    def _write_group(self, awaited: ThreadExecutor | None = None) -> None:
-        """Start to write all that is pending.
-
-        :param awaited: the store's own executor, if the reactor's thread is to wait a moment for it.
-        """
+    def _write_group(self) -> None:
+        """Start to write all that is pending."""
         group, self._pending = self._pending, []
         self._writing = True
         if self._reactor is not None:
@@ -299,13 +287,10 @@ class FileLogStore:
         _ = maybeDeferred(self._executor.run, self._writer.commit, items).addCallbacks(
             self._group_durable, self._group_failed, callbackArgs=(group,), errbackArgs=(group,)
         )
-        if awaited is not None:
-            awaited.wait(_QUICK_SECONDS)
 
     def _group_durable(self, has_work: bool, group: list[_Item]) -> None:
         self._marked = False
         self._durable.extend([done for _, done in group])
-        self._quick = self._reactor is not None and self._reactor.seconds() - self._started_at < _QUICK_SECONDS
         self._warn()
         if self._pending:
             # Start the next group before the callbacks run, so that the disk is not idle meanwhile.
