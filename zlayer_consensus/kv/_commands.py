@@ -298,8 +298,7 @@ def validate(command: Command) -> None:
         ``invalid_limit``, ``too_many_operations``, ``duplicate_key``, ``invalid_compare``, ``invalid_revision``.
     """
     if isinstance(command, Put):
-        if type(command.key) is not bytes or not 0 < len(command.key) <= MAX_KEY_BYTES:
-            _validate_key(command.key)
+        _validate_key(command.key)
         if not isinstance(command.value, bytes):
             raise TypeError("the value must be bytes")
     elif isinstance(command, Txn):

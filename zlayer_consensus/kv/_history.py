@@ -22,8 +22,6 @@ Event = tuple[int, bytes, bytes | None, bytes | None]
 """Revision, key, record before, record after. A record is None if the key did not exist. A plain tuple, because the
 garbage collector can stop tracking it."""
 
-_SLACK: Final = 128
-"""How many events may exceed the window before it is trimmed. Dropping events in batches is cheaper."""
 _EVENTS_A_STEP: Final = 512
 """Events that :meth:`History.dismantle` frees in one step, which takes a fraction of a millisecond."""
 _EVENT_OVERHEAD: Final = 200
@@ -88,8 +86,6 @@ class History:
 
     def trim(self) -> None:
         """Drop the events outside the window. Only between commands: the events of one command stay together."""
-        if len(self._events) <= self._changes + _SLACK and self._bytes <= self._size:
-            return
         dropped: dict[bytes, int] = {}
         while self._events and (len(self._events) > self._changes or self._bytes > self._size):
             self._drop_oldest(dropped)

@@ -152,18 +152,12 @@ class KeyValueMachineBase:
     # --- commands
 
     def _carry_out(self, command: Command) -> list[Any]:
-        if isinstance(command, Put):
-            return self._put(command)
         if isinstance(command, Txn):
             return self._txn(command)
         if isinstance(command, Compact):
             self._store.compact(command.revision)
             return [COMPACT, self._store.revision, self._store.compacted]
         return self._operation(command, MAX_RESULT_BYTES)[0]
-
-    def _put(self, put: Put) -> list[Any]:
-        self.puts += 1
-        return [PUT, self._store.revision + 1, *self._store.put(put.key, put.value)]
 
     def _txn(self, txn: Txn) -> list[Any]:
         self.txns += 1
@@ -186,7 +180,8 @@ class KeyValueMachineBase:
         """Return the result, and the size of the keys and values in it."""
         store = self._store
         if isinstance(operation, Put):
-            return self._put(operation), 0
+            self.puts += 1
+            return [PUT, store.revision + 1, *store.put(operation.key, operation.value)], 0
         start, range_end = operation.key, operation.range_end
         end = None if range_end == TO_THE_END else range_end
         if isinstance(operation, Delete):

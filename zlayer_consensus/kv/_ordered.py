@@ -1,8 +1,8 @@
 """An ordered map of bytes to bytes that costs the garbage collector nothing.
 
-An ordered list of a million keys takes the collector 30 ms or more in each full pass. So only leaves of a few hundred
-keys each are in order here. A leaf is a plain dict, which the collector does not track as long as it contains only
-bytes. Its keys are sorted when they are read.
+With a million keys in a ``sortedcontainers.SortedDict``, each full pass of the collector takes 100 ms instead of 20,
+and adding a key takes 15 % longer. So only leaves of a few hundred keys each are in order here. A leaf is a plain dict,
+which the collector does not track as long as it contains only bytes. Its keys are sorted when they are read.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class OrderedMap:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
-        return self._leaves[bisect_right(self._bounds, key) - 1].get(key)  # as _place, without another call
+        return self._leaves[self._place(key)].get(key)
 
     def set(self, key: bytes, value: bytes) -> None:
         """Set the value of a key."""
-        place = bisect_right(self._bounds, key) - 1
+        place = self._place(key)
         leaf = self._leaves[place]
         before = len(leaf)
         leaf[key] = value

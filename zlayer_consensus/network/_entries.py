@@ -1,7 +1,7 @@
 """The entries of an append message, packed into one byte string.
 
 The format is ``u32 count``, ``count`` times ``u32 length``, then the encoded entries; all little-endian. The CBOR
-decoder sees one byte string instead of many, so decoding takes about 0.4 µs per entry.
+decoder sees one byte string instead of many.
 """
 
 from __future__ import annotations
@@ -37,16 +37,14 @@ def unpack_entries(blob: bytes, prev: LogId, term: int) -> tuple[Entry, ...]:
     """
     lengths, at = _lengths(blob)
     entries: list[Entry] = []
-    append, unpack, new = entries.append, _HEAD.unpack_from, tuple.__new__
     # Only the initial configuration has term 0, because no leader wrote it.
     expected, lowest = prev.index + 1, prev.term if prev.index == 0 else max(prev.term, 1)
     for length in lengths:
-        index, entry_term, kind = unpack(blob, at)
+        index, entry_term, kind = _HEAD.unpack_from(blob, at)
         if index != expected or entry_term < lowest or kind > _MAX_KIND:
             raise ValueError(_what_is_wrong(index, entry_term, kind, expected, lowest))
         end = at + length
-        # Entry(...) would take twice as long, because its constructor is written in Python.
-        append(new(Entry, (index, entry_term, kind, blob[at:end])))
+        entries.append(Entry(index, entry_term, kind, blob[at:end]))
         expected, lowest, at = expected + 1, entry_term or 1, end
     if entries and entries[0].term == 0 and entries[0].kind != EntryKind.CONFIG:
         raise ValueError("entry 1 has term 0 and is not a configuration")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ..raft import FIRST_LEVELS, NO_LIFE, FeatureLevels, Life, LogId, value_class
+from ..raft import FIRST_LEVELS, NO_LIFE, FeatureLevels, Life, LogId
 
 __all__ = [
     "MAX_DIGESTS",
@@ -53,7 +53,7 @@ MAX_TIMEOUT_MS = 86_400_000
 """Longest time-out in a message: one day."""
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class SnapshotChunk:
     """One step of a snapshot transfer, the InstallSnapshot RPC of the paper (§7).
 
@@ -80,7 +80,7 @@ class SnapshotChunk:
     needed: bool = False
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class SnapshotChunkReply:
     """The progress of a snapshot transfer.
 
@@ -129,7 +129,7 @@ class ForwardedOutcome(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class ProposeRequest:
     """Proposals that a follower forwards to the leader, to be appended in this order. They are never forwarded again.
 
@@ -148,14 +148,14 @@ class ProposeRequest:
     proposals: tuple[ForwardedProposal, ...]
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class ProposeReply:
     """The outcome of each proposal, in the order of the request."""
 
     outcomes: tuple[ForwardedOutcome, ...]
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class OperateRequest:
     """An administrative operation that a follower forwards to the leader. It is never forwarded again.
 
@@ -173,7 +173,7 @@ class OperateRequest:
     timeout_ms: int
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class OperateReply:
     """The result or the error of an administrative operation.
 
@@ -185,7 +185,7 @@ class OperateReply:
     payload: bytes
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class IdentifyRequest:
     """Asks a node for its identity and its cluster, before there is a cluster or to join one.
 
@@ -195,7 +195,7 @@ class IdentifyRequest:
     members: bytes
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class IdentifyReply:
     """The identity of a node.
 
@@ -237,7 +237,7 @@ class DigestAt(NamedTuple):
     digest: bytes
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class DigestRequest:
     """Asks for the digests of a node's state, and tells it a digest on which a majority of the voters agrees (J-92).
 
@@ -253,7 +253,7 @@ class DigestRequest:
     digest: bytes
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class DigestReply:
     """The latest digests of a node's state.
 

@@ -30,9 +30,6 @@ __all__ = ["Applier"]
 _MOMENT_SECONDS = 0.001
 """A slice that takes longer is the last one in its reactor turn. RPCs that arrive together each ask for a slice, and
 would otherwise block the reactor together."""
-_LOOK_AT_CLOCK = 4096
-"""The clock is read after this much work: the bytes of the entries, plus 256 for each entry."""
-_ENTRY_WORK = 256
 _COMMAND, _DIGEST = int(EntryKind.COMMAND), int(EntryKind.DIGEST)
 
 
@@ -143,7 +140,6 @@ class Applier(Part):
         state, proposals, digests = self._state, self._proposals, self._digests
         files, seconds = state.files, self._clock.seconds
         self._outer_exception = sys.exception()
-        work = 0
         for entry in entries:
             index, term, kind, raw = entry
             if index != state.index + 1:
@@ -169,12 +165,9 @@ class Applier(Part):
             proposals.settle(index, term, value, as_is)
             if self._paused or state.holds:  # a callback has stopped the node, or the state is being encoded
                 return False
-            work += len(raw) + _ENTRY_WORK
-            if work >= _LOOK_AT_CLOCK:
-                work = 0
-                if seconds() >= end:
-                    return False
-        return bool(seconds() < end)
+            if seconds() >= end:
+                return False
+        return True
 
     def _apply_special(self, entry: Entry, session: int, sequence: int, payload: bytes) -> tuple[Any, bool]:
         """Apply an entry that is not a plain command; return the result, and whether it must not be converted."""
@@ -248,8 +241,7 @@ class Applier(Part):
         command = None
         try:
             command = self._types.decode_request(payload)
-            # ApplyContext(...) would take twice as long, because its constructor is written in Python.
-            context = tuple.__new__(ApplyContext, (entry.index, state.time_ms, state.elapsed_ms, state.version))
+            context = ApplyContext(entry.index, state.time_ms, state.elapsed_ms, state.version)
             result = state.machine.apply(command, context)
         except DomainError as error:
             return self._refused(entry, command, error)  # a result like any other

@@ -11,8 +11,7 @@ from ..types import Request, Response
 __all__ = ["Change", "CommandApplied", "SnapshotRestored", "TimerFired"]
 
 
-# These are not frozen, because a frozen dataclass takes three times as long to create.
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class CommandApplied(Generic[Request, Response]):
     """``apply`` was called with a command.
 
@@ -28,7 +27,7 @@ class CommandApplied(Generic[Request, Response]):
     error: DomainError | None = None
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class TimerFired:
     """``on_timer`` was called.
 
@@ -40,7 +39,7 @@ class TimerFired:
     result: Any
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class SnapshotRestored:
     """A snapshot has replaced the state. The changes that led to it are not reported, so read the state again.
 

@@ -78,5 +78,4 @@ from ._types import (
     LogId as LogId,
     NewEntry as NewEntry,
     Role as Role,
-    value_class as value_class,
 )

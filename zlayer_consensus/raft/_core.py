@@ -610,7 +610,5 @@ class RaftCore:
             run(*args)
         except (InvariantBroken, VersionTooOld) as error:
             s.stopped = True
-            effects = Effects()
-            effects.fatal = error
-            return effects
+            return Effects(fatal=error)
         return s.take()

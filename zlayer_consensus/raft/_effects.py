@@ -14,7 +14,7 @@ from ..errors import ConsensusError, InvariantBroken, VersionTooOld
 from ._membership import Membership
 from ._messages import Reply as ReplyMessage
 from ._messages import Request
-from ._types import NO_LOG, Entry, HardState, LogId, Role, value_class
+from ._types import NO_LOG, Entry, HardState, LogId, Role
 
 __all__ = [
     "Answer",
@@ -86,7 +86,7 @@ class RecoveredState:
     repair: bytes = b""
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class LogWrite:
     """One atomic, ordered change of the log store. The parts take effect in the order of the fields.
 
@@ -102,7 +102,7 @@ class LogWrite:
     hard_state: HardState | None = None
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class Persist:
     """A write to start now. Writes must become durable in the order of ``seq``.
 
@@ -117,7 +117,7 @@ class Persist:
     write: LogWrite
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class Send:
     """Send ``message`` to ``peer`` now, then call either ``response`` or ``send_failed``, exactly once."""
 
@@ -125,7 +125,7 @@ class Send:
     message: Request
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class Answer:
     """The reply to the inbound request that came with ``token``."""
 
@@ -133,7 +133,7 @@ class Answer:
     message: ReplyMessage
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class LogRead:
     """Read entries for a peer from the store, since the core no longer has them in memory; then call ``log_read``.
 
@@ -148,7 +148,7 @@ class LogRead:
     max_bytes: int
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class SendSnapshot:
     """Stream the newest snapshot to ``peer``, then call ``snapshot_sent``. Until then the peer gets only heartbeats.
 
@@ -160,7 +160,7 @@ class SendSnapshot:
     stream: int
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class Proposed:
     """The batch of a ``propose`` call was appended: its entries have the indexes ``first``, ``first + 1``, …"""
 
@@ -168,7 +168,7 @@ class Proposed:
     term: int
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class ReadReady:
     """The read may be answered once the state machine has applied ``index``."""
 
@@ -176,7 +176,7 @@ class ReadReady:
     index: int
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class Done:
     """The operation with this token is complete; ``value`` is a :class:`LogId` for membership changes."""
 
@@ -184,7 +184,7 @@ class Done:
     value: Any = None
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class Refused:
     """The operation with this token was refused, or its outcome is unknown; ``error`` says which."""
 
@@ -192,7 +192,7 @@ class Refused:
     error: ConsensusError
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class StateChange:
     """Role, term, leader or configuration has changed. These are the new values."""
 
@@ -205,7 +205,7 @@ class StateChange:
 StepDownReason = Literal["no_quorum", "disk_stalled", "no_progress", "no_voter", "newer_term", "transferred", "stopped"]
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class SteppedDown:
     """This member was the leader, and has stepped down.
 
@@ -220,7 +220,7 @@ class SteppedDown:
     peer: int = 0
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class PeerAlarm:
     """A peer's log lost entries that the peer had acknowledged. It counts towards no majority from now on (H-29)."""
 
@@ -229,7 +229,7 @@ class PeerAlarm:
     last_index: int
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class PeerRepair:
     """A peer's log was repaired. It counts towards no majority until its log is complete again.
 
@@ -242,11 +242,9 @@ class PeerRepair:
     until: int
 
 
-@dataclass(init=False)
+@dataclass(slots=True)
 class Effects:
     """The result of one input. The driver carries out the fields in the order in which they are listed here.
-
-    Most inputs set few of them or none, so the others stay class attributes: no constructor sets them.
 
     :param fatal: stop at once; carry out nothing else.
     :param send: messages to send immediately; everything that they depend on is durable.

@@ -13,7 +13,7 @@ from ._membership import Membership
 from ._messages import AppendRequest, HeartbeatReply, HeartbeatRequest
 from ._state import State
 from ._strangers import is_member, note_leader
-from ._types import MAX_ELAPSED_MS, MAX_INDEX, Entry, EntryKind, Role, unpack_elapsed
+from ._types import MAX_ELAPSED_MS, MAX_INDEX, Entry, EntryKind, Role
 
 __all__ = [
     "check_append",
@@ -38,14 +38,14 @@ def check_append(message: AppendRequest) -> None:
         raise InvalidMessage("append: an index is out of range")
     term, index = prev
     for entry in entries:
-        at, entry_term, kind, raw = entry
+        at, entry_term, kind, _ = entry
         index += 1
         if at != index:
             raise InvalidMessage(f"append: entry {at} stands where entry {index} belongs")
         if not term <= entry_term <= message.term:
             raise InvalidMessage(f"append: entry {at} of term {entry_term} follows {term}, in term {message.term}")
         term = entry_term
-        if unpack_elapsed(raw)[0] > MAX_ELAPSED_MS:
+        if entry.elapsed_ms > MAX_ELAPSED_MS:
             raise InvalidMessage(f"append: the cluster time of entry {at} is out of range")
         if kind == _CONFIG:
             if entry is not entries[-1]:

@@ -9,7 +9,9 @@ had acknowledged. It is then the id of that repair, and the member counts toward
 
 from __future__ import annotations
 
-from ._types import FIRST_LEVELS, Entry, FeatureLevels, LogId, value_class
+from dataclasses import dataclass
+
+from ._types import FIRST_LEVELS, Entry, FeatureLevels, LogId
 
 __all__ = [
     "AppendReply",
@@ -27,7 +29,7 @@ __all__ = [
 ]
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class VoteRequest:
     """RequestVote (§5.2), or its dry run (dissertation §9.6) with ``pre_vote``.
 
@@ -45,7 +47,7 @@ class VoteRequest:
     transfer: bool = False
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class VoteReply:
     """``term`` is the voter's own term, whether or not it grants the vote."""
 
@@ -56,7 +58,7 @@ class VoteReply:
     repair: bytes = b""
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class HeartbeatRequest:
     """Asserts leadership, and confirms it for reads. It never carries entries, so that large appends cannot delay it.
 
@@ -75,7 +77,7 @@ class HeartbeatRequest:
     distrusted: bool = False
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class HeartbeatReply:
     """The state of the receiver's log.
 
@@ -99,7 +101,7 @@ class HeartbeatReply:
     schema_id: bytes = b""
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class AppendRequest:
     """AppendEntries (§5.3).
 
@@ -120,7 +122,7 @@ class AppendRequest:
     reserve: bool = False
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class AppendReply:
     """On success, the log is durable and equals the leader's up to ``match``. Otherwise ``conflict`` is a hint.
 
@@ -142,14 +144,14 @@ class AppendReply:
     full: bool = False
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class TimeoutNowRequest:
     """Asks the receiver to start an election immediately (dissertation §3.10)."""
 
     term: int
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class TimeoutNowReply:
     """``term`` is the receiver's term when the request arrived."""
 
@@ -157,7 +159,7 @@ class TimeoutNowReply:
     repair: bytes = b""
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class ReadIndexRequest:
     """A follower asks for a read index (dissertation §6.4).
 
@@ -173,7 +175,7 @@ class ReadIndexRequest:
     repair: bytes = b""
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class ReadIndexReply:
     """``index`` is 0 if the receiver does not lead, or stepped down meanwhile."""
 

@@ -18,7 +18,7 @@ from ._progress import LeaderState, Progress, ProgressState
 from ._quorum import has_quorum
 from ._state import State
 from ._thrift import Streak
-from ._types import Entry, EntryKind, LogId, NewEntry, make_entries
+from ._types import Entry, EntryKind, LogId, NewEntry
 
 __all__ = [
     "append_local",
@@ -61,7 +61,11 @@ def append_local(s: State, new_entries: Sequence[NewEntry], time_ms: int) -> int
     term, index = s.term, s.log.last.index
     time_ms, elapsed_ms = max(time_ms, 0) or s.time_ms, advance_time(s, s.leader)
     before = s.membership
-    s.append(make_entries(new_entries, index + 1, term, time_ms, elapsed_ms))
+    entries = [
+        Entry.make(at, term, new.kind, new.payload, time_ms, elapsed_ms, new.session, new.sequence)
+        for at, new in enumerate(new_entries, index + 1)
+    ]
+    s.append(entries)
     if s.membership is not before:
         sync_peers(s)
     replicate_all(s)

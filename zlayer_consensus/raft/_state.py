@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from ..config import ConsensusConfig
@@ -32,12 +33,12 @@ from ._log import LogView
 from ._membership import Member, Membership
 from ._messages import AppendReply, AppendRequest, ReadIndexReply, Request
 from ._progress import LeaderState, PendingRead
-from ._types import MAX_INDEX, NO_LOG, Entry, FeatureLevels, HardState, LogId, Role, schema_id, value_class
+from ._types import MAX_INDEX, NO_LOG, Entry, FeatureLevels, HardState, LogId, Role, schema_id
 
 __all__ = ["Inbox", "Issued", "State"]
 
 
-@value_class
+@dataclass(frozen=True, slots=True)
 class Issued:
     """A write that the driver has started, and that is not known to be durable yet."""
 
@@ -62,7 +63,7 @@ class Inbox:
 
 def _last_times(start: RecoveredState) -> tuple[int, int]:
     if start.tail:
-        return start.tail[-1].times()
+        return start.tail[-1].time_ms, start.tail[-1].elapsed_ms
     if start.snapshot is not None and start.snapshot.last == start.last:
         return start.snapshot.time_ms, start.snapshot.elapsed_ms
     if start.last != NO_LOG:
@@ -242,7 +243,7 @@ class State:
         """Append to the log, as part of this step's write."""
         if self.log.append(entries):
             self._use_configuration()
-        self.time_ms, self.elapsed_ms = entries[-1].times()
+        self.time_ms, self.elapsed_ms = entries[-1].time_ms, entries[-1].elapsed_ms
         before = self._write.get("entries", ())
         self._write["entries"] = (*before, *entries)  # type: ignore[misc]
 

@@ -4,6 +4,9 @@ A message costs nearly the same with one small entry as with thirty. So the peer
 their entries in batches, and those that the last read did not need get only the regular heartbeats. The idea is that of
 Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments" (2013).
 
+Without this, a cluster of three takes 20 to 35 % more processor time for the puts of one to four clients, and for the
+gets of one. With 16 clients and more, the difference is below 10 %.
+
 Safety does not depend on this: Raft allows any message to be late or lost.
 """
 

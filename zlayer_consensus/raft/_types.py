@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
-from typing import NamedTuple, TypeVar, dataclass_transform
+from typing import NamedTuple
 
 from ..errors import VersionTooOld
 
@@ -30,23 +28,8 @@ __all__ = [
     "LogId",
     "NewEntry",
     "Role",
-    "make_entries",
     "schema_id",
-    "unpack_elapsed",
-    "value_class",
 ]
-
-_T = TypeVar("_T")
-
-
-@dataclass_transform(frozen_default=True)
-def value_class(cls: type[_T]) -> type[_T]:
-    """Make a dataclass whose instances are immutable for the type checker only.
-
-    Each write makes some dozens of them, and a frozen dataclass takes three times as long to make.
-    """
-    return dataclass(slots=True, unsafe_hash=True)(cls)
-
 
 MAX_TERM = (1 << 62) - 1
 """Largest legal term. A message with a larger one is refused (H-15)."""
@@ -150,7 +133,6 @@ class HardState(NamedTuple):
 _HEADER = struct.Struct("<QQQQQQB")
 _INDEX_TERM = struct.Struct("<QQ")
 _COMMAND = struct.Struct("<16xQQQQ")
-_TIMES = struct.Struct("<QQ")
 _KIND_AT = _HEADER.size - 1
 _MAX_KIND = max(EntryKind)
 _U64 = struct.Struct("<Q")
@@ -182,8 +164,7 @@ class Entry(NamedTuple):
     ) -> Entry:
         """Encode an entry."""
         head = _HEADER.pack(index, term, time_ms, elapsed_ms, session, sequence, kind)
-        # cls(...) would take twice as long, because its constructor is written in Python.
-        return tuple.__new__(cls, (index, term, kind, head + payload))
+        return cls(index, term, kind, head + payload)
 
     @classmethod
     def decode(cls, raw: bytes) -> Entry:
@@ -232,10 +213,6 @@ class Entry(NamedTuple):
         """The client's sequence number within the session."""
         return int(_U64.unpack_from(self.raw, 40)[0])
 
-    def times(self) -> tuple[int, int]:
-        """Return :attr:`time_ms` and :attr:`elapsed_ms`, read in one go."""
-        return _TIMES.unpack_from(self.raw, 16)
-
     def command(self) -> tuple[int, int, int, int, bytes]:
         """Return ``(time_ms, elapsed_ms, session, sequence, payload)``, read in one go."""
         raw = self.raw
@@ -243,8 +220,6 @@ class Entry(NamedTuple):
         return time_ms, elapsed_ms, session, sequence, raw[ENTRY_OVERHEAD:]
 
 
-unpack_elapsed: Callable[[bytes], tuple[int]] = struct.Struct("<24xQ").unpack_from
-"""Reads only the cluster time of an encoded entry, in ms."""
 ENTRY_OVERHEAD = _HEADER.size
 """Bytes that the header adds to a payload."""
 
@@ -260,12 +235,3 @@ class NewEntry(NamedTuple):
     session: int = 0
     sequence: int = 0
     frees: bool = False
-
-
-def make_entries(new_entries: Sequence[NewEntry], first: int, term: int, time_ms: int, elapsed_ms: int) -> list[Entry]:
-    """Encode entries that follow each other from index ``first`` on, as :meth:`Entry.make` does for one."""
-    pack, new = _HEADER.pack, tuple.__new__
-    return [
-        new(Entry, (index, term, kind, pack(index, term, time_ms, elapsed_ms, session, sequence, kind) + payload))
-        for index, (payload, kind, session, sequence, _) in enumerate(new_entries, first)
-    ]

@@ -349,22 +349,12 @@ def walk_payload(payload: bytes) -> Iterator[Entry | Operation]:
 def decode_entries(payload: bytes) -> list[Entry]:
     """Return the entries of a verified BATCH record, without those that later operations in it delete."""
     entries: list[Entry] = []
-    at = 0
-    while at < len(payload):
-        tag, count = _TAG.unpack_from(payload, at)
-        at += _TAG.size
-        if tag == _ENTRIES:
-            lengths = struct.unpack_from(f"<{count}I", payload, at)
-            at += 4 * count
-            for length in lengths:
-                index, term = _ENTRY.unpack_from(payload, at)
-                entries.append(Entry(index, term, payload[at + _KIND_AT], payload[at : at + length]))
-                at += length
-            continue
-        operation, at = _decode_small(tag, payload, at)
-        if isinstance(operation, Truncate):
-            while entries and entries[-1].index > operation.last:
+    for each in walk_payload(payload):
+        if isinstance(each, Entry):
+            entries.append(each)
+        elif isinstance(each, Truncate):
+            while entries and entries[-1].index > each.last:
                 entries.pop()
-        elif isinstance(operation, Reset):
+        elif isinstance(each, Reset):
             entries.clear()
     return entries
