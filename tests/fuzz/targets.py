@@ -140,16 +140,6 @@ def _request(data: bytes) -> None:
         found = decode_request(name, data[1:])
         again = encode_request(found.envelope, found.message, found.rpc)
         assert decode_request(*again) == found
-    # What is expected is decoded in another way, with the same result.
-    expected = _outcome(decode_request, name, data[1:], 1, ENVELOPE, 1)
-    assert expected == _outcome(decode_request, name, data[1:])
-
-
-def _outcome(decode: Callable[..., Any], *args: Any) -> Any:
-    try:
-        return decode(*args)
-    except InvalidMessage as error:
-        return str(error)
 
 
 def _requests() -> list[bytes]:

@@ -293,10 +293,8 @@ class StrictTests(SynchronousTestCase):
         for bad in (b"\xf9\x7e\x00", b"\xf7", b"\xe0", b"\xc1\x05", b"\xc2\x41\x05", b"\xfa\x40\xa0\x00\x00", b"\xf5"):
             self.assert_invalid("timeout-now", good[:at] + bad + good[at + 1 :], "timeout_now_request")
 
-    def test_known_callers_are_refused_alike(self) -> None:
-        """Between the bytes that a caller repeats in every request, there may be anything."""
+    def test_damage_between_the_fields_of_a_good_frame(self) -> None:
         good = encode_request(ENVELOPE, TimeoutNowRequest(5), 1)[1]
-        self.assertEqual(decode_request("timeout-now", good, 1, ENVELOPE, 1), decode_request("timeout-now", good))
         for old, new in (
             (b"crpc\x01", b"crpc\xf5"),
             (b"crpc\x01", b"crpc\xf9\x3c\x00"),
@@ -306,9 +304,7 @@ class StrictTests(SynchronousTestCase):
             (b"dterm\x05", b"dterm\x05drest"),
         ):
             self.assertIn(old, good)
-            bad = good.replace(old, new)
-            error = self.assertRaises(InvalidMessage, decode_request, "timeout-now", bad, 1, ENVELOPE, 1)
-            self.assert_invalid("timeout-now", bad, error.detail)
+            self.assert_invalid("timeout-now", good.replace(old, new), "timeout_now_request")
 
     def test_bombs(self) -> None:
         """A-20: nested shared references, and 20 000 keys with one hash."""

@@ -2,9 +2,6 @@
 
 A body is one map with the keys ``protocol``, ``cluster``, ``from``, ``to``, ``rpc``, ``type`` and ``body``. A reply
 repeats ``rpc`` and swaps ``from`` and ``to``, so a caller notices the reply to another request (J-41).
-
-Two nodes exchange messages whose bytes around ``rpc`` and ``body`` are always the same. These are encoded once, and
-only compared when a message arrives.
 """
 
 from __future__ import annotations
@@ -52,11 +49,7 @@ UNDERSTOOD = range(1, 2)
 _MAX_ITEMS = 2048
 """The most values in a body. A full batch of forwarded proposals has 1829."""
 
-_MAX_AROUND = 19
-"""How many values the outer map has beside the caller's number for the call, the key ``body`` and the message."""
-
 _KEYS = frozenset({"protocol", "cluster", "from", "to", "rpc", "type", "body"})
-_LIST_OF_3, _MAP_OF_7, _RPC, _BODY = b"\x83", b"\xa7", _cbor.dumps("rpc"), _cbor.dumps("body")
 
 
 class Frame(NamedTuple):
@@ -95,25 +88,17 @@ def encode_reply(
     return endpoint.name, _encode(endpoint.reply, envelope, reply, rpc, version)
 
 
-def decode_request(
-    name: str, body: bytes, version: int = PROTOCOL_VERSION, known: Envelope | None = None, rpc: int = 0
-) -> Frame:
+def decode_request(name: str, body: bytes, version: int = PROTOCOL_VERSION) -> Frame:
     """Decode the body of a request.
 
     :param name: the name of the RPC, as :func:`encode_request` returned it.
     :param version: the protocol version that the body must have.
-    :param known: the envelope of an earlier request from the same caller, and ``rpc`` the number that this one should
-        have. If both are right, decoding takes half the time, and the result has the same envelope object.
     :raises InvalidMessage: if there is no such RPC, or the body is not one request of that RPC; names the field.
     """
     endpoint = ENDPOINTS.get(name)
     if endpoint is None:
         raise InvalidMessage("there is no such RPC")
     schema = endpoint.request
-    if known is not None and endpoint is not IDENTIFY:
-        message = _expected(schema, body, known, rpc, version)
-        if message is not None:
-            return Frame(version, known, rpc, message)
     plain = _frame(schema, body, version)
     sender, target = _end(schema, plain, "from"), _end(schema, plain, "to")
     cluster_id = _read(schema.name, "cluster", CLUSTER_ID, plain["cluster"])
@@ -167,66 +152,36 @@ def decode_answer(
     if status != 200:
         raise decode_error(status, body, address, envelope)
     try:
-        reply: RpcReply | None = _expected(ENDPOINTS[name].reply, body, envelope, rpc, version)
-        return decode_reply(name, body, version, envelope, rpc).message if reply is None else reply
+        reply: RpcReply = decode_reply(name, body, version, envelope, rpc).message
     except InvalidMessage as error:
         # Not passed on: it would say that the peer refused the request, which it may have executed.
         raise PeerUnreachable(address, f"the reply is invalid: {error.detail}", sent=True) from None
+    return reply
 
 
 _ENDPOINT_OF_REPLY = {endpoint.reply.message: endpoint for endpoint in ENDPOINTS.values()}
-_SCHEMAS = [schema for endpoint in ENDPOINTS.values() for schema in (endpoint.request, endpoint.reply)]
-_READERS = {schema.name: [(key, field.read) for key, field in schema.fields] for schema in _SCHEMAS}
-_WRITERS = {
-    schema.name: sorted([(key, field.write) for key, field in schema.fields], key=lambda item: (len(item[0]), item[0]))
-    for schema in _SCHEMAS
-}
-"""In the order of canonical CBOR. Sorting the keys in the encoder would take three times as long."""
-
 _REPLIES = frozenset(endpoint.reply.name for endpoint in ENDPOINTS.values())
 
 
-def _around(envelope: Envelope, name: str, version: int) -> tuple[bytes, bytes]:
-    """Return the bytes before the number of a message, and those after the message itself.
-
-    :param name: the name of the message's schema.
-    """
-    if (known := envelope.encoded.get((name, version))) is not None:
-        return known
-    first = [envelope.sender_id, envelope.sender_incarnation, *envelope.sender_life]
-    second = [envelope.target_id, envelope.target_incarnation, *envelope.target_life]
-    if name in _REPLIES:
-        first, second = second, first
-    rest = {"from": first, "type": name, "cluster": envelope.cluster_id, "protocol": version}
-    head = b"".join((_MAP_OF_7, _cbor.dumps("to"), _cbor.dumps(second), _RPC))
-    around = head, b"".join(_cbor.dumps(each) for item in rest.items() for each in item)
-    envelope.encoded[name, version] = around
-    return around
-
-
 def _encode(schema: MessageSchema, envelope: Envelope, message: Any, rpc: int, version: int) -> bytes:
+    sender = [envelope.sender_id, envelope.sender_incarnation, *envelope.sender_life]
+    target = [envelope.target_id, envelope.target_incarnation, *envelope.target_life]
+    if schema.name in _REPLIES:
+        sender, target = target, sender
     fields = {
-        key: getattr(message, key) if write is None else write(getattr(message, key))
-        for key, write in _WRITERS[schema.name]
+        key: getattr(message, key) if field.write is None else field.write(getattr(message, key))
+        for key, field in schema.fields
     }
-    head, tail = _around(envelope, schema.name, version)
-    return b"".join((head, _cbor.dumps(rpc), _BODY, _cbor.dumps(fields, canonical=False), tail))
-
-
-def _expected(schema: MessageSchema, body: bytes, envelope: Envelope, rpc: int, version: int) -> Any:
-    """Decode only the message in a body, if the bytes around it are the expected ones; else return None."""
-    head, tail = _around(envelope, schema.name, version)
-    if not (body.startswith(head) and body.endswith(tail)):
-        return None
-    try:
-        found, key, fields = _cbor.loads(
-            b"".join((_LIST_OF_3, memoryview(body)[len(head) : -len(tail)])),
-            max_items=_MAX_ITEMS - _MAX_AROUND,
-            schema=True,
-        )
-    except _cbor.CborError:
-        return None  # to be refused with a reason
-    return _message(schema, fields) if type(found) is int and found == rpc and key == "body" else None
+    plain = {
+        "protocol": version,
+        "cluster": envelope.cluster_id,
+        "from": sender,
+        "to": target,
+        "rpc": rpc,
+        "type": schema.name,
+        "body": fields,
+    }
+    return _cbor.dumps(plain, canonical=False)
 
 
 def _frame(schema: MessageSchema, body: bytes, version: int) -> dict[str, Any]:
@@ -293,14 +248,8 @@ def _read(name: str, key: str, field: Field, value: Any) -> Any:
 def _message(schema: MessageSchema, plain: Any) -> Any:
     """Build the message from the inner map."""
     name = schema.name
-    readers = _READERS[name]
-    try:
-        values = [read(plain[key]) for key, read in readers]
-    except (KeyError, TypeError, ValueError):
-        values = []
-    if not values or len(plain) != len(readers):  # find out what is wrong
-        _check_keys(name, plain, {key for key, _ in readers})
-        values = [_read(name, key, field, plain[key]) for key, field in schema.fields]
+    _check_keys(name, plain, {key for key, _ in schema.fields})
+    values = [_read(name, key, field, plain[key]) for key, field in schema.fields]
     if schema.message is AppendRequest:
         term, _stream, _seq, prev, packed, *_ = values
         try:

@@ -66,10 +66,6 @@ class Envelope:
     target_life: Life = NO_LIFE
     target_name: str = field(default="", compare=False)
     sender_name: str | None = field(default=None, compare=False)
-    encoded: dict[tuple[str, int], tuple[bytes, bytes]] = field(
-        default_factory=dict, init=False, repr=False, compare=False
-    )
-    """What the codec has encoded of it, by the name and version of the message."""
 
 
 class IRaftService(Interface):

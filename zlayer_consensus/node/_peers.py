@@ -103,9 +103,6 @@ class Peers(Part):
         self._book = book
         self._lives = lives
         self._lost_data = lost_data
-        self._envelopes: dict[int, Envelope] = {}
-        self._identity, self._heard = node.me.identity, lives.heard
-        """The identity and the lives for which the envelopes are valid."""
         self._greeted: set[bytes] = set()
         self._refusals: dict[int, str] = {}
         """By node id: what is wrong with the peer's last answer."""
@@ -120,8 +117,7 @@ class Peers(Part):
         """By node id."""
 
     def members_changed(self) -> None:
-        """Use the incarnations of the new configuration from now on, and greet new members."""
-        self._envelopes.clear()
+        """Forget the calls to former members, and greet new ones."""
         for node_id in self.calls.keys() - self._core.membership.members:
             del self.calls[node_id]
         if self._life.running:
@@ -129,16 +125,9 @@ class Peers(Part):
 
     def envelope(self, member: Member) -> Envelope:
         """Return the envelope for messages to ``member``."""
-        mine, heard = self._me.identity, self._lives.heard
-        if mine is not self._identity or heard is not self._heard:
-            self._envelopes.clear()
-            self._identity, self._heard = mine, heard
-        envelope = self._envelopes.get(member.node_id)
-        if envelope is None:
-            ends = mine.node_id, mine.incarnation, member.node_id, member.incarnation
-            envelope = Envelope(mine.cluster_id, *ends, *self._lives.ends(member.incarnation), member.name)
-            self._envelopes[member.node_id] = envelope
-        return envelope
+        mine = self._me.identity
+        ends = mine.node_id, mine.incarnation, member.node_id, member.incarnation
+        return Envelope(mine.cluster_id, *ends, *self._lives.ends(member.incarnation), member.name)
 
     def call(
         self, node_id: int, request: RpcRequest, timeout: float, progress: Progress | None = None

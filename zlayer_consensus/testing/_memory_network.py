@@ -373,7 +373,7 @@ class MemoryNetwork:
 def _handle(service: IRaftService, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
     """Hand a request to a service as it comes out of the wire codec."""
     try:
-        frame = decode_request(*encode_request(envelope, request), known=envelope)
+        frame = decode_request(*encode_request(envelope, request))
     except InvalidMessage:
         _log.failure("Node {sender} sent an invalid message", sender=envelope.sender_id)
         raise

@@ -132,20 +132,15 @@ class ClientStream(Protocol):
     def serves(self, envelope: Envelope) -> bool:
         """Return whether calls with this envelope may use the stream."""
         mine = self._envelope
-        if envelope is mine:
-            return not self._retired
-        if (
-            self._retired
-            or envelope.target_incarnation != mine.target_incarnation
-            or envelope.target_id != mine.target_id
-            or envelope.target_name != mine.target_name
-            or envelope.cluster_id != mine.cluster_id
-            or envelope.sender_incarnation != mine.sender_incarnation
-            or envelope.sender_id != mine.sender_id
-        ):
-            return False
-        self._envelope = envelope  # the next call most likely has the same object
-        return True
+        return (
+            not self._retired
+            and envelope.target_incarnation == mine.target_incarnation
+            and envelope.target_id == mine.target_id
+            and envelope.target_name == mine.target_name
+            and envelope.cluster_id == mine.cluster_id
+            and envelope.sender_incarnation == mine.sender_incarnation
+            and envelope.sender_id == mine.sender_id
+        )
 
     def call(
         self, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None

@@ -80,8 +80,6 @@ class ServerStream(Protocol):
         self._traffic = traffic or Traffic()
         self._service = service
         self._caller = caller
-        self._known: Envelope | None = None
-        """The envelope of the last request, which the next one most likely has, too."""
         self._version = version
         self._refuse = refuse
         self._clock = clock
@@ -173,7 +171,7 @@ class ServerStream(Protocol):
     def _begins(self, _kind: int, rpc: int, number: int) -> bool:
         """Ask the node about the caller before a long request is kept."""
         try:
-            self._service.admit(self._known or self._caller, ENDPOINTS[RPCS[rpc]].request.message)
+            self._service.admit(self._caller, ENDPOINTS[RPCS[rpc]].request.message)
         except ConsensusError:
             self._failed(Failure(), rpc, number)
             return False
@@ -181,9 +179,8 @@ class ServerStream(Protocol):
 
     def _request(self, rpc: int, number: int, body: bytes) -> None:
         try:
-            _, envelope, found, message = decode_request(RPCS[rpc], body, self._version, self._known, number)
-            if envelope is not self._known:
-                envelope = self._known = self._check(envelope, found, number)
+            _, envelope, found, message = decode_request(RPCS[rpc], body, self._version)
+            envelope = self._check(envelope, found, number)
             replied = self._service.handle(envelope, message)
         except Exception:
             self._failed(Failure(), rpc, number, body)
