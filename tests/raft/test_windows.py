@@ -55,20 +55,6 @@ class WindowTests(TestCase):
         self.assertIn(5000, [size - size % 1000 for size in sizes])
         self.assertEqual(len(c[3].log), 42)
 
-    def test_small_appends_wait_for_company_a_short_while(self) -> None:
-        """What is proposed within a few ms joins one append; on a long link the window fills all the same."""
-        c = Cluster(3, leader=1)
-        for number in numbers(50):
-            c[1].propose(number)
-        self.assertEqual([len(message.entries) for message in self.under_way(c)], [1])
-        wake = c[1].core.next_wake
-        assert wake is not None and wake - c.now < 0.01
-        c.sleep(wake - c.now)
-        c[1].input("tick")
-        self.assertEqual([len(message.entries) for message in self.under_way(c)], [1, 49])
-        c.settle()
-        self.assertEqual(c[3].log, [(1, number) for number in numbers(50)])
-
     def test_a_probe_is_alone(self) -> None:
         """Until the logs are known to match, one append is under way."""
         c = Cluster(3, logs={1: [1, 1], 2: [1, 1], 3: []}, terms={3: 1})

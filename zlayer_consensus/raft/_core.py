@@ -106,7 +106,7 @@ class RaftCore:
         due = min(s.inbox.deadline, s.ask_again_at)
         leader = s.leader
         if leader is not None:
-            due = min(due, leader.heartbeat_due, leader.commit_notice_due, leader.flush_due)
+            due = min(due, leader.heartbeat_due, leader.commit_notice_due)
             due = min(due, leader.commit_streak.ends_at, leader.round_streak.ends_at)
             if leader.transfer is not None:
                 due = min(due, leader.transfer.deadline)

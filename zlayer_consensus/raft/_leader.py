@@ -19,7 +19,6 @@ from ._replication import (
     look_for_space,
     quorum_without_self,
     replicate,
-    replicate_all,
     send_append,
     send_heartbeat,
     send_round,
@@ -77,9 +76,6 @@ def tick_leader(s: State, leader: LeaderState) -> None:
     if leader.transfer is not None:
         _changes.tick_transfer(s, leader, leader.transfer)
     _end_streaks(s, leader)
-    if s.now >= leader.flush_due:
-        leader.flush_due = math.inf
-        replicate_all(s)
     if s.now >= leader.commit_notice_due:
         leader.commit_notice_due = math.inf
         for peer, p in leader.peers.items():

@@ -188,8 +188,6 @@ class LeaderState:
     ready: bool = False
     round: int = 0
     commit_notice_due: float = math.inf
-    flush_due: float = math.inf
-    """When to send entries that wait to be sent together with others."""
     commit_streak: Streak = field(default_factory=Streak)
     round_streak: Streak = field(default_factory=Streak)
     waiting_reads: list[PendingRead] = field(default_factory=list)

@@ -34,8 +34,6 @@ __all__ = [
 ]
 
 _CONFIG = int(EntryKind.CONFIG)
-_PACE = 0.005
-"""Least seconds between appends that are not full, while others are in flight, so that new entries travel together."""
 _SPARED_SECONDS = 0.025
 _SPARED_ENTRIES = 64
 _SPARED_BYTES = 64 << 10
@@ -134,19 +132,9 @@ def _has_room(s: State, p: Progress) -> bool:
     if p.state is ProgressState.PROBE:
         return under_way == 0
     config = s.config
-    pending = s.log.last.index + 1 - p.next
-    if pending <= 0:
+    if p.next > s.log.last.index:
         return p.owes_append and under_way == 0
-    if under_way >= config.max_inflight_appends or p.inflight_bytes >= config.max_inflight_bytes:
-        return False
-    if under_way == 0 or pending >= config.max_payload_entries:
-        return True
-    due = p.last_append + _PACE
-    if s.now >= due:
-        return True
-    if s.leader is not None:
-        s.leader.flush_due = min(s.leader.flush_due, due)
-    return False
+    return under_way < config.max_inflight_appends and p.inflight_bytes < config.max_inflight_bytes
 
 
 def _is_spared(s: State, peer: int, p: Progress) -> bool:

@@ -51,7 +51,8 @@ class World:
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
         self.history = History(direct=scenario.direct)
-        self.config = ConsensusConfig(**{"enable_prevote": False, **scenario.settings})
+        # Several appends in flight multiply the states, so only scenarios that are about them ask for more.
+        self.config = ConsensusConfig(**{"enable_prevote": False, "max_inflight_appends": 1, **scenario.settings})
         self.ids = sorted(scenario.disks)
         self._place = {node_id: at for at, node_id in enumerate(self.ids)}
         self._members: list[Member] = []
