@@ -187,22 +187,6 @@ class LeaderReadTests(TestCase):
         c.settle()
         self.assertEqual(leader.reads, {"r": leader.core.commit})
 
-    def test_cancelled_reads_are_forgotten(self) -> None:
-        """Nothing follows for a read that nobody waits for."""
-        c, leader = led(3)
-        for token in ("a", "b", "c", "d"):
-            leader.input("read", token)
-        for token in ("a", "c"):
-            leader.core.cancel_read(token)
-        c.settle()
-        self.assertEqual(set(leader.reads), {"b", "d"})
-        c[2].input("read", "e")
-        c[2].input("read", "f")
-        c[2].core.cancel_read("e")
-        c[2].core.cancel_read("f")
-        c.settle()
-        self.assertEqual((c[2].reads, c[2].refused), ({}, {}))
-
     def test_reads_end_when_the_node_stops(self) -> None:
         """Every operation ends: reads, changes and transfers of a node that stops."""
         c, leader = led(3)

@@ -450,10 +450,6 @@ class RaftCore:
         """
         return self._step(now, _reads.read, self._s, token, patient)
 
-    def cancel_read(self, token: Token) -> None:
-        """Cancel a read; neither ``ReadReady`` nor ``Refused`` follows."""
-        _reads.cancel(self._s, token)
-
     def transfer(self, token: Token, target: int | None, now: float) -> Effects:
         """Transfer leadership to a voter (None: to the most up-to-date one); ``Done`` or ``Refused`` follows."""
         return self._step(now, _changes.transfer, self._s, token, target)

@@ -18,7 +18,7 @@ from ._quorum import agreed_index, has_quorum
 from ._replication import replicate, send_round
 from ._state import State
 
-__all__ = ["assign", "cancel", "confirm", "on_read_index_lost", "on_read_index_reply", "open_waiting", "read"]
+__all__ = ["assign", "confirm", "on_read_index_lost", "on_read_index_reply", "open_waiting", "read"]
 
 _OPEN_ROUNDS = 2
 
@@ -34,17 +34,6 @@ def read(s: State, token: Token, patient: bool) -> None:
         _ask(s)
     else:
         s.refuse([token])
-
-
-def cancel(s: State, token: Token) -> None:
-    """Cancel a read that is no longer needed."""
-    s.follower_reads = [other for other in s.follower_reads if other != token]
-    for tokens in s.asked_reads.values():
-        tokens[:] = [other for other in tokens if other != token]
-    if s.leader is not None:
-        batches = [s.leader.waiting_reads, *(reads for _, _, reads in s.leader.open_reads)]
-        for batch in batches:
-            batch[:] = [pending for pending in batch if pending.remote_context is not None or pending.token != token]
 
 
 def add(s: State, leader: LeaderState, pending: PendingRead, patient: bool) -> None:

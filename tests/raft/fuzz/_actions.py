@@ -86,16 +86,6 @@ class Actions:
             token = member.wait("read")
             member.step(member.core.read(token, self.world.now))
 
-    def cancel_read(self) -> None:
-        """Give a read up."""
-        member = self._somebody()
-        if member is not None and member.core is not None:
-            for token, waiting in list(member.waiting.items()):
-                if waiting.kind == "read":
-                    member.core.cancel_read(token)
-                    del member.waiting[token]
-                    return
-
     # -- faults
 
     def crash(self) -> None:

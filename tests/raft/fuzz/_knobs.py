@@ -121,7 +121,6 @@ class Knobs:
 
 ACTIONS = {
     "read": 8,
-    "cancel_read": 1,
     "crash": 2,
     "crash_all": 0.2,
     "pause": 2,

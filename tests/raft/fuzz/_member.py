@@ -263,7 +263,7 @@ class Member:
     def _results(self, effects: Effects) -> None:
         for ready in effects.reads:
             waiting = self.waiting.pop(ready.token, None)
-            require(waiting is not None, "node", self.node_id, "ends a read twice or after it was cancelled", ready)
+            require(waiting is not None, "node", self.node_id, "ends a read twice", ready)
             assert waiting is not None
             require(ready.index >= waiting.floor, "stale read at node", self.node_id, ready, waiting)
             require(ready.index <= self.checker.commit, "read of what is not committed", ready)
