@@ -14,8 +14,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.cli._files import write_new_file
 from zlayer_consensus.cli._init import SYSTEMD_UNIT
-from zlayer_consensus.daemon._config import load_config
-from zlayer_consensus.daemon._effective_config import effective_config
+from zlayer_consensus.daemon.config._parser import load_config
+from zlayer_consensus.daemon.config._effective import effective_config
 from zlayer_consensus.tls import Authority
 
 from . import DOCS

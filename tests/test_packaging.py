@@ -118,7 +118,7 @@ class LoadingTests(SynchronousTestCase):
             "from zlayer_consensus.cli._program import _COMMANDS\n"
             "for module, _ in _COMMANDS.values():\n"
             "    import_module(f'zlayer_consensus.cli.{module}')\n"
-            "import zlayer_consensus.daemon._config\n"
+            "import zlayer_consensus.daemon.config._parser\n"
             "print(*sys.modules)\n"
         )
         rooms = ("daemon.api", "network", "node._node", "node._parts", "raft._core", "storage.log._store")
@@ -181,7 +181,7 @@ class RoomTests(SynchronousTestCase):
             for node in ast.walk(tree)
             if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("LoopingCall")
         }
-        self.assertEqual(found - {"node/_background.py", "daemon/_backups.py", "cli/_member.py"}, set())
+        self.assertEqual(found - {"node/_background.py", "daemon/_backups.py", "cli/cluster/_member.py"}, set())
 
     def test_key_value_application_uses_public_names_alone(self) -> None:
         hidden = [f"{PACKAGE.name}.{room}" for room in ("raft", "network")]

@@ -21,8 +21,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus import _cbor
-from zlayer_consensus._plain import MAX_DEPTH
+from zlayer_consensus._encoding import _cbor
+from zlayer_consensus._encoding._plain import MAX_DEPTH
 from zlayer_consensus.types import ConversionError, RaftTypes, declare_raft_types
 
 

@@ -7,8 +7,8 @@ from typing import Any, Generic
 
 from typing_extensions import TypeForm, TypeVar
 
-from ._cbor import MANY_ITEMS
-from ._codec import Codec, Configure, codec_for
+from ._encoding._cbor import MANY_ITEMS
+from ._encoding.typed import Codec, Configure, codec_for
 from .errors import ConversionError
 
 __all__ = ["ConversionError", "RaftTypes", "declare_raft_types"]

@@ -10,7 +10,7 @@ import subprocess
 import sys
 from typing import Any
 
-from zlayer_consensus.node._probe import LoopProbe
+from zlayer_consensus.node.health._loop_lag import LoopProbe
 
 from .. import ROOT
 

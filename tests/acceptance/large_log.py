@@ -15,9 +15,9 @@ from random import Random
 from typing import Any
 
 from tests.kits.application import Total
-from zlayer_consensus import _cbor
+from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.demo._local_cluster import ClusterFailed
-from zlayer_consensus.node._sessions import SessionTable
+from zlayer_consensus.node.state._sessions import SessionTable
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite, Membership, RecoveredState, SnapshotPoint
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor
 from zlayer_consensus.testing.crashes import outcome

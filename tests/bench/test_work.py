@@ -31,7 +31,7 @@ from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.kv import TYPES, KeyValueMachine, Put, encode
 from zlayer_consensus.network import Envelope, _codec
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.testing._network_contracts import REQUESTS
+from zlayer_consensus.testing.contracts._network import REQUESTS
 
 _SAVED: Final = Path(__file__).with_name("work.json")
 _GROWTH: Final = 1.1

@@ -19,7 +19,7 @@ from click.testing import Result
 
 from tests.kits.cli import CliTestCase
 from tests.offline.test_backup import Parts, real_snapshot
-from zlayer_consensus import _cbor
+from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.storage.snapshots.format import frame
 from zlayer_consensus.tls import Authority
 

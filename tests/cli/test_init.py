@@ -11,9 +11,9 @@ from unittest import SkipTest
 from tests import DOCS
 from tests.kits.cli import CliTestCase
 from zlayer_consensus.cli._init import SYSTEMD_UNIT
-from zlayer_consensus.daemon._clients import Right
-from zlayer_consensus.daemon._config import NodeConfig, load_config
-from zlayer_consensus.daemon._effective_config import effective_config
+from zlayer_consensus.daemon.config._clients import Right
+from zlayer_consensus.daemon.config._parser import NodeConfig, load_config
+from zlayer_consensus.daemon.config._effective import effective_config
 
 
 class InitTests(CliTestCase):

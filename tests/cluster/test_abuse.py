@@ -53,7 +53,7 @@ from zlayer_consensus.raft import (
 )
 from zlayer_consensus.storage import Manifest, encode_manifest
 from zlayer_consensus.storage.snapshots.format import MAX_FILE_BYTES
-from zlayer_consensus.testing._network_contracts import REQUESTS
+from zlayer_consensus.testing.contracts._network import REQUESTS
 from zlayer_consensus.tls import Authority
 
 PATIENCE = 60.0

@@ -15,7 +15,7 @@ from twisted.web.resource import Resource
 
 from tests.kits.fake_node import FakeNode
 from zlayer_consensus.daemon._client_address import _who_serves
-from zlayer_consensus.daemon._clients import Client, Clients
+from zlayer_consensus.daemon.config._clients import Client, Clients
 from zlayer_consensus.daemon.api._resource import client_resource
 
 

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.config import ConsensusConfig
-from zlayer_consensus.daemon._advertised import loopback_warning
-from zlayer_consensus.daemon._arguments import config_from_arguments
+from zlayer_consensus.daemon.config._advertised import loopback_warning
+from zlayer_consensus.daemon.config._arguments import config_from_arguments
 from zlayer_consensus.daemon._assembly import initial_members
-from zlayer_consensus.daemon._config import (
+from zlayer_consensus.daemon.config._parser import (
     ConfigFileError,
     NodeConfig,
     Sources,
@@ -26,7 +26,7 @@ from zlayer_consensus.daemon._config import (
     parse_config,
     sample_config,
 )
-from zlayer_consensus.daemon._effective_config import effective_config
+from zlayer_consensus.daemon.config._effective import effective_config
 from zlayer_consensus.node import InitialMember
 from zlayer_consensus.tls import Authority
 

@@ -39,10 +39,10 @@ from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
 from tests.offline.test_backup import real_snapshot
-from zlayer_consensus._codec import _slices
+from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon._config import ConfigFileError, load_config
+from zlayer_consensus.daemon.config._parser import ConfigFileError, load_config
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.errors import (
     ConsensusError,
@@ -75,12 +75,12 @@ from zlayer_consensus.network.stream import _frames as stream
 from zlayer_consensus.network.stream._client import ClientStream
 from zlayer_consensus.network.stream._server import ServerStream
 from zlayer_consensus.node._initial_members import InitialMember, decode_members, encode_members
-from zlayer_consensus.node._sessions import SessionLoader, SessionSettings, SessionTable
+from zlayer_consensus.node.state._sessions import SessionLoader, SessionSettings, SessionTable
 from zlayer_consensus.offline.backup import BackupDamage, BackupFile
 from zlayer_consensus.raft import HardState, LogId, Membership
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, Identity, Manifest
 from zlayer_consensus.storage.log.identity import IDENTITY_NAME, read_identity, write_identity
-from zlayer_consensus.storage.log.lives import LIVES_NAME, make_lives, read_lives
+from zlayer_consensus.storage.log.run_ids import LIVES_NAME, make_lives, read_lives
 from zlayer_consensus.storage.log.record import (
     BadRecord,
     Purge,
@@ -103,7 +103,7 @@ from zlayer_consensus.storage.snapshots.format import (
     unseal_manifest,
 )
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
-from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS
+from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS
 from zlayer_consensus.types import declare_raft_types
 from zlayer_consensus.web import LimitedSite, SiteLimits, limited_site
 

@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from zlayer_consensus import _cbor
+from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.config import ConsensusConfig
 from zlayer_consensus.errors import ConsensusError, DomainError
 from zlayer_consensus.network import Envelope

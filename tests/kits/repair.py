@@ -27,7 +27,7 @@ from tests.kits.log_store import (
 )
 from tests.kits.snapshots import save
 from zlayer_consensus.errors import StorageCorrupt, StorageError
-from zlayer_consensus.node._recovery import recover
+from zlayer_consensus.node.state._recovery import recover
 from zlayer_consensus.offline.inspect_log import examine_log
 from zlayer_consensus.offline.inspect_snapshots import list_snapshots, verify_parts
 from zlayer_consensus.offline.repair import RepairOutcome, carry_out, finish_interrupted, locked

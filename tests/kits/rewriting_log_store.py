@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from tests.kits.core_disk import recovered_state
-from zlayer_consensus import _cbor
+from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.errors import LogCompacted
 from zlayer_consensus.raft import NO_LIFE, NO_LOG, Entry, HardState, Life, LogId, LogWrite, RecoveredState
 from zlayer_consensus.storage import DiskSpace, Identity, IExecutor, IFileSystem, ILogStore, ScrubStep

@@ -12,9 +12,9 @@ from unittest import mock
 
 from tests.kits.crashes import make_log, make_machine_store
 from tests.kits.log_store import SILENT
-from zlayer_consensus.cli._directory import DataDirectory
+from zlayer_consensus.cli.log._directory import DataDirectory
 from zlayer_consensus.cli._output import Output
-from zlayer_consensus.cli._verify import verify
+from zlayer_consensus.cli.log._verify import verify
 from zlayer_consensus.errors import ExitCode, StorageCorrupt
 from zlayer_consensus.storage import FileLogStore, IExecutor, IFileSystem
 from zlayer_consensus.testing import SimulatedFileSystem

@@ -14,8 +14,8 @@ from tests.kits.sweep import DIRECTORY, Directory, Sweep, kind_of
 from zlayer_consensus.errors import StorageCorrupt
 from zlayer_consensus.kv import KeyValue
 from zlayer_consensus.kv.disk._files import MAGIC, record_bytes
-from zlayer_consensus.node._recovery import recover
-from zlayer_consensus.node._sessions import SessionLoader, SessionTable
+from zlayer_consensus.node.state._recovery import recover
+from zlayer_consensus.node.state._sessions import SessionLoader, SessionTable
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, SnapshotPoint
 from zlayer_consensus.storage import FileStateMachine, InlineExecutor, Manifest
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot

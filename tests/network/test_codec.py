@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus import _cbor
+from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.config import ConsensusConfig
 from zlayer_consensus.errors import (
     ClusterMismatch,
@@ -71,7 +71,7 @@ from zlayer_consensus.raft import (
     TimeoutNowRequest,
     VoteRequest,
 )
-from zlayer_consensus.testing._network_contracts import REPLIES, REQUESTS
+from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
 
 from .. import DOCS
 

@@ -26,7 +26,7 @@ from zlayer_consensus.network import (
 from zlayer_consensus.network._schema import ENDPOINT_OF, ENDPOINTS
 from zlayer_consensus.network.http._streams import _Link
 from zlayer_consensus.testing import MemoryNetwork, NetworkContract
-from zlayer_consensus.testing._network_contracts import REPLIES, REQUESTS
+from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
 from zlayer_consensus.tls import Authority, PeerTls
 from zlayer_consensus.web import LimitedSite
 

@@ -23,7 +23,7 @@ from zlayer_consensus.raft import LogId, LogWrite
 from zlayer_consensus.storage import MemLogStore, MemStateMachine
 
 from ..kits.node_cluster import NodeCluster, envelope_from, parts
-from .test_limits import OPERATIONS as WITH_TIMEOUT
+from .commands.test_limits import OPERATIONS as WITH_TIMEOUT
 
 BROKEN = StorageFailed("write", "the log", "input/output error")
 

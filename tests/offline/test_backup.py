@@ -27,13 +27,13 @@ from tests.kits.log_store import DIRECTORY, result
 from tests.kits.node_cluster import NodeTestCase
 from tests.kits.repair import damage_of
 from tests.kits.snapshots import save
-from zlayer_consensus import _cbor
+from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.daemon.api._backup import _Outflow
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, StorageFailed, StorageFull
 from zlayer_consensus.node import InitialMember, encode_members
-from zlayer_consensus.node._recovery import recover
-from zlayer_consensus.node._sessions import SessionLoader, SessionTable
+from zlayer_consensus.node.state._recovery import recover
+from zlayer_consensus.node.state._sessions import SessionLoader, SessionTable
 from zlayer_consensus.offline.backup import _HEAD, BackupDamage, BackupFile, BackupHeader, encode_backup_head
 from zlayer_consensus.offline.restore import NewMember, restore_backup
 from zlayer_consensus.raft import HardState, LogId, Member, Membership, SnapshotPoint

@@ -15,7 +15,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.crashes import power_failures
 from tests.kits.log_store import DIRECTORY, entry, log_on, records, result, segments, store
 from tests.kits.repair import change_identity, damage_of, identity_of, save_snapshot, start_node
-from zlayer_consensus import _cbor
+from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.errors import CannotRecover, NoLog, RecoveryInterrupted, StorageCorrupt, StorageLocked
 from zlayer_consensus.offline.recover import RecoveryPlan, join_new_cluster, plan_recovery
 from zlayer_consensus.offline.survivors import Holdings, digest_of, survey

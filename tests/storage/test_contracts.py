@@ -38,7 +38,7 @@ from zlayer_consensus.testing import (
     StateMachineContract,
     StateMachineStoreContract,
 )
-from zlayer_consensus.testing._contracts import contract_test, entries, refused
+from zlayer_consensus.testing.contracts._log_store import contract_test, entries, refused
 
 from .. import DOCS
 

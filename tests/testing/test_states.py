@@ -18,8 +18,8 @@ from zope.interface import implementer
 
 from zlayer_consensus import Application, ApplyContext, IStateMachine
 from zlayer_consensus.errors import DomainError, TypesChanged
-from zlayer_consensus.node._applier import Applier
-from zlayer_consensus.node._pauses import Pauses
+from zlayer_consensus.node.commands._applier import Applier
+from zlayer_consensus.node.state._pauses import Pauses
 from zlayer_consensus.testing.simulation import Outcome, Query, Scenario, SimulationFailed, run_seed, simulate
 from zlayer_consensus.testing.simulation._states import difference
 

@@ -26,11 +26,11 @@ from twisted.trial.unittest import SynchronousTestCase, TestCase
 from zope.interface import implementer
 
 from tests.kits.turns import turn
-from zlayer_consensus.cli._doctor_node import member_clocks
+from zlayer_consensus.cli.cluster._doctor_node import member_clocks
 from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import Envelope, HttpNetwork, IRaftService, RpcReply, RpcRequest, raft_site
 from zlayer_consensus.raft import Life
-from zlayer_consensus.testing._network_contracts import REPLIES, REQUESTS
+from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
 from zlayer_consensus.tls import Authority, ListenerTls, PeerTls
 from zlayer_consensus.web import reason_of
 

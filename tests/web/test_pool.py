@@ -15,7 +15,7 @@ from tests.kits.relay import Relay
 from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import HttpNetwork, RpcReply, StreamNetwork, raft_site
 from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, LogId
-from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS, RecordingService
+from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 from zlayer_consensus.tls import Authority, PeerTls
 
 reactor: Any = _reactor

@@ -31,7 +31,7 @@ from ..web import (
     make_pool,
     reason_of,
 )
-from ._answers import Answer
+from ._responses import Answer
 
 __all__ = ["BrokenOff", "Caller", "Request", "reply_margin"]
 

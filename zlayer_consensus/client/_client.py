@@ -16,7 +16,7 @@ from twisted.web.iweb import IAgent
 
 from ..errors import RequestRefused
 from ..tls import ClientTls
-from ._answers import Answer
+from ._responses import Answer
 from ._caller import Caller, Request
 from ._members import STATUS, Members, Retry
 from ._sessions import Sessions

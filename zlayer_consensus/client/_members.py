@@ -23,7 +23,7 @@ from ..errors import (
     WrongCluster,
 )
 from ..web import base_url, ready_url
-from ._answers import Answer
+from ._responses import Answer
 from ._caller import BrokenOff, Caller, Request, reply_margin
 
 __all__ = ["STATUS", "Members", "Retry"]

@@ -17,8 +17,8 @@ from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
 from ..web import Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
 from ._application import application_resource
-from ._clients import Clients
-from ._config import NodeConfig
+from .config._clients import Clients
+from .config._parser import NodeConfig
 from .api._errors import ErrorResponses
 from .api._http import to_json
 from .api._page import PageResource

@@ -15,10 +15,10 @@ from twisted.web.client import Agent
 from twisted.web.http_headers import Headers
 
 from ..node import ConsensusNode
-from ..node._reach import until_right
+from ..node.members._self_check import until_right
 from ..web import Endpoints, reason_of
-from ._clients import Client
-from ._config import NodeConfig
+from .config._clients import Client
+from .config._parser import NodeConfig
 
 __all__ = ["check_client_address"]
 

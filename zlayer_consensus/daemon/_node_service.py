@@ -29,17 +29,17 @@ from ..node import ConsensusNode, InitialMember
 from ..storage import RealFileSystem, ThreadExecutor
 from ..storage.log.identity import read_identity
 from ..types import Request, Response, State
-from ._advertised import loopback_warning
-from ._arguments import config_from_arguments
+from .config._advertised import loopback_warning
+from .config._arguments import config_from_arguments
 from ._assembly import Recovering, build_node, client_root, client_site, initial_members, make_stores
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
-from ._clients import Clients
-from ._config import ConfigFileError, NodeConfig
-from ._descriptors import connection_limits, descriptor_limit
-from ._effective_config import effective_config
-from ._gc import CollectorStats
-from ._listen import SiteListener
+from .config._clients import Clients
+from .config._parser import ConfigFileError, NodeConfig
+from .process._descriptors import connection_limits, descriptor_limit
+from .config._effective import effective_config
+from .process._gc import CollectorStats
+from .process._listen import SiteListener
 from ._transport import make_transport
 from .api._errors import ErrorResponses
 from .api._mount import MountedResource

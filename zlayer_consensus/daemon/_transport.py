@@ -14,8 +14,8 @@ from ..network import (
     Traffic,
     raft_site,
 )
-from ._config import NodeConfig
-from ._listen import SiteListener
+from .config._parser import NodeConfig
+from .process._listen import SiteListener
 
 __all__ = ["PeerTransport", "make_transport"]
 

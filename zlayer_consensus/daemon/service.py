@@ -17,7 +17,7 @@ from .._version import VERSION
 from ..errors import ConfigError, ExitCode, StorageError
 
 if TYPE_CHECKING:
-    from ._config import NodeConfig
+    from .config._parser import NodeConfig
 
 __all__ = ["Options", "makeService"]
 
@@ -60,7 +60,7 @@ class Options(usage.Options):
 
     def opt_sample(self) -> NoReturn:
         """Print a sample configuration file with every key and its default, and exit."""
-        from ._config import sample_config
+        from .config._parser import sample_config
 
         print(sample_config(), end="")
         raise SystemExit(0)
@@ -99,8 +99,8 @@ class Options(usage.Options):
         """Read the configuration file, before twistd changes the working directory."""
         if self["config"] is None:
             raise usage.UsageError("no configuration file given: --config FILE")
-        from ._config import load_config
-        from ._effective_config import effective_config
+        from .config._parser import load_config
+        from .config._effective import effective_config
 
         path = os.fspath(self["config"])
         try:
@@ -113,15 +113,15 @@ class Options(usage.Options):
         except StorageError:
             pass  # makeService reports it, with its own exit code
         if self.parent is not None:
-            from ._listen import remove_stale_pid_file
+            from .process._listen import remove_stale_pid_file
 
             remove_stale_pid_file(self.parent, self.settings.data_dir)
 
     def _check(self, path: str) -> NoReturn:
         """Print what a start would do, and exit."""
         from ._application import load_application
-        from ._effective_config import effective_config
-        from ._exit import exit_on_error, say
+        from .config._effective import effective_config
+        from .process._exit import exit_on_error, say
 
         load_application(self.settings)
         with exit_on_error():
@@ -151,9 +151,9 @@ def makeService(options: Options) -> IService:
     from twisted.internet import reactor
 
     from ._application import load_application
-    from ._clock import install_monotonic_clock
-    from ._exit import ProcessExit, exit_on_error, stop_on_signals
-    from ._process import ProcessService
+    from .process._clock import install_monotonic_clock
+    from .process._exit import ProcessExit, exit_on_error, stop_on_signals
+    from ._process_service import ProcessService
 
     process = ProcessExit()
     process.install()
@@ -166,7 +166,7 @@ def makeService(options: Options) -> IService:
 
 def _refuse(line: str) -> NoReturn:
     """Write one line to standard error, and exit with the code for a wrong configuration."""
-    from ._exit import say
+    from .process._exit import say
 
     say(line)
     raise SystemExit(int(ExitCode.CONFIGURATION))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from .. import _cbor
+from .._encoding import _cbor
 from ..errors import InvalidMessage, PeerUnreachable
 from ..raft import AppendRequest, Life
 from ._entries import unpack_entries

@@ -9,8 +9,8 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-from .. import _cbor
-from .._plain import PlainCodec
+from .._encoding import _cbor
+from .._encoding._plain import PlainCodec
 from ..errors import (
     ConsensusError,
     InvalidMessage,

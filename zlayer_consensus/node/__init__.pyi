@@ -14,7 +14,7 @@ from ._initial_members import (
     decode_members as decode_members,
     encode_members as encode_members,
 )
-from ._leader_work import (
+from .commands._leader_work import (
     Leadership as Leadership,
 )
 from ._metrics import (
@@ -27,7 +27,7 @@ from ._metrics import (
 from ._node import (
     ConsensusNode as ConsensusNode,
 )
-from ._proposal import (
+from .commands._proposal import (
     Applied as Applied,
 )
 from ._wait import (

@@ -32,14 +32,14 @@ from ..raft import (
     Role,
     schema_id,
 )
-from ._address_book import GENERATION, AddressBook
+from .members._address_book import GENERATION, AddressBook
 from ._context import NodeContext, Part
 from ._deadlines import check_timeout
 from ._driver import Driver
-from ._forward_client import ForwardClient
+from .commands._forward_client import ForwardClient
 from ._metrics import Metrics
 from ._observers import Observers
-from ._patience import Patience
+from ._log_limit import Patience
 
 __all__ = ["Admin"]
 

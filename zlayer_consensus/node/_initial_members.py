@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha256
 
-from .. import _cbor
+from .._encoding import _cbor
 from ..raft import Membership, default_name
 
 __all__ = ["InitialMember", "cluster_id_of", "decode_members", "encode_members", "name_digest"]

@@ -25,25 +25,25 @@ from ..raft import EntryKind, Member, Membership, NewEntry, RaftCore, Role, name
 from ..storage.interfaces import ILogStore, ISnapshotReader, IStateMachineStore
 from ..types import RaftTypes, Request, Response, State, declare_raft_types
 from ._admin import membership_of
-from ._applied import AppliedState, load_newest_snapshot
+from .state._applied import AppliedState, load_newest_snapshot
 from ._background import GuardedClock, name_of
 from ._changes import Change
 from ._context import NodeContext, PieceSizes
 from ._deadlines import check_timeout
-from ._digests import digest_kind_of
+from .state._digests import digest_kind_of
 from ._events import EventLog
 from ._initial_members import InitialMember
-from ._leader_work import Leadership, LeaderWork
+from .commands._leader_work import Leadership, LeaderWork
 from ._lifecycle import Lifecycle
-from ._lives import Lives
+from .members._run_ids import Lives
 from ._local_member import LocalMember
 from ._metrics import Metrics
 from ._observers import Observers
 from ._parts import Parts
-from ._probe import LoopProbe
-from ._proposal import Applied, Proposal, check_session
-from ._recovery import recover
-from ._sessions import SessionSettings
+from .health._loop_lag import LoopProbe
+from .commands._proposal import Applied, Proposal, check_session
+from .state._recovery import recover
+from .state._sessions import SessionSettings
 from ._upgrades import Release
 from ._wait import Wait, wait_at_most
 

@@ -18,40 +18,40 @@ from ..raft import Membership, RaftCore, RecoveredState, Role, StateChange
 from ..storage import FunctionStateMachine
 from ..storage.interfaces import ILogStore, IStateDigest, IStateMachineStore, IStateTimers
 from ..types import RaftTypes
-from ._address_book import AddressBook
+from .members._address_book import AddressBook
 from ._admin import Admin
-from ._appended import AppendedProposals
-from ._applied import AppliedState
-from ._applier import Applier
-from ._bootstrap import Bootstrap
+from .commands._appended import AppendedProposals
+from .state._applied import AppliedState
+from .commands._applier import Applier
+from .members._bootstrap import Bootstrap
 from ._changes import SnapshotRestored
-from ._command_check import CommandCheck
+from .commands._command_check import CommandCheck
 from ._context import NodeContext
 from ._deadlines import Deadlines
-from ._default_digests import DefaultDigests
-from ._digests import Digests
+from .state._default_digests import DefaultDigests
+from .state._digests import Digests
 from ._driver import Driver, Outlets
-from ._forward_client import ForwardClient
-from ._headlines import Headlines
-from ._leader_work import LeaderWork
+from .commands._forward_client import ForwardClient
+from .health._announcements import Headlines
+from .commands._leader_work import LeaderWork
 from ._lifecycle import end_all
-from ._lives import Lives
+from .members._run_ids import Lives
 from ._metrics import Metrics, PeerMetrics
 from ._observers import Observers
-from ._pauses import Pauses
+from .state._pauses import Pauses
 from ._peer_requests import ForwardServer, PeerRequests
-from ._peers import Peers
-from ._proposals import Proposals
-from ._reach import Reach
-from ._readiness import Readiness
-from ._reads import Reads
+from .members._peers import Peers
+from .commands._proposals import Proposals
+from .members._self_check import Reach
+from .health._readiness import Readiness
+from .commands._reads import Reads
 from ._replies import Replies
-from ._scrub import Scrubber
+from .state._scrub import Scrubber
 from ._snapshot_transfer import SnapshotReceiver, SnapshotSenders
-from ._snapshots import SnapshotBuilder
-from ._space import Space
-from ._status import StatusReports
-from ._timers import Timers
+from .state._snapshots import SnapshotBuilder
+from .state._space import Space
+from .health._status import StatusReports
+from .commands._timers import Timers
 
 __all__ = ["Parts"]
 

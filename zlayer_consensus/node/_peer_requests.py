@@ -11,7 +11,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
-from .. import _cbor
+from .._encoding import _cbor
 from ..errors import (
     ClusterMismatch,
     ConsensusError,
@@ -64,23 +64,23 @@ from ..raft import (
 )
 from ..tls import speaks_for
 from ..types import RaftTypes
-from ._address_book import AddressBook
+from .members._address_book import AddressBook
 from ._admin import Admin
-from ._bootstrap import Bootstrap
-from ._command_check import CommandCheck
+from .members._bootstrap import Bootstrap
+from .commands._command_check import CommandCheck
 from ._context import NodeContext, Part
-from ._digests import Digests
+from .state._digests import Digests
 from ._driver import Driver
 from ._initial_members import name_digest
 from ._lifecycle import end_all, error_in
-from ._lives import Lives
-from ._proposal import Applied, Proposal, check_session
-from ._proposals import Proposals
+from .members._run_ids import Lives
+from .commands._proposal import Applied, Proposal, check_session
+from .commands._proposals import Proposals
 from ._replies import describe
-from ._sessions import SessionSettings, decode_registration
+from .state._sessions import SessionSettings, decode_registration
 from ._snapshot_transfer import SnapshotReceiver
-from ._space import Space
-from ._status import StatusReports
+from .state._space import Space
+from .health._status import StatusReports
 
 __all__ = ["ForwardServer", "PeerRequests"]
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from .._cbor import FEW_ITEMS
-from .._plain import PlainCodec
+from .._encoding._cbor import FEW_ITEMS
+from .._encoding._plain import PlainCodec
 from ..errors import ConsensusError, ConversionError, DomainError, InvariantBroken, ResultUnavailable, StorageError
 from ..types import RaftTypes
 

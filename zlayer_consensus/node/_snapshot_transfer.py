@@ -12,13 +12,13 @@ from ..network import SnapshotChunk, SnapshotChunkReply
 from ..raft import LogId, RaftCore, Role, SendSnapshot
 from ..storage import decode_manifest, encode_manifest
 from ..storage.interfaces import ISnapshotReader, ISnapshotReceiver, IStateMachineStore
-from ._applied import AppliedState
-from ._applier import Applier
+from .state._applied import AppliedState
+from .commands._applier import Applier
 from ._context import NodeContext, Part
 from ._driver import Driver
-from ._peers import Peers
-from ._snapshots import SnapshotBuilder
-from ._space import Space
+from .members._peers import Peers
+from .state._snapshots import SnapshotBuilder
+from .state._space import Space
 
 __all__ = ["SnapshotReceiver", "SnapshotSenders"]
 

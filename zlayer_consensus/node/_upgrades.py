@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from .. import _cbor
-from .._shapes import Change, changes
+from .._encoding import _cbor
+from .._encoding._shapes import Change, changes
 from ..errors import CommandTooNew, NotLeader, TypesChanged
 from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership
 from ..storage import IStateTimers

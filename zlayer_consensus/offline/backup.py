@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import BinaryIO
 
-from .. import _cbor
+from .._encoding import _cbor
 from ..storage.interfaces import Manifest
 from ..storage.snapshots.format import FrameReader, decode_manifest, encode_manifest
 

@@ -18,7 +18,7 @@ from ..storage.files import IFile, IFileLock, IFileSystem
 from ..storage.interfaces import Identity
 from ..storage.log.identity import read_identity
 from ..storage.log.index import LogIndex
-from ..storage.log.lives import read_lives
+from ..storage.log.run_ids import read_lives
 from ..storage.log.record import (
     MARK,
     SEAL,

@@ -11,11 +11,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from .. import _cbor
+from .._encoding import _cbor
 from ..errors import CannotRecover
 from ..raft import MAX_TERM, Entry, EntryKind, HardState, LogId, LogWrite, Membership, RecoveredState, has_quorum
 from ..storage.files import IFileSystem
-from ..storage.fit import log_must_yield
+from ..storage.consistency import log_must_yield
 from ..storage.interfaces import Identity, Manifest
 from ..storage.log._writer import LogWriter
 from ..storage.log.recovery import Layout

@@ -19,7 +19,7 @@ from ..storage.interfaces import Identity
 from ..storage.log._writer import LogWriter
 from ..storage.log.identity import IDENTITY_NAME, write_identity
 from ..storage.log.index import Summary
-from ..storage.log.lives import mend_lives
+from ..storage.log.run_ids import mend_lives
 from ..storage.log.record import BATCH, Purge, SetState, encode_operation, encode_record
 from ..storage.log.recovery import Layout, encode_seal_record, summary_of
 from ..storage.log.scan import walk_entries

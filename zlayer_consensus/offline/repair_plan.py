@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from ..errors import CannotRepair, NoLog, StorageCorrupt, StorageError, WrongIdentity
 from ..raft import NO_LOG, HardState, LogId, Membership, SnapshotPoint
 from ..storage.files import IFileSystem
-from ..storage.fit import check_owner, log_must_yield
+from ..storage.consistency import check_owner, log_must_yield
 from ..storage.interfaces import Identity
 from ..storage.log.identity import IDENTITY_NAME, read_identity
 from ..storage.log.index import LogIndex
-from ..storage.log.lives import read_lives
+from ..storage.log.run_ids import read_lives
 from ..storage.log.recovery import Layout
 from ..storage.log.scan import walk_entries
 from ..storage.log.segment import SEGMENT_HEADER, NewerFormat, decode_header

@@ -17,7 +17,7 @@ from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity
 from ..storage.log._segment_files import SegmentFiles
 from ..storage.log.identity import write_identity
-from ..storage.log.lives import make_lives
+from ..storage.log.run_ids import make_lives
 from ..storage.log.recovery import Layout
 from ..storage.log.segment import SegmentHeader
 from ..storage.snapshots._file_store import FileStateMachine

@@ -23,7 +23,7 @@ from ._effects import (
     SteppedDown as SteppedDown,
     Token as Token,
 )
-from ._life import (
+from ._run_id import (
     LIFE_ID_BYTES as LIFE_ID_BYTES,
     MAX_LIFE_IDS as MAX_LIFE_IDS,
     NO_LIFE as NO_LIFE,

@@ -12,7 +12,13 @@ from typing import TypeVarTuple
 
 from ..config import ConsensusConfig
 from ..errors import InvalidMessage, InvariantBroken, NodeStopped, OutOfSpace, TransferInProgress, VersionTooOld
-from . import _changes, _election, _follower, _leader, _reads, _replication, _strangers
+from . import _changes
+from . import _election
+from . import _follower
+from . import _leader
+from . import _reads
+from . import _replication
+from . import _non_members as _strangers
 from ._effects import Effects, LogRead, Proposed, RecoveredState, Refused, SendSnapshot, SnapshotPoint, Token
 from ._elapsed import advance_time
 from ._membership import Member, Membership, MembershipChange

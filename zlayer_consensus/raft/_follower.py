@@ -12,7 +12,7 @@ from ._effects import SnapshotPoint, Token
 from ._membership import Membership
 from ._messages import AppendRequest, HeartbeatReply, HeartbeatRequest
 from ._state import State
-from ._strangers import is_member, note_leader
+from ._non_members import is_member, note_leader
 from ._types import MAX_ELAPSED_MS, MAX_INDEX, Entry, EntryKind, Role
 
 __all__ = [

@@ -26,7 +26,7 @@ from ._replication import (
     sync_peers,
 )
 from ._state import State
-from ._thrift import Streak
+from ._thrifty_replication import Streak
 from ._types import Entry, EntryKind, LogId, NewEntry, Role
 
 __all__ = [

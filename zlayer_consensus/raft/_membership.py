@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from .. import _cbor
+from .._encoding import _cbor
 from ..errors import MembershipRefused
 from ._types import FIRST_LEVELS, FeatureLevels
 

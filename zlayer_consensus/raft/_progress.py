@@ -12,7 +12,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from ._effects import Token
-from ._thrift import Streak
+from ._thrifty_replication import Streak
 from ._types import FeatureLevels, LogId
 
 __all__ = [

@@ -17,7 +17,7 @@ from ._messages import AppendRequest, HeartbeatRequest
 from ._progress import LeaderState, Progress, ProgressState
 from ._quorum import has_quorum
 from ._state import State
-from ._thrift import Streak
+from ._thrifty_replication import Streak
 from ._types import Entry, EntryKind, LogId, NewEntry
 
 __all__ = [

@@ -1,14 +1,14 @@
 """The public test kit: a cluster, a disk and a network in memory, and contract suites for the replaceable parts."""
 
 from ._cluster import Cluster
-from ._contracts import LogStoreContract
+from .contracts._log_store import LogStoreContract
 from ._disk import Disk
-from ._machine_contracts import StateMachineContract, restore_snapshot
-from ._machine_files_contracts import StateMachineFilesContract
+from .contracts._state_machine import StateMachineContract, restore_snapshot
+from .contracts._state_machine_files import StateMachineFilesContract
 from ._memory_network import Link, MemoryNetwork
-from ._network_contracts import NetworkContract
+from .contracts._network import NetworkContract
 from ._simfs import SimulatedFileSystem
-from ._snapshot_contracts import StateMachineStoreContract
+from .contracts._snapshot_store import StateMachineStoreContract
 
 __all__ = [
     "Cluster",

@@ -1,6 +1,6 @@
 """The public names. Each is loaded when it is first used."""
 
-from ._authority import (
+from ._certificate_authority import (
     Authority as Authority,
 )
 from ._connection import (

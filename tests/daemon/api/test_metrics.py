@@ -25,7 +25,7 @@ from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus._histogram import BOUNDS, Histogram
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon._gc import CollectorStats
+from zlayer_consensus.daemon.process._gc import CollectorStats
 from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.api._http import ApiError
 from zlayer_consensus.daemon.api._metrics import MetricsApi, NodeCollector

@@ -51,7 +51,7 @@ from zlayer_consensus.raft import (
     VoteReply,
     VoteRequest,
 )
-from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS, RecordingService
+from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 from zlayer_consensus.web import SiteLimits, base_url, limited_site
 
 VOTE = VoteRequest(5, LogId(4, 10), 3)

@@ -30,7 +30,7 @@ from zlayer_consensus.network import (
 )
 from zlayer_consensus.network._codec import encode_request
 from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, LogId, VoteReply, VoteRequest
-from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES
+from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES
 
 from ... import ROOT
 

@@ -22,7 +22,7 @@ from zlayer_consensus.network._codec import decode_request
 from zlayer_consensus.network.http._headers import identity_headers
 from zlayer_consensus.network.stream._frames import NUMBERS, PING, PONG, REPLY, REQUEST, frame_header
 from zlayer_consensus.raft import HeartbeatRequest
-from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS
+from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS
 from zlayer_consensus.web import LimitedSite
 
 VOTE_BODY = encode_request(ENVELOPE, REQUESTS["vote"], 7)[1]

@@ -29,7 +29,7 @@ from zlayer_consensus.network.stream._client import ClientStream
 from zlayer_consensus.network.stream._frames import NUMBERS, REQUEST, Traffic, frame_header, request_frame_limits
 from zlayer_consensus.network.stream._server import SILENCE, ServerStream
 from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, EntryKind, Life, ReadIndexReply, ReadIndexRequest
-from zlayer_consensus.testing._network_contracts import ENVELOPE, REPLIES, REQUESTS, RecordingService
+from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 
 LARGE = AppendRequest(5, 1, 0, NO_LOG, (Entry.make(1, 5, EntryKind.COMMAND, bytes(1 << 20)),), 0)
 

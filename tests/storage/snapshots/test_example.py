@@ -7,7 +7,7 @@ from itertools import chain
 
 from tests.kits.snapshots import Case
 from zlayer_consensus.kv import KeyValueMachine, Put, encode
-from zlayer_consensus.node._sessions import SessionLoader, SessionSettings, SessionTable
+from zlayer_consensus.node.state._sessions import SessionLoader, SessionSettings, SessionTable
 from zlayer_consensus.raft import LogId, Member, Membership, SnapshotPoint
 from zlayer_consensus.storage import ApplyContext, FileStateMachine, InlineExecutor
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.crashes import PowerFailure
 from tests.kits.real_disk import OnRealFiles
 from tests.kits.snapshots import MEMBERSHIP, NEW, OLD, ROOT, Case, ignore, point
-from zlayer_consensus import _cbor
+from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.errors import ConfigError, StorageCorrupt, StorageFailed, StorageLocked
 from zlayer_consensus.raft import LogId, SnapshotPoint
 from zlayer_consensus.storage import (

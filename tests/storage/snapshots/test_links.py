@@ -15,7 +15,7 @@ from zope.interface import implementer
 
 from tests.kits.crashes import power_failures
 from tests.kits.snapshots import NEW, OLD, ROOT, Case, ignore, point, save
-from zlayer_consensus import _cbor
+from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.errors import (
     ConfigError,
     ConsensusError,

@@ -18,7 +18,7 @@ from ...admission import Kind, RefusalLog
 from ...errors import WrongCluster
 from ...node import ConsensusNode
 from ...web import Head
-from .._clients import NOBODY, Client, Clients, Right
+from ..config._clients import NOBODY, Client, Clients, Right
 from ._browsers import BrowserRules
 from ._http import ApiError, bad
 

@@ -15,8 +15,8 @@ from ...errors import TargetMismatch
 from ...kv import KeyValueMachineBase
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
-from .._clients import Clients, Right
-from .._gc import CollectorStats
+from ..config._clients import Clients, Right
+from ..process._gc import CollectorStats
 from ._access import visitor_of
 from ._http import ApiError, Options, bad, integer_field, invalid_field, json_fields, read_json, reply_json
 from ._surroundings import Surroundings

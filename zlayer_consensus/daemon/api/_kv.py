@@ -26,7 +26,7 @@ from ...kv import (
 from ...kv import RangeResult as _RangeResult
 from ...node import Applied, ConsensusNode
 from ...web import Head, HttpResponse, header_lines
-from .._clients import ANYBODY, Client, Right
+from ..config._clients import ANYBODY, Client, Right
 from ._access import Visitor, visitor_of
 from ._http import (
     NO_STORE,

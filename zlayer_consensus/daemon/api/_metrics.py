@@ -28,7 +28,7 @@ from ...node import ConsensusNode, Metrics
 from ...raft import Role
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
-from .._gc import CollectorStats
+from ..process._gc import CollectorStats
 from ._http import Options, reply
 from ._surroundings import Surroundings
 

@@ -14,7 +14,7 @@ from ...config import ConsensusConfig
 from ...kv import KeyValueMachineBase
 from ...node import ConsensusNode
 from ...web import Head, HttpResponse, LimitedSite, Route
-from .._clients import Clients
+from ..config._clients import Clients
 from ._access import Gate, Visitor
 from ._admin import AdminApi
 from ._backup import BackupApi
@@ -23,7 +23,7 @@ from ._http import ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi, NodeCollector
 from ._surroundings import Surroundings
-from ._watch import WatchApi
+from ._events import WatchApi
 
 if TYPE_CHECKING:
     from ._routes import Endpoint, Routes

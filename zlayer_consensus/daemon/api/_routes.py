@@ -18,7 +18,7 @@ from werkzeug.exceptions import MethodNotAllowed, NotFound
 
 from ...admission import Kind
 from ...web import Head, HttpResponse
-from .._clients import Right
+from ..config._clients import Right
 from ._access import Policy, Visitor
 from ._admin import AdminApi
 from ._backup import BackupApi
@@ -27,7 +27,7 @@ from ._http import MAX_JSON_BYTES, ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi
 from ._page import PageResource
-from ._watch import WatchApi
+from ._events import WatchApi
 
 __all__ = ["Endpoint", "Routes"]
 

@@ -11,8 +11,8 @@ from ..._histogram import Histogram
 from ...network import Traffic
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
-from .._config import StorageConfig
-from .._gc import CollectorStats
+from ..config._parser import StorageConfig
+from ..process._gc import CollectorStats
 from ._errors import ErrorResponses
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from .._executor import IExecutor, ThreadExecutor
 from ..files import DiskSpace, IFileSystem, RealFileSystem
 from ..interfaces import Identity, ILogStore, ScrubStep
 from ._writer import LogWriter
-from .lives import LivesRecord
+from .run_ids import LivesRecord
 from .record import SECTOR, Purge
 from .recovery import Layout
 

@@ -16,7 +16,7 @@ from ._scrub import LogScrub
 from ._segment_files import SegmentFiles
 from .identity import IDENTITY_NAME, read_identity, write_identity
 from .index import LogIndex, Summary
-from .lives import LivesFile, LivesRecord, forget_lives, make_lives, read_lives
+from .run_ids import LivesFile, LivesRecord, forget_lives, make_lives, read_lives
 from .record import BATCH, MARK, PAGE, SECTOR, Purge, encode_record, mark_position, record_bound
 from .recovery import Layout, beginnings, encode_seal_record, recover
 from .scan import read_entries

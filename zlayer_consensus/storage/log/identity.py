@@ -6,7 +6,7 @@ import struct
 from typing import Any
 from zlib import crc32
 
-from ..._cbor import CborError, dumps, loads
+from ..._encoding._cbor import CborError, dumps, loads
 from ...errors import StorageCorrupt, WrongIdentity
 from ..files import IFileSystem
 from ..interfaces import Identity

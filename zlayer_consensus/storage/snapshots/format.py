@@ -13,7 +13,7 @@ import struct
 import zlib
 from typing import Any
 
-from ... import _cbor
+from ..._encoding import _cbor
 from ...raft import MAX_INDEX, MAX_TERM, LogId, Membership, SnapshotPoint
 from ..interfaces import Manifest
 

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 from ...raft import NO_LIFE, Life
 from ...storage import IExecutor, ILogStore, IStateMachineStore
-from .._contracts import Base
+from ..contracts._log_store import Base
 from .._simfs import SimulatedFileSystem
 from ._explore import CrashSubject, Explored, Story, explore_crashes, explore_failures
 from ._logs import GatedExecutor, LogSubject, log_story, outcome

@@ -30,7 +30,7 @@ from ._quorums import Quorums
 from ._replica import Replica
 from ._scenario import Scenario
 from ._time import ProcessClock
-from ._watch import WatchedLogStore
+from ._observed_log_store import WatchedLogStore
 
 __all__ = ["LATENESS", "LOG", "OPERATIONS", "STATE", "Fuse", "Host", "Process", "node_at"]
 

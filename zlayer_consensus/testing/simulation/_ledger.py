@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ..._plain import PlainCodec
+from ..._encoding._plain import PlainCodec
 from ...errors import ConversionError, DomainError
 from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, IStateMachineFiles, StateFile
 from .._in_place import RULE, InPlaceCheck
-from .._machine_contracts import apply_as_nodes_do, restore_snapshot
+from ..contracts._state_machine import apply_as_nodes_do, restore_snapshot
 from .._simfs import SimulatedFileSystem
 from ._actions import Action, Propose, ask
 from ._checker import Checker

@@ -7,7 +7,7 @@ from typing import Any
 
 from ...errors import DomainError
 from ...storage import ApplyContext, FunctionStateMachine, IStateTimers
-from .._machine_contracts import apply_as_nodes_do
+from ..contracts._state_machine import apply_as_nodes_do
 from ._checker import Checker
 from ._ledger import Ledger, Source
 from ._scenario import Version

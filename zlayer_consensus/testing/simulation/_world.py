@@ -11,16 +11,16 @@ from ._calm import Calm
 from ._checker import Checker
 from ._cluster import Cluster
 from ._context import Context
-from ._faults import Faults
-from ._faults_application import ApplicationFaults
-from ._faults_changes import ChangeFaults
-from ._faults_copies import CopyFaults
-from ._faults_disk import DiskFaults
-from ._faults_members import MemberFaults
-from ._faults_network import NetworkFaults
-from ._faults_process import ProcessFaults
-from ._faults_repair import Operator
-from ._faults_strangers import StrangerFaults
+from .faults._catalogue import Faults
+from .faults._application import ApplicationFaults
+from .faults._changes import ChangeFaults
+from .faults._copies import CopyFaults
+from .faults._disk import DiskFaults
+from .faults._members import MemberFaults
+from .faults._network import NetworkFaults
+from .faults._process import ProcessFaults
+from .faults._repair import Operator
+from .faults._non_members import StrangerFaults
 from ._host import Host, Process
 from ._ledger import Ledger
 from ._plan import Plan

@@ -1,0 +1,559 @@
+"""``zconsensus doctor``: each thing that somebody has broken is named, with what mends it."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from io import StringIO
+from typing import Any
+from unittest.mock import patch
+
+import attrs
+from treq.testing import StubTreq
+
+from tests.kits.cli import CLUSTER, CliTestCase, flip, incarnation, make_log, members, segments
+from tests.kits.node_cluster import NodeTestCase
+from zlayer_consensus.cli.cluster import _doctor_node
+from zlayer_consensus.cli.cluster._doctor_cluster import examine_cluster, works
+from zlayer_consensus.cli.cluster._doctor_node import examine_node, load_node, silent_process
+from zlayer_consensus.cli.cluster._finding import Finding, show_findings
+from zlayer_consensus.cli._output import Output
+from zlayer_consensus.cli.cluster._survey import Answer
+from zlayer_consensus.daemon.config._parser import NodeConfig
+from zlayer_consensus.daemon.api._resource import client_resource
+from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.errors import ClusterUnreachable, ExitCode, RequestRefused
+from zlayer_consensus.raft import Membership
+from zlayer_consensus.storage import MemLogStore, RealFileSystem
+from zlayer_consensus.tls import Authority
+
+
+class ClusterTests(NodeTestCase):
+    """Three members say how they are; one of them is changed."""
+
+    def answers(self, *, silent: tuple[int, ...] = (), ids: tuple[int, ...] = ()) -> dict[int, Answer]:
+        found = {}
+        for node_id in ids or self.ids:
+            if node_id in silent:
+                found[node_id] = Answer(f"client{node_id}:8000", error=ClusterUnreachable({"": "refused"}))
+                continue
+            http: Any = StubTreq(client_resource(self.cluster.nodes[node_id], None, clock=self.cluster.clock))
+            asked = http.get("http://127.0.0.1/v1/status")
+            http.flush()
+            status = json.loads(self.successResultOf(self.successResultOf(asked).content()))
+            found[node_id] = Answer(f"client{node_id}:8000", status, now_ms=status["time_ms"])
+        return found
+
+    def with_view_of(self, node: Any, answers: dict[int, Answer]) -> dict[int, Answer]:
+        """Adds which members a node reaches."""
+        http: Any = StubTreq(client_resource(node, None, clock=self.cluster.clock))
+        asked = http.get("http://127.0.0.1/v1/cluster")
+        http.flush()
+        self.cluster.run(2.1)
+        http.flush()
+        members = json.loads(self.successResultOf(self.successResultOf(asked).content()))["members"]
+        return {**answers, node.node_id: attrs.evolve(answers[node.node_id], others=members)}
+
+    def findings(self, answers: Mapping[int, Answer]) -> list[str]:
+        """Returns code, subject and problem of each finding."""
+        found = examine_cluster([*answers.values()])
+        return [f"{each.exit_code.name} {each.subject} {each.problem}" for each in found]
+
+    def expect(self, finding: str, change: Callable[[dict[str, Any]], object], node_id: int = 0) -> None:
+        """Changes the status of a node, by default the leader's, and expects one finding."""
+        answers = self.answers()
+        status: Any = answers[node_id or self.lead.node_id].status
+        change(status)
+        [found] = self.findings(answers)
+        self.assertTrue(found.startswith(finding), found)
+
+    def test_a_healthy_cluster(self) -> None:
+        self.cluster.run(5)
+        self.assertEqual(self.findings(self.answers()), [])
+
+    def test_a_store_near_its_quota(self) -> None:
+        self.cluster.run(5)
+
+        def takes(size: int) -> Callable[[dict[str, Any]], object]:
+            return lambda status: status.update(store={"memory_bytes": size, "quota_bytes": 10**7})
+
+        self.expect("HARMLESS", takes(9 * 10**6))
+        self.expect("HARMLESS", takes(10**7), self.follower.node_id)
+        self.expect("UNAVAILABLE", takes(10**7))
+
+    def test_a_member_is_down(self) -> None:
+        self.cluster.run(5)
+        follower = self.follower.node_id
+        [found] = examine_cluster([*self.answers(silent=(follower,)).values()])
+        self.assertEqual(found.subject, f"node-{follower} (client{follower}:8000)")
+        self.assertIn("If one more is lost, the cluster stops", found.consequence)
+
+    def test_a_dead_member_does_not_also_lag(self) -> None:
+        self.cluster.run(5)
+        follower = self.follower.node_id
+        answers = self.answers(silent=(follower,))
+        status: Any = answers[self.lead.node_id].status
+        for each in status["replication"]:
+            each["lag"] = 5000 if each["id"] == follower else 0
+        self.assertEqual(len(self.findings(answers)), 1)
+
+    def test_a_member_at_another_address(self) -> None:
+        """Waiting does not help: the others look for it where it was."""
+        self.cluster.run(5)
+        moved = self.follower.node_id
+        self.cluster.crash(moved)
+        self.cluster.addresses[moved] = "new:7000"
+        self.cluster.make(moved)
+        self.cluster.run(20)
+        [found] = examine_cluster([*self.answers().values()])
+        self.assertEqual(found.subject, f"node-{moved} (client{moved}:8000)")
+        self.assertIn(f"zconsensus member move {moved} new:7000", found.remedy)
+
+    def test_pauses(self) -> None:
+        """Only those that are longer than an election timeout matter. Members with the same problem share a finding."""
+        self.cluster.run(5)
+        answers = self.answers()
+
+        def findings(pause: int) -> list[Finding]:
+            for node_id, answer in answers.items():
+                status: Any = answer.status
+                status["loop"] = {"longest_recent_ms": pause + node_id}
+            return [*examine_cluster([*answers.values()])]
+
+        self.assertEqual(findings(1400), [])
+        failure = Finding(ExitCode.UNAVAILABLE, "The cluster", "has no leader", "", "wait\nmore")
+        stream = StringIO()
+        show_findings([*findings(1600), failure], Output(False, False, stream))
+        first, remedy, more, second, alike, *_ = stream.getvalue().splitlines()
+        self.assertEqual(
+            [first, remedy, more], ["error    The cluster has no leader", f"{'':9}-> wait", f"{'':12}more"]
+        )
+        self.assertTrue(second.startswith("warning  node-1 (client1:8000) stood still"))
+        self.assertEqual(alike.strip(), "The same holds for node-2 (client2:8000), node-3 (client3:8000).")
+
+    def test_a_member_does_not_know_the_token(self) -> None:
+        """It works all the same."""
+        self.cluster.run(5)
+        follower = self.follower.node_id
+        answers = self.answers(silent=(follower,))
+        answers[follower] = attrs.evolve(answers[follower], error=RequestRefused("unauthorized", "", {}))
+        [found] = examine_cluster([*answers.values()])
+        self.assertIn("--token-file", found.remedy)
+
+    def test_no_majority(self) -> None:
+        """It is said once, and not again for each member that is not ready."""
+        others = tuple(node.node_id for node in self.cluster.followers())
+        for node_id in others:
+            self.cluster.stop(node_id)
+        self.cluster.run(20)
+        found = self.findings(self.answers(silent=others))
+        self.assertEqual(found[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters answer")
+        self.assertEqual(len(found), 3)
+
+    def test_a_majority_that_has_just_died(self) -> None:
+        """The survivor still calls itself ready."""
+        self.cluster.run(5)
+        survivor = self.lead
+        dead = tuple(node.node_id for node in self.cluster.followers())
+        for node_id in dead:
+            self.cluster.crash(node_id)
+        answers = self.answers(silent=dead)
+        self.assertTrue((answers[survivor.node_id].status or {})["ready"])
+        self.assertFalse(works([*answers.values()]), "also if the survivor does not say whom it reaches")
+        answers = self.with_view_of(survivor, answers)
+        self.assertFalse(works([*answers.values()]))
+        self.assertEqual(self.findings(answers)[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters answer")
+
+    def test_a_leader_that_has_just_died(self) -> None:
+        self.cluster.run(5)
+        dead = self.lead.node_id
+        self.cluster.crash(dead)
+        answers = self.answers(silent=(dead,))
+        self.assertFalse(works([*answers.values()]))
+        self.assertIn("The cluster has no leader", self.findings(answers)[0])
+
+    def test_members_that_reach_this_machine_but_not_each_other(self) -> None:
+        self.cluster.run(5)
+        leader, answers = self.lead, self.answers()
+        for node in self.cluster.followers():
+            self.cluster.crash(node.node_id)  # after they have answered here
+        self.assertFalse(works([*self.with_view_of(leader, answers).values()]))
+
+    def test_only_one_member_can_be_reached_from_here(self) -> None:
+        """It is ready, so the cluster has a majority. What this machine reaches says nothing about that."""
+        self.cluster.run(5)
+        others = tuple(node.node_id for node in self.cluster.followers())
+        answers = self.answers(silent=others)
+        for finding in examine_cluster([*answers.values()]):
+            self.assertNotIn("majority", finding.problem)
+            self.assertNotIn("recover", finding.remedy)
+        answers = self.with_view_of(self.lead, answers)
+        self.assertTrue(works([*answers.values()]))
+        self.assertEqual(
+            self.findings(answers),
+            [f"HARMLESS node-{each} (client{each}:8000) cannot be reached from here: refused" for each in others],
+        )
+
+    def test_a_member_that_lets_in_everybody(self) -> None:
+        """The tokens of the others protect nothing then."""
+        self.cluster.run(5)
+        answers = self.answers()
+        for node_id, answer in answers.items():
+            status: Any = answer.status
+            self.assertTrue(status["open"])
+            status["open"] = node_id == 2
+        [found] = self.findings(answers)
+        self.assertTrue(
+            found.startswith("CONFIGURATION node-2 (client2:8000) carries out requests of everybody"), found
+        )
+
+    def test_a_member_that_refuses_the_token(self) -> None:
+        self.cluster.run(5)
+        answers = self.answers(silent=(2,))
+        answers[2] = attrs.evolve(answers[2], error=RequestRefused("unauthorized", "it needs a token", {}))
+        [found] = examine_cluster([*answers.values()])
+        self.assertIn("name the file with your token", found.remedy)
+
+    def test_a_client_whose_rights_differ(self) -> None:
+        self.cluster.run(5)
+        answers = self.answers()
+        shop = {"read": ["shop/"], "write": [], "administer": False}
+        for node_id, answer in answers.items():
+            status: Any = answer.status
+            status["rights"] = {"shop": {**shop, "write": [""], "administer": True} if node_id == 2 else shop}
+        [found] = self.findings(answers)
+        self.assertIn("CONFIGURATION The client shop does not have the same rights everywhere", found)
+        self.assertIn("read=shop/,write,administer at node-2 (client2:8000)", found)
+        self.assertIn("read=shop/ at node-1 (client1:8000), node-3 (client3:8000)", found)
+
+    def test_a_revocation_list_that_has_not_reached_every_member(self) -> None:
+        self.cluster.run(5)
+        answers = self.answers()
+        for answer, count in zip(answers.values(), (2, 1, None), strict=True):
+            status: Any = answer.status
+            status["certificates"] = {"peer": {"ends_ms": 2 * status["time_ms"], "revoked": count}}
+        found = "CONFIGURATION node-{0} (client{0}:8000) knows {1} revoked certificates in [tls.peer], and another "
+        found += "member knows 2"
+        self.assertEqual(self.findings(answers), [found.format(2, 1), found.format(3, 0)])
+
+    def test_an_address_that_no_member_has_any_more(self) -> None:
+        """The node's configuration still names it, for example after a recovery without this member."""
+        self.cluster.run(5)
+        former = Answer("client9:8000", error=ClusterUnreachable({"": "refused"}))
+        self.assertEqual(self.findings({**self.answers(), 9: former}), [])
+
+    def test_a_cluster_that_waits_for_its_first_start(self) -> None:
+        answers = self.answers()
+        for each in answers.values():
+            status: Any = each.status
+            status.update(members=[], leader_id=None, role="learner", not_ready="the node is not a member yet")
+        self.assertEqual(self.findings(answers), ["UNAVAILABLE The cluster has not begun"])
+
+    def test_nobody_answers(self) -> None:
+        self.assertEqual(len(self.findings(self.answers(silent=(1, 2, 3)))), 3)
+
+    def test_a_node_that_waits_to_be_added(self) -> None:
+        """Its configuration names no client address of a member, so that it is the only one to answer."""
+        self.cluster.run(5)
+        _ = self.cluster.make(8).join([self.cluster.address(1)]).addErrback(lambda _: None)
+        self.cluster.run(1)
+        answers = self.answers(ids=(8,))
+        for asked in (answers, self.answers() | answers):
+            [found] = examine_cluster([*asked.values()])
+            self.assertEqual(found.subject, "node-8 (client8:8000)")
+            self.assertEqual(found.problem, "is not a member yet: it waits to be added to the cluster")
+            self.assertEqual(found.remedy, f"zconsensus member add 8 {self.cluster.address(8)}")
+
+    def test_a_majority_that_has_lost_its_data(self) -> None:
+        """Nobody can replace a member then."""
+        self.cluster.run(5)
+        victims = [node.node_id for node in self.cluster.followers()]
+        for node_id in victims:
+            self.cluster.crash(node_id)
+        for node_id in victims:
+            node = self.cluster.make(node_id, log=MemLogStore(node_id, random_bytes=self.cluster.random.randbytes))
+            _ = node.bootstrap([self.cluster.member(each) for each in self.ids]).addErrback(lambda _: None)
+        self.cluster.run(20)
+        answers = self.answers()
+        first, *others = examine_cluster([*answers.values()])
+        self.assertIn("zconsensus recover", first.remedy)
+        self.assertEqual([each.problem[:11] for each in others], ["has no data"] * 2)
+        for each in (*others, *examine_cluster([answers[victims[0]]])):
+            self.assertIn("mount its volume", each.remedy)
+            self.assertNotIn("member replace", each.remedy)
+
+    def test_a_cluster_that_survives_no_loss(self) -> None:
+        self.cluster.run(5)
+        for voters in (1, 2):
+            answers = self.answers(ids=(self.lead.node_id,))
+            status: Any = answers[self.lead.node_id].status
+            own = [each for each in status["members"] if each["id"] == self.lead.node_id]
+            status.update(members=[*own, *[each for each in status["members"] if each not in own][: voters - 1]])
+            *_, found = (each for each in examine_cluster([*answers.values()]) if each.subject == "The cluster")
+            self.assertIn(f"has only {voters} voter", found.problem)
+            self.assertIn("zconsensus init DIRECTORY --join", found.remedy)
+
+    def test_what_a_member_says_about_itself(self) -> None:
+        self.cluster.run(5)
+        who = f"node-{self.lead.node_id} (client{self.lead.node_id}:8000)"
+        day = 86_400_000
+
+        def ends(days: int) -> Callable[[dict[str, Any]], object]:
+            return lambda status: status["certificates"].update(
+                peer={"ends_ms": status["time_ms"] + days * day, "revoked": None}
+            )
+
+        for finding, change in (
+            (
+                f"DISK_FAILED {who} has a full disk: 10 MB",
+                lambda status: status.update(full=True, free_bytes=10**7, needed_bytes=10**8),
+            ),
+            (
+                f"HARMLESS {who} has 150 MB free",
+                lambda status: status.update(free_bytes=150 * 10**6, needed_bytes=10**8),
+            ),
+            (f"HARMLESS {who} has a certificate in [tls.peer] to replace: ends at", ends(9)),
+            (f"CONFIGURATION {who} has a certificate in [tls.peer] to replace: ended at", ends(-9)),
+            (
+                f"HARMLESS {who} has a certificate in [tls.peer] and [tls.client] to replace: ends at",
+                lambda status: status.update(
+                    certificates={
+                        kind: {"ends_ms": status["time_ms"] + 60_000, "revoked": None} for kind in ("peer", "client")
+                    }
+                ),
+            ),
+            (
+                f"HARMLESS {who} has a clock 60 s ahead",
+                lambda status: status.update(time_ms=status["time_ms"] + 60_000),
+            ),
+            (
+                f"HARMLESS {who} fails at reloading [tls.peer]: the key is too small",
+                lambda status: status.update(failing_tasks={"reloading [tls.peer]": "the key is too small"}),
+            ),
+            (f"APPLICATION_FAILED {who} cannot save its state", lambda status: status.update(snapshot_problem="a set")),
+            (
+                f"HARMLESS {who} cannot take its scheduled backup: disk full",
+                lambda status: status.update(backup={"file": None, "time_ms": None, "problem": "disk full"}),
+            ),
+            ("HARMLESS The members have different versions: ", lambda status: status.update(version="0.0.1")),
+            (f"DATA_DAMAGED {who} has damaged data: x", lambda status: status.update(scrub={"damaged": ["x"]})),
+            (
+                f"HARMLESS {who} has 470 of 480 possible client connections",
+                lambda status: status.update(clients={"connections": 470, "limit": 480, "refused": 0}),
+            ),
+            (f"UNAVAILABLE {who} is not ready: it lags", lambda status: status.update(not_ready="it lags")),
+        ):
+            self.expect(finding, change)
+
+    def test_a_follower_that_is_not_what_it_was(self) -> None:
+        self.cluster.run(5)
+        node_id = self.follower.node_id
+        blank = {"cluster_id": "", "role": "learner", "term": 0, "members": [], "not_ready": "it waits", "remedy": "a"}
+        lost = f"DATA_DIRECTORY node-{node_id} (client{node_id}:8000) has no data: it waits"
+        self.expect(lost, lambda status: status.update(blank), node_id)
+        foreign = f"CONFIGURATION client{node_id}:8000 belongs to another cluster"
+        self.expect(foreign, lambda status: status.update(cluster_id="00", term=0), node_id)
+
+    def test_what_the_leader_says_about_the_others(self) -> None:
+        self.cluster.run(5)
+        peer = min(node.node_id for node in self.cluster.followers())
+        who = f"node-{peer} (client{peer}:8000)"
+        for finding, change in (
+            (
+                f"HARMLESS {who} lags behind by 5,000 entries",
+                lambda status: status["replication"][0].update(lag=5000),
+            ),
+            (f"BROKEN_INVARIANT {who} has lost entries", lambda status: status["replication"][0].update(alarmed=True)),
+            (
+                "BROKEN_INVARIANT The cluster disagrees about its state",
+                lambda status: status.update(agreement={"alarm": "node 2 differs"}),
+            ),
+            (f"HARMLESS {who} holds back", lambda status: status["feature_levels"].update(held_back_by=[peer])),
+        ):
+            self.expect(finding, change)
+
+
+class NodeTests(CliTestCase):
+    """A node that does not start, or will not work."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        peer, client = free_ports(2)
+        self.run_program("init", self.root / "cluster", "node-1", "--peer-port", peer, "--client-port", client)
+        self.folder = self.root / "cluster" / "node-1"
+        self.config = self.folder / "node.toml"
+        self.ports = {"peer": peer, "client": client}
+        disk = patch.object(_doctor_node, "_write_time", return_value=0.001)
+        disk.start()
+        self.addCleanup(disk.stop)
+
+    def doctor(self, expected: str, exit_code: ExitCode) -> None:
+        """Expects a finding, which comes first."""
+        found = self.run_program("doctor", "--config", self.config, "--json", exit_code=exit_code).stdout
+        first, *_, last = map(json.loads, found.splitlines())
+        self.assertIn(expected, f"{first['subject']} {first['problem']}")
+        self.assertTrue(first["remedy"])
+        self.assertEqual((last["kind"], last["exit_code"]), ("verdict", exit_code))
+
+    def replace(self, old: str, new: str) -> None:
+        text = self.config.read_text()
+        self.assertIn(old, text)
+        self.config.write_text(text.replace(old, new))
+
+    def test_nothing_is_wrong(self) -> None:
+        self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
+
+    def test_a_wrong_setting(self) -> None:
+        self.replace("id = 1\n", "idd = 1\n")
+        self.doctor('node.idd: unknown key; did you mean "id"?', ExitCode.CONFIGURATION)
+
+    def test_a_key_that_everybody_can_read(self) -> None:
+        (self.folder / "key.pem").chmod(0o644)
+        self.doctor("is accessible to every user of this machine; run chmod o= on it", ExitCode.CONFIGURATION)
+
+    def test_a_key_that_the_node_cannot_read(self) -> None:
+        """Root examines it, and the node runs as the owner of its data directory."""
+        (self.folder / "data").mkdir()
+        self.give_away()
+        os.chown(self.folder / "key.pem", 0, 0)
+        self.doctor('tls.peer.key = "key.pem": cannot be read: Permission denied', ExitCode.CONFIGURATION)
+
+    def test_a_data_directory_for_everybody(self) -> None:
+        (self.folder / "data").mkdir()
+        (self.folder / "data").chmod(0o777)
+        self.doctor("every user may write to it", ExitCode.DISK_FAILED)
+
+    def test_certificates(self) -> None:
+        for path in self.folder.glob("*.pem"):
+            path.unlink()
+        authority = Authority(str(self.root / "other"))
+        authority.issue({"node-1": []}, lifetime=timedelta(days=9))
+        for path in (self.root / "other" / "node-1").iterdir():
+            shutil.copy(path, self.folder)
+        self.doctor("ends in 8 days", ExitCode.HARMLESS)
+        authority.issue({"node-2": []})
+        for path in (self.root / "other" / "node-2").iterdir():
+            shutil.copy(path, self.folder)
+        self.doctor("belongs to the member node-2, and this node is node-1", ExitCode.CONFIGURATION)
+
+    def test_a_port_in_use(self) -> None:
+        with socket.create_server(("127.0.0.1", self.ports["client"])):
+            self.doctor("cannot be used: Address already in use", ExitCode.ADDRESS_IN_USE)
+
+    def test_damaged_data(self) -> None:
+        make_log(self.folder / "data")
+        flip(segments(self.folder / "data")[0], 600)
+        self.doctor("is damaged", ExitCode.DATA_DAMAGED)
+
+    def test_the_data_of_another_node(self) -> None:
+        make_log(self.folder / "data", node_id=2)
+        self.replace('name = "node-1"\ndata_dir', 'name = "other"\ndata_dir')
+        self.doctor("node", ExitCode.CONFIGURATION)
+
+    def test_a_full_and_a_slow_disk(self) -> None:
+        usage = shutil.disk_usage(self.root)._replace(free=10**6)
+        with patch.object(shutil, "disk_usage", return_value=usage):
+            self.doctor("is on a disk with 1 MB free", ExitCode.DISK_FAILED)
+        with patch.object(_doctor_node, "_write_time", return_value=0.05):
+            self.doctor("takes 50 ms for a small write", ExitCode.HARMLESS)
+
+    def test_a_data_directory_that_cannot_be_one(self) -> None:
+        self.replace('data_dir = "data"', 'data_dir = "/proc/data"')
+        with patch.object(_doctor_node, "_write_time", side_effect=FileNotFoundError(2, "No such file or directory")):
+            self.doctor(f'{self.config}: node.data_dir = "/proc/data" cannot be used', ExitCode.DISK_FAILED)
+            [found], _ = examine_node(self.node(), lambda _: [self.answer(self.member())])
+            self.assertIn("cannot be used", found.problem, "that it has no data is the same problem")
+
+    def test_data_that_is_lost(self) -> None:
+        """The others know the node, which does not run. Perhaps its data is only somewhere else."""
+        config = self.node()
+        for ready in (False, True):
+            [found], _ = examine_node(config, lambda _, ready=ready: [self.answer(self.member(), ready=ready)])  # type: ignore[misc]
+            self.assertIn("has no data, but the cluster knows this node as node-1, with the id 1002", found.problem)
+            self.assertTrue(found.remedy.startswith("on the node's machine, correct the setting if"))
+            self.assertEqual("zconsensus member replace 1002" in found.remedy, ready, "it needs a majority")
+        make_log(self.folder / "other")
+        [found], _ = examine_node(config, lambda _: [self.answer(self.member())])
+        self.assertIn(f'data_dir = "{(self.folder / "other").absolute()}"', found.remedy)
+
+    def test_old_addresses_of_other_members(self) -> None:
+        """They mislead commands that take them from the file. The node's own address may be newer than the others'."""
+        answer = self.answer(self.member(client="127.0.0.1:3"), self.member(2, "node-2", client="127.0.0.1:4"))
+
+        def notes() -> list[Finding]:
+            return [each for each in examine_node(self.node(), lambda _: [answer])[0] if each.severity == "note"]
+
+        self.replace("members = [", 'members = [\n{ id = 2, peer = "127.0.0.1:1", client = "127.0.0.1:4" },')
+        self.assertEqual(notes(), [])
+        self.replace("127.0.0.1:4", "127.0.0.1:5")
+        [found] = notes()
+        self.assertIn("has old addresses of node-2", found.problem)
+        line = '    { id = 2, name = "node-2", peer = "127.0.0.1:1", client = "127.0.0.1:4" },'
+        self.assertIn(line, found.remedy.splitlines())
+
+    def node(self) -> NodeConfig:
+        config = load_node(str(self.config))
+        assert isinstance(config, NodeConfig)
+        return config
+
+    def member(self, node_id: int = 1002, name: str = "node-1", client: str = "") -> dict[str, Any]:
+        addresses = {"peer_address": "127.0.0.1:1", "client_address": client}
+        return {"id": node_id, "name": name, "incarnation": incarnation(1).hex(), **addresses}
+
+    def answer(self, *members: Mapping[str, Any], ready: bool = True, cluster: bytes = CLUSTER) -> Answer:
+        rest = {"cluster_id": cluster.hex(), "role": "leader", "term": 1, "commit": 9}
+        return Answer("127.0.0.1:1", {"id": 9, "ready": ready, "members": members, **rest})
+
+    def test_a_node_that_does_not_run(self) -> None:
+        """Its data is intact. What the cluster lacks comes after this."""
+        make_log(self.folder / "data", membership=Membership())
+        self.doctor("This node, node-1, does not run", ExitCode.UNAVAILABLE)
+
+    def test_a_node_that_was_removed(self) -> None:
+        """Its log says so, or the others do, if it did not run at that time."""
+        config, other = self.node(), self.member(2, "node-2", client="127.0.0.1:1")
+        for membership, answers in (
+            (Membership(tombstones=frozenset({1})), []),
+            (members(1, 2), [self.answer(other)]),
+        ):
+            shutil.rmtree(self.folder / "data", ignore_errors=True)
+            make_log(self.folder / "data", membership=membership)
+            found, _ = examine_node(config, lambda _, answers=answers: answers)  # type: ignore[misc]
+            self.assertEqual(
+                (found[-1].exit_code, found[-1].problem), (ExitCode.REMOVED, "was removed from the cluster")
+            )
+        for answer in (self.answer(other, ready=False), self.answer(other, cluster=b"another")):
+            found, _ = examine_node(config, lambda _, answer=answer: [answer])  # type: ignore[misc]
+            self.assertEqual(found[-1].problem, "does not run", "who says so may know too little")
+
+    def test_a_node_that_does_not_answer(self) -> None:
+        (self.folder / "data").mkdir(mode=0o700)
+        held = RealFileSystem().lock(str(self.folder / "data" / "LOCK"))
+        self.addCleanup(held.release)
+        self.doctor(f"Process {os.getpid()} is this node, and does not answer", ExitCode.UNAVAILABLE)
+
+    def test_a_suspended_process(self) -> None:
+        process = subprocess.Popen(["sleep", "60"])
+        self.addCleanup(process.wait)
+        self.addCleanup(process.kill)
+        process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)
+        self.assertIn(f"kill -CONT {process.pid}", silent_process(process.pid, "", "").remedy)
+
+    def test_others_that_cannot_be_reached(self) -> None:
+        absent = free_ports(1)[0]
+        self.replace("members = [", f'members = [\n{{ id = 2, peer = "127.0.0.1:{absent}", client = "127.0.0.1:1" }},')
+        self.doctor("has no majority: it reaches 0 of the 1 others", ExitCode.UNAVAILABLE)
+
+
+class CommandTests(CliTestCase):
+    def test_nobody_answers(self) -> None:
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        found = self.run_program("doctor", "--endpoints", address, exit_code=ExitCode.UNAVAILABLE)
+        self.assertIn(f"{address} does not answer", found.stdout)

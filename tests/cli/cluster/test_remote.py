@@ -1,0 +1,482 @@
+"""The commands for running clusters, against a node that does what the test says."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from io import StringIO
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from click.exceptions import Exit
+from click.shell_completion import ShellComplete
+from click.testing import Result
+from twisted.internet.defer import Deferred, fail
+from twisted.internet.task import Clock, deferLater
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.client.test_client import ONE, THREE, TUNNEL, TWO, Cluster
+from tests.kits.cli import CliTestCase
+from tests.kits.fake_node import FakeNode, member
+from zlayer_consensus.cli.cluster import _member
+from zlayer_consensus.cli.cluster import _remote
+from zlayer_consensus.cli.cluster import _status
+from zlayer_consensus.cli import program
+from zlayer_consensus.cli._exit import exit_codes
+from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus.daemon.config._parser import load_config
+from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
+from zlayer_consensus.network import StatusReply
+from zlayer_consensus.node import Metrics
+from zlayer_consensus.raft import LogId, Membership
+from zlayer_consensus.tls import Authority
+
+
+class SteadyCluster(Cluster):
+    """Answers as soon as the event loop turns."""
+
+    reactor: Any = None
+
+    def request(self, *arguments: Any, **options: Any) -> Deferred[Any]:
+        """See :meth:`Cluster.request`."""
+        self.reactor.callLater(0, self.flush)
+        return super().request(*arguments, **options)
+
+
+class RemoteTestCase(CliTestCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.node = FakeNode()
+        self.cluster = SteadyCluster(self.node, Clock())
+        self.remotes: list[_remote.Remote] = []
+
+        def client(remote: _remote.Remote, reactor: Any) -> ConsensusClient:
+            self.remotes.append(remote)
+            self.cluster.reactor = reactor
+            options: dict[str, Any] = {"discover": remote.discover, "cluster_id": remote.cluster_id}
+            addresses = remote.addresses if TUNNEL in remote.addresses else [ONE]
+            return ConsensusClient(reactor, addresses, timeout=remote.timeout or 10, agent=self.cluster, **options)
+
+        patcher = patch.object(_remote.Remote, "client", client)
+        patcher.start()
+        self.addCleanup(patcher.stop)
+
+    def members_report(self, leader: int) -> None:
+        """Makes all members answer each other."""
+        self.node.leader_id = leader
+        numbers: dict[str, Any] = {
+            name: 0 for name in StatusReply.__slots__ if name not in ("role", "problem", "followers", "events")
+        }
+        for node_id in (1, 2, 3):
+            role = "leader" if node_id == leader else "follower"
+            self.node.statuses[node_id] = StatusReply(
+                **{**numbers, "term": 3, "last": 9}, role=role, problem="", followers=(), events=()
+            )
+
+    def run_json(self, *arguments: object, **options: Any) -> list[dict[str, Any]]:
+        lines = self.run_program(*arguments, "--json", **options).stdout.splitlines()
+        return [json.loads(line) for line in lines]
+
+
+class KeyCommandTests(RemoteTestCase):
+    def test_value_comes_back_as_it_went_in(self) -> None:
+        value = bytes(range(256))
+        self.run_program("put", "logo", input=value)
+        self.assertEqual(self.run_program("get", "logo").stdout_bytes, value)
+        self.run_program("put", "colour", "red")
+        self.assertEqual(self.run_program("get", "colour").stdout_bytes, b"red")
+        [found] = self.run_json("get", "colour")
+        self.assertEqual((found["key"], found["value"], found["version"]), ({"utf8": "colour"}, {"utf8": "red"}, 1))
+
+    def test_dash_is_standard_input(self) -> None:
+        self.run_program("put", "a", "-", input=b"piped")
+        self.assertEqual(self.run_program("get", "a").stdout, "piped")
+
+    def test_standard_output_is_closed(self) -> None:
+        self.run_program("put", "a", "b")
+        for arguments, exit_code in ((["get", "a"], 2), (["range"], 0), (["status"], 0), (["del", "a"], 0)):
+            with patch.object(sys, "stdout", None), patch.object(sys, "stderr", StringIO()):
+                self.assertEqual(program.main(arguments, standalone_mode=False) or 0, exit_code)
+
+    def test_missing_key(self) -> None:
+        self.assertIn("there is no key colour", self.run_program("get", "colour", exit_code=1).stderr)
+        self.run_program("put", "colour", "red")
+        found = self.run_program("del", "colour", "shape", exit_code=1)
+        self.assertEqual(found.stdout, "colour is deleted\nshape does not exist\n")
+
+    def test_range(self) -> None:
+        for key in ("a/1", "a/2", "b\x07"):
+            self.run_program("put", key, "one\ntwo")
+        self.assertEqual(self.run_program("range", "a/", "--keys-only").stdout, "a/1\na/2\n")
+        self.assertEqual(self.run_program("range", "--start", "b").stdout, "b'b\\x07'  b'one\\ntwo'\n")
+        self.assertEqual([each["key"]["utf8"] for each in self.run_json("range", "--limit", 2)], ["a/1", "a/2"])
+        self.run_program("range", "a", "--end", "b", exit_code=2)
+
+    def test_transactions(self) -> None:
+        take = ("txn", "--if", "version lock = 0", "--then", "put lock 'anna b'", "--else", "get lock")
+        self.assertEqual(self.run_program(*take).stdout, "all conditions hold\nlock is set\n")
+        self.assertEqual(self.run_program(*take, exit_code=1).stdout, "some condition does not hold\nlock  anna b\n")
+        for wrong in ("version lock", "size lock = 0", "version lock = a", "version 'lock = 0"):
+            self.assertIn("version", self.run_program("txn", "--if", wrong, "--then", "del a", exit_code=2).stderr)
+        self.run_program("txn", "--then", "put a", exit_code=2)
+        self.run_program("txn", exit_code=2)
+
+    def test_keys_are_completed(self) -> None:
+        for key in ("colour", "color", "shape"):
+            self.run_program("put", key, "")
+        completion = ShellComplete(program, {}, "zconsensus", "_ZCONSENSUS_COMPLETE")
+        self.assertEqual([each.value for each in completion.get_completions(["get"], "col")], ["color", "colour"])
+        self.assertEqual([each.value for each in completion.get_completions(["transfer"], "2")], ["2"])
+        self.cluster.down = {ONE, TWO}
+        self.assertEqual(completion.get_completions(["get"], "col"), [])
+
+
+class ClusterCommandTests(RemoteTestCase):
+    def test_status(self) -> None:
+        self.node.applied = 1234
+        self.node.snapshot = LogId(3, 1000)
+        self.cluster.down = {TWO}
+        shown = self.run_program("status").stdout
+        self.assertRegex(shown, r"(?m)^1 .* leader +3 +0 +1 to 1,234 +1,000 ")
+        self.assertRegex(shown, r"(?m)^2 +node-2 +\?$")
+        self.assertRegex(shown, rf"(?m)^error    node-2 \({TWO}\) does not answer: .*[Rr]efused")
+        rows = [row for row in self.run_json("status") if row["kind"] == "member"]
+        self.assertEqual([(row["id"], "term" in row) for row in rows], [(1, True), (2, False), (3, True)])
+
+    def test_status_of_an_empty_log(self) -> None:
+        self.assertRegex(self.run_program("status").stdout, r"(?m)^1 .* leader +3 +0 +empty +none ")
+
+    def test_status_from_where_one_member_can_be_reached(self) -> None:
+        """The cluster works, whatever this machine reaches, for example through a tunnel."""
+        self.cluster.down = {TWO, THREE}
+        self.members_report(leader=2)
+        shown = self.run_program("status").stdout
+        self.assertRegex(shown, r"(?m)^2 +node-2 +leader +3 .* 1 to 9 .*\?$")
+        self.assertRegex(shown, rf"(?m)^warning  node-2 \({TWO}\) cannot be reached from here: .*[Rr]efused")
+        for wrong in ("error", "majority", "recover"):
+            self.assertNotIn(wrong, shown)
+
+    def test_status_of_a_voter_that_has_lost_its_data(self) -> None:
+        self.cluster.foreign = {TWO}
+        blank = Metrics(node_id=2, incarnation=b"w" * 16, role="learner", not_ready="it waits", remedy="replace it")
+        self.cluster.other.cluster_id = b""
+        with patch.object(self.cluster.other, "metrics", lambda: blank):
+            self.assertRegex(self.run_program("status").stdout, r"(?m)^2 +node-2 +no data ")
+
+    def test_status_without_a_leader(self) -> None:
+        self.node.leader_id = None
+        self.node.not_ready = "no leader is known"
+        shown = self.run_program("status", exit_code=14).stdout
+        self.assertIn("The cluster has no ", shown)
+
+    def test_status_waits_until_every_member_is_ready(self) -> None:
+        """A member that does not answer may have been restarted just now."""
+        self.node.membership = Membership.initial([member(1)])
+        steps = iter(("its log lacks entries", ""))
+
+        async def later(*_: object) -> None:
+            self.node.not_ready = next(steps)
+            self.cluster.down.clear()
+
+        self.cluster.down = {"127.0.0.1:8001"}
+        with patch.object(_status, "deferLater", later):
+            found = self.run_program("status", "--wait")
+        self.assertRegex(found.stderr, "(?s)waiting for an answer: .*waiting for node-1: its log lacks entries\n$")
+        self.assertIn("leader", found.stdout)
+
+    def test_status_when_nobody_answers(self) -> None:
+        self.cluster.down = {"127.0.0.1:8001"}
+        self.assertIn("are the nodes running", self.run_program("status", exit_code=14).stderr)
+
+    def test_members(self) -> None:
+        self.assertIn("  3 ", self.run_program("member", "list").stdout)
+        added = self.run_program("member", "add", 4, "10.0.0.4:7000", "10.0.0.4:8000").stdout
+        self.assertRegex(added, "(?m)^  4 .* voter ")
+        self.run_program("member", "move", 4, "10.0.0.5:7000", "--force")
+        self.assertIn(("change_address", 4, True), self.node.calls)
+        self.assertRegex(self.run_program("member", "replace", 3).stdout, "(?m)^1003 .* voter ")
+        self.assertIn("there is no terminal", self.run_program("member", "remove", 4, exit_code=2).stderr)
+        note = self.run_program("member", "remove", 4, "--yes").stderr
+        self.assertRegex(note, "(?s)certs DIRECTORY --revoke node-4.*replace the clients' tokens")
+        self.assertEqual([each["id"] for each in self.run_json("member", "list")], [1, 2, 1003])
+        missing = self.run_program("member", "remove", 4, "--yes", exit_code=2).stderr
+        self.assertIn("there is no member 4; the members are: 1", missing)
+        self.run_program("member", "add", 5, "10.0.0.5", exit_code=2)
+
+    def test_changes_without_a_majority(self) -> None:
+        """They would wait for minutes. A pause in which a leader is elected is no reason to refuse them."""
+        self.node.leader_id, self.node.not_ready, self.cluster.down = None, "no leader is known", {TWO, THREE}
+        for arguments in (("add", 4, "a:1"), ("replace", 3), ("remove", 3), ("promote", 3), ("move", 3, "a:1")):
+            refused = self.run_program("member", *arguments, exit_code=14).stderr
+            self.assertIn("The cluster has no majority: 1 of 3 voters answer; this request has done nothing", refused)
+        self.cluster.down = {"127.0.0.1:8001"}
+        self.assertIn("are the nodes running", self.run_program("member", "add", 4, "a:1", exit_code=14).stderr)
+
+    def test_doctor(self) -> None:
+        """It asks those whom the first answers name."""
+        self.cluster.down = {TWO}
+        shown = self.run_program("doctor", "--endpoints", ONE, exit_code=14).stdout
+        self.assertRegex(shown, rf"(?m)^error    node-2 \({TWO}\) does not answer: .*[Rr]efused")
+        moved = replace(member(3), client_address=TUNNEL)
+        self.node.membership = Membership.initial([member(1), member(2), moved])
+        shown = self.run_program("doctor", "--endpoints", ONE, exit_code=14).stdout
+        self.assertIn(f"{TUNNEL} is the address of node-3 ({TUNNEL}), but node-1 ({ONE}) answers there", shown)
+
+    def test_transfer_and_snapshot(self) -> None:
+        self.assertEqual(self.run_program("transfer", 2).stdout, "node 2 leads\n")
+        self.assertIn("it lags behind", self.run_program("transfer", 3, exit_code=14).stderr)
+        self.node.applied = 7
+        self.assertEqual(self.run_program("snapshot", 3).stdout, "node 3 has saved its state as of entry 7\n")
+        self.assertEqual(len(self.run_json("snapshot")), 3)
+
+
+class SnapshotCommandTests(RemoteTestCase):
+    def test_member_that_is_down(self) -> None:
+        """It is not waited for, and the others save their state."""
+        self.cluster.down = {TWO}
+        lines = self.run_program("snapshot", exit_code=14).stdout.splitlines()
+        self.assertEqual([line[:14] for line in lines], ["node 1 has sav", "node 2 has not", "node 3 has sav"])
+        self.assertIn("refused", lines[1])
+
+    def test_member_that_dies_meanwhile(self) -> None:
+        self.cluster.forgetful = {TWO}
+        self.assertEqual(["problem" in each for each in self.run_json("snapshot", exit_code=14)], [False, True, False])
+
+
+class TunnelTests(RemoteTestCase):
+    """At the addresses that the members advertise, this machine finds another cluster."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.cluster.foreign = {ONE, TWO, THREE}
+        self.members_report(leader=1)
+
+    def test_keys_of_the_other_cluster_stay(self) -> None:
+        keys = [f"k{each}" for each in range(9)]
+        for key in keys:
+            self.run_program("put", key, "", "--endpoints", TUNNEL)
+        self.run_program("del", *keys, "--endpoints", TUNNEL)
+        self.assertEqual(self.cluster.other.applied, 0)
+
+    def test_status(self) -> None:
+        """The first endpoint decides, although the other cluster's node calls itself a leader and responds."""
+        shown = self.run_program("status", "--endpoints", f"{TUNNEL},{ONE}").stdout
+        self.assertIn(self.node.cluster_id.hex(), shown.splitlines()[0])
+        self.assertIn(f"node-1 ({ONE}) cannot be reached from here: the node at this address belongs to another", shown)
+
+    def test_snapshot(self) -> None:
+        lines = self.run_program("snapshot", "--endpoints", TUNNEL, exit_code=14).stdout.splitlines()
+        self.assertEqual(["another cluster" in line for line in lines], [False, True, True])
+        self.assertEqual((self.node.calls, self.cluster.other.calls), ([("trigger", "snapshot")], []))
+
+    def test_only_the_endpoints(self) -> None:
+        options = "--endpoints", TUNNEL, "--only-endpoints"
+        self.assertEqual(len(self.run_program("status", *options).stdout.splitlines()), 5)
+        self.assertEqual(self.cluster.statuses, 1)
+        del self.node.statuses[3]
+        shown = self.run_program("status", *options).stdout
+        self.assertIn(f"node-3 ({THREE}) does not answer: the other members do not reach it", shown)
+
+    def test_member_with_a_failing_task_is_not_said_to_be_unready(self) -> None:
+        self.node.statuses[3] = replace(self.node.statuses[3], problem="reloading [tls.peer] fails")
+        shown = self.run_program("status", "--endpoints", TUNNEL, "--only-endpoints").stdout
+        self.assertIn(f"node-3 ({THREE}) reports a problem: reloading [tls.peer] fails", shown)
+
+    def test_cluster_id(self) -> None:
+        options = "--endpoints", TUNNEL, "--cluster-id", "0" * 32
+        for command in (("put", "a", "b"), ("status",), ("status", "--wait"), ("transfer",)):
+            self.assertIn("restore and recover give", self.run_program(*command, *options, exit_code=14).stderr)
+        self.assertEqual(self.node.applied, 0)
+        self.run_program("get", "a", "--cluster-id", "", exit_code=2)
+
+
+class InterruptTests(SynchronousTestCase):
+    """Ctrl-C and SIGTERM, with and without an event loop."""
+
+    def setUp(self) -> None:
+        # A shell lets the jobs in its background ignore Ctrl-C.
+        self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
+
+    def test_connections_are_closed(self) -> None:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            closed: list[int] = []
+
+            async def story(reactor: Any, number: int = number, closed: list[int] = closed) -> None:
+                try:
+                    os.kill(os.getpid(), number)
+                    await Deferred()
+                finally:
+                    await deferLater(reactor, 0)
+                    closed.append(number)
+
+            self.assertRaises(KeyboardInterrupt, _remote.run, story)
+            self.assertEqual(closed, [number])
+
+    def test_also_after_a_request(self) -> None:
+        """Such as while a backup is verified that has just arrived."""
+
+        async def story(_reactor: object) -> None:
+            """Do nothing."""
+
+        for number in (signal.SIGINT, signal.SIGTERM):
+            with self.assertRaises(Exit) as raised, exit_codes():
+                _remote.run(story)
+                signal.raise_signal(number)
+            self.assertEqual(raised.exception.exit_code, ExitCode.CANCELLED)
+
+    def test_exit_code(self) -> None:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            with self.assertRaises(Exit) as raised, exit_codes():
+                signal.raise_signal(number)
+            self.assertEqual(raised.exception.exit_code, ExitCode.CANCELLED)
+
+
+class AdviceTests(RemoteTestCase):
+    """An error says what to do next."""
+
+    def fail_with(self, *arguments: object, exit_code: int = 14) -> Result:
+        return self.run_program("put", "a", "b", "--timeout", "0.2", *arguments, exit_code=exit_code)
+
+    def test_nobody_answers(self) -> None:
+        self.cluster.down = {ONE}
+        self.assertIn("with --endpoints, or a node's configuration file with --config", self.fail_with().stderr)
+        self.assertIn("is --endpoints right?", self.fail_with("--endpoints", "a:1").stderr)
+        self.run_program("init", self.root, "a")
+        config = self.root / "a" / "node.toml"
+        told = self.fail_with("--config", config).stderr
+        self.assertIn(f"Their addresses come from {config}, and may be old", told)
+
+    def test_no_leader(self) -> None:
+        self.node.leader_id = None
+        self.assertIn("zconsensus status shows who is missing", self.fail_with().stderr)
+
+    def test_a_node_that_starts_late(self) -> None:
+        """Adding it waits, unless that does not help."""
+        attempts = iter(["Connection refused", "Connection refused", ""])
+        add = self.node.add_voter
+
+        def add_voter(*arguments: Any, **options: Any) -> Deferred[Any]:
+            if reason := next(attempts):
+                return fail(MembershipRefused("unreachable", f"node 4 does not answer at 10.0.0.4:7000: {reason}"))
+            return add(*arguments, **options)
+
+        with patch.object(self.node, "add_voter", add_voter), patch.object(_member, "_AGAIN", 0.01):
+            found = self.run_program("member", "add", 4, "10.0.0.4:7000")
+            self.assertEqual(found.stderr.count("Connection refused; waiting up to 30 s for it to start"), 1)
+            attempts = iter(["the certificate of its authority is none of those that are trusted here"])
+            found = self.run_program("member", "add", 5, "10.0.0.5:7000", exit_code=14)
+            self.assertIn("in the directory with the files of the other nodes", found.stderr)
+            attempts = iter(["Connection refused"])
+            with patch.object(_member, "_START", 0.0):
+                found = self.run_program("member", "add", 5, "10.0.0.5:7000", exit_code=14)
+            self.assertIn("start the node first", found.stderr)
+
+    def test_unknown_outcome(self) -> None:
+        self.cluster.forgetful = {ONE}
+        found = self.run_program("transfer", exit_code=14)
+        self.assertIn("look whether it has happened before you try again", found.stderr)
+
+
+class OptionsTests(RemoteTestCase):
+    def remote(self, *arguments: object, **options: Any) -> _remote.Remote:
+        self.run_program("get", "a", *arguments, exit_code=1, **options)
+        return self.remotes[-1]
+
+    def files(self) -> Iterator[Path]:
+        Authority(str(self.root)).issue({"node-1": ["127.0.0.1"]}, ["alice"])
+        yield from (self.root / "alice" / f"{kind}.pem" for kind in ("authority", "certificate", "key"))
+
+    def test_addresses_and_token(self) -> None:
+        self.assertEqual(self.remote().addresses, ("127.0.0.1:8001",))
+        variables = {"ZCONSENSUS_ENDPOINTS": "a:1, b:2", "ZCONSENSUS_TOKEN": "secret"}
+        remote = self.remote(env=variables)
+        self.assertEqual((remote.addresses, remote.token, remote.tls), (("a:1", "b:2"), "secret", None))
+        self.assertEqual(self.remote("--endpoints", "c:3", env=variables).addresses, ("c:3",))
+        for empty in ("", " , "):  # as from an unset shell variable
+            self.assertIn("it is empty", self.run_program("del", "a", "--endpoints", empty, exit_code=2).stderr)
+
+    def test_token_from_a_pipe(self) -> None:
+        """As with --token-file <(pass show cluster)."""
+        reading, writing = os.pipe()
+        self.addCleanup(os.close, reading)
+        with open(writing, "w") as pipe:
+            pipe.write("secret\n")
+        self.assertEqual(self.remote("--token-file", f"/dev/fd/{reading}").token, "secret")
+
+    def test_tls(self) -> None:
+        authority, certificate, key = self.files()
+        self.assertIsNotNone(self.remote("--endpoints", "https://a:1").tls)
+        self.assertIsNotNone(self.remote("--authority", authority, "--certificate", certificate, "--key", key).tls)
+        self.assertIn("needs a key", self.run_program("get", "a", "--certificate", certificate, exit_code=2).stderr)
+
+    def test_revocation_list(self) -> None:
+        """It comes from the option, or from the node's configuration."""
+        self.run_program("init", self.root, "a", "b")
+        self.run_program("certs", self.root, "--revoke", "b")
+        folder = self.root / "a"
+        given = "--authority", folder / "authority.pem", "--crl", folder / "crl.pem"
+        for options in (given, ("--config", folder / "node.toml")):
+            tls = self.remote(*options).tls
+            self.assertEqual(tls and tls._revocations.count, 1)
+        self.assertIn("needs the authority", self.run_program("get", "a", *given[2:], exit_code=2).stderr)
+
+    def test_configuration_of_a_node_that_does_not_start(self) -> None:
+        """Its key is that of another one, which callers do not need. The error names the command that makes a pair."""
+        self.run_program("init", self.root, "a", "b")
+        shutil.copy(self.root / "b" / "key.pem", self.root / "a")
+        config = self.root / "a" / "node.toml"
+        self.assertIsNotNone(self.remote("--config", config).tls)
+        error = self.assertRaises(ConfigError, load_config, str(config))
+        self.assertIn("make a pair with zconsensus certs DIRECTORY a, and copy", str(error))
+
+    def test_configuration_of_a_node(self) -> None:
+        list(self.files())
+        folder = self.root / "node-1"
+        files = "\n".join(f'{kind} = "{kind}.pem"' for kind in ("certificate", "key", "authority"))
+        token = folder / "token"
+        token.write_text("t" * 32)
+        token.chmod(0o600)
+        (folder / "node.toml").write_text(
+            f"""[node]
+id = 1
+data_dir = "data"
+[listen]
+peer = "tcp:7001:interface=127.0.0.1"
+client = "tcp:8001:interface=127.0.0.1"
+[tls.peer]
+{files}
+[tls.client]
+{files}
+[clients.reader]
+token = "other"
+read = [""]
+[clients.operator]
+token = "token"
+administer = true
+[cluster]
+members = [
+    {{ id = 1, peer = "127.0.0.1:7001", client = "127.0.0.1:8001" }},
+    {{ id = 2, peer = "127.0.0.1:7002", client = "127.0.0.1:8002" }},
+]
+"""
+        )
+        (folder / "other").write_text("o" * 32)
+        (folder / "other").chmod(0o600)
+        remote = self.remote("--config", folder / "node.toml")
+        self.assertEqual(remote.addresses, ("127.0.0.1:8001", "127.0.0.1:8002"))
+        self.assertEqual(remote.token, "t" * 32)
+        self.assertIsNotNone(remote.tls)
+        config, alice = ("--config", folder / "node.toml"), self.root / "alice"
+        for token_of_the_user in ("own", ""):
+            self.assertEqual(self.remote(*config, env={"ZCONSENSUS_TOKEN": token_of_the_user}).token, token_of_the_user)
+        remote = self.remote(*config, "--certificate", alice / "certificate.pem", "--key", alice / "key.pem")
+        assert remote.tls is not None
+        self.assertEqual(remote.token, "")
+        expected = folder / "authority.pem", alice / "certificate.pem", alice / "key.pem"
+        self.assertEqual(tuple(map(Path, remote.tls.files[:3])), expected)

@@ -1,0 +1,258 @@
+"""What happens when the process has as many files and connections open as it may."""
+
+from __future__ import annotations
+
+import os
+import resource
+import socket
+import sys
+from collections.abc import Callable
+from typing import Any, cast
+
+from twisted.internet import reactor
+from twisted.internet.defer import Deferred
+from twisted.internet.selectreactor import SelectReactor
+from twisted.internet.task import Clock, deferLater
+from twisted.logger import ILogObserver, globalLogPublisher
+from twisted.trial.unittest import SynchronousTestCase, TestCase
+from zope.interface import implementer
+
+from tests.kits.log_store import entry
+from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.web.test_server import Case as SiteCase
+from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus.daemon.process._descriptors import connection_limits, raise_descriptor_limit
+from zlayer_consensus.demo import _local_cluster
+from zlayer_consensus.demo._local_cluster import LocalCluster
+from zlayer_consensus.errors import PeerUnreachable, StorageFailed
+from zlayer_consensus.network import Envelope, HttpNetwork
+from zlayer_consensus.raft import HeartbeatRequest, Life, LogWrite
+from zlayer_consensus.storage import FileLogStore, RealFileSystem
+
+FILES = resource.RLIMIT_NOFILE
+
+
+class Case(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.limits = resource.getrlimit(FILES)
+        self.addCleanup(self.allow)
+
+    def forbid(self) -> None:
+        """Lets this process open nothing any more."""
+        resource.setrlimit(FILES, (0, self.limits[1]))
+
+    def allow(self) -> None:
+        resource.setrlimit(FILES, self.limits)
+
+
+class FileTests(Case):
+    """EMFILE and ENFILE say nothing of the disk."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.path = self.mktemp()
+        os.mkdir(self.path)
+        RealFileSystem().create(f"{self.path}/a").close()
+
+    def calls(self, files: RealFileSystem) -> list[Callable[[], object]]:
+        """All that open something."""
+        return [
+            lambda: files.create(f"{self.path}/b").close(),
+            lambda: files.open(f"{self.path}/a").close(),
+            lambda: files.read(f"{self.path}/a", 0, 1),
+            lambda: files.list(self.path),
+            lambda: files.sync_dir(self.path),
+            lambda: files.lock(f"{self.path}/LOCK").release(),
+        ]
+
+    def test_it_waits(self) -> None:
+        asked: list[None] = []
+
+        def waits() -> bool:
+            asked.append(None)
+            if len(asked) % 2 == 0:
+                self.allow()
+            return True
+
+        calls = self.calls(RealFileSystem(waits))
+        for call in calls:
+            self.forbid()
+            call()
+        self.assertEqual(len(asked), 2 * len(calls))
+
+    def test_it_fails_if_nobody_wants_to_wait(self) -> None:
+        for call in self.calls(RealFileSystem()):
+            self.forbid()
+            try:
+                error = self.assertRaises(StorageFailed, call)
+            finally:
+                self.allow()
+            self.assertIn("Too many open files", str(error))
+
+
+class LogTests(Case, TestCase):
+    """A log whose next segment cannot be opened."""
+
+    async def write(self, when_it_waits: Callable[[FileLogStore], object]) -> FileLogStore:
+        """Writes more than one segment can take; the call is made on the thread that waits."""
+        store = FileLogStore(self.mktemp(), 1, reactor=reactor, segment_bytes=16 << 10, reserve_bytes=16 << 10)
+        self.addCleanup(store.close)
+        await store.open()
+
+        @implementer(ILogObserver)
+        def observe(event: Any) -> None:
+            if "until it succeeds" in str(event.get("log_format")):
+                when_it_waits(store)
+
+        globalLogPublisher.addObserver(observe)
+        self.forbid()
+        try:
+            for index in range(1, 10):
+                await store.write(LogWrite(entries=(entry(index, payload=bytes(4000)),)))
+        finally:
+            self.allow()
+            globalLogPublisher.removeObserver(observe)
+        return store
+
+    async def test_opening_does_not_wait(self) -> None:
+        """The limit is too low, and whoever starts the node should hear of it."""
+        store = FileLogStore(self.mktemp(), 1, reactor=reactor)
+        await deferLater(cast(Any, reactor), 0)  # now it runs, and needs no more descriptors for that
+        self.forbid()
+        try:
+            with self.assertRaises(StorageFailed):
+                await store.open()
+        finally:
+            self.allow()
+        await store.close()
+
+    async def test_write_waits(self) -> None:
+        store = await self.write(lambda _: self.allow())
+        self.assertEqual(len(await store.read(1, 9, 1 << 20)), 9)
+
+    async def test_closing_does_not_wait(self) -> None:
+        closed: Deferred[None] = Deferred()
+
+        def close(store: FileLogStore) -> None:
+            cast(Any, reactor).callFromThread(lambda: store.close().chainDeferred(closed))
+
+        with self.assertRaises(StorageFailed):
+            await self.write(close)
+        await closed
+
+
+class PeerTests(Case, TestCase):
+    async def test_no_connection_can_be_made(self) -> None:
+        """The call fails, as if the peer were down."""
+        network = HttpNetwork(reactor)
+        self.addCleanup(network.stop)
+        envelope = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, Life(1, b"l" * 8))
+        await deferLater(cast(Any, reactor), 0)  # now it runs, and needs no more descriptors for that
+        self.forbid()
+        try:
+            with self.assertRaises(PeerUnreachable) as caught:
+                await network.call("127.0.0.1:7001", envelope, HeartbeatRequest(5, 7, 9), 5.0)
+        finally:
+            self.allow()
+        self.assertIn("Too many open files", caught.exception.reason)
+
+
+class BodyTests(SiteCase):
+    def test_large_body_needs_no_file(self) -> None:
+        limits = resource.getrlimit(FILES)
+        self.addCleanup(resource.setrlimit, FILES, limits)
+        self.channel.dataReceived(b"POST /large HTTP/1.1\r\nHost: x\r\nContent-Length: 6000000\r\n\r\n")
+        resource.setrlimit(FILES, (0, limits[1]))
+        self.channel.dataReceived(bytes(6_000_000))
+        resource.setrlimit(FILES, limits)
+        self.assertEqual(self.echo.seen, [bytes(6_000_000)])
+        self.wire.loseConnection()
+
+
+class ShareTests(Case):
+    def test_the_soft_limit_is_raised(self) -> None:
+        resource.setrlimit(FILES, (100, self.limits[1]))
+        usable = raise_descriptor_limit(Clock())
+        self.assertEqual(usable, min(self.limits[1], 65_536))
+        self.assertEqual(resource.getrlimit(FILES), (usable, self.limits[1]))
+
+    def test_select_cannot_watch_more(self) -> None:
+        select: Any = object.__new__(SelectReactor)
+        resource.setrlimit(FILES, (500, self.limits[1]))
+        self.assertEqual(raise_descriptor_limit(select), 500)
+        self.assertEqual(resource.getrlimit(FILES)[0], 500)
+        self.allow()
+        self.assertLessEqual(raise_descriptor_limit(select), 1024)
+
+    def test_files_and_peers_come_first(self) -> None:
+        for limit in (128, 256, 1024, 4096, 65_536):
+            clients, peers = connection_limits(limit)
+            self.assertLessEqual(clients + 2 * peers + 64, limit)
+            self.assertGreaterEqual(clients, limit // 4)
+            self.assertGreaterEqual(peers, min(limit // 8, 1000))
+
+
+class NodeTests(ProcessesTestCase):
+    """Real nodes that may have 256 files and connections open."""
+
+    cluster_type = LocalCluster
+
+    async def node(self, taken: int) -> tuple[LocalCluster, ConsensusClient]:
+        """Starts a node.
+
+        :param taken: descriptors that something else in its process keeps.
+        """
+        program = (
+            "import os, resource; resource.setrlimit(resource.RLIMIT_NOFILE, (200, 256))\n"
+            f"taken = [os.dup(0) for _ in range({taken})]\n"
+        )
+        self.patch(_local_cluster, "TWISTD", [sys.executable, "-c", program + _local_cluster.TWISTD[-1]])
+        cluster = self.new_cluster()
+        cluster.start(1)
+        await cluster.wait_ready(timeout=PATIENCE)
+        client = cluster.client()
+        await client.put(b"key", b"")  # so that it has a connection and a session
+        return cluster, client
+
+    def crowd(self, cluster: LocalCluster) -> list[socket.socket]:
+        """Connects many clients that ask nothing."""
+        host, _, port = cluster.nodes[1].client_address.rpartition(":")
+        clients = [socket.create_connection((host, int(port))) for _ in range(300)]
+        for each in clients:
+            self.addCleanup(each.close)
+        return clients
+
+    async def test_idle_clients(self) -> None:
+        """They do not get what the log needs; the log says that there are many, once."""
+        cluster, client = await self.node(0)
+        self.crowd(cluster)
+        await self.write(client)
+        status = await cluster.status(1)
+        self.assertEqual((status["clients"]["limit"], status["clients"]["refused"]), (96, 0))
+        self.assertIn(status["clients"]["connections"], range(90, 97))
+        with open(cluster.nodes[1].log_path, encoding="utf-8") as file:
+            log = file.read()
+        self.assertEqual(log.count("The limit of 96 connections of clients is reached"), 1)
+        self.assertNotIn("Too many open files", log)
+
+    async def test_no_descriptor_left(self) -> None:
+        """Whatever has taken them, the node waits until it can open its files, and does not stop."""
+        cluster, client = await self.node(150)
+        crowd = self.crowd(cluster)
+
+        def log() -> str:
+            with open(cluster.nodes[1].log_path, encoding="utf-8") as file:
+                return file.read()
+
+        writing = Deferred.fromCoroutine(self.write(client))
+        while "until it succeeds" not in log():
+            await cluster.sleep(0.05)
+        for each in crowd:
+            each.close()
+        await writing
+        self.assertTrue(cluster.nodes[1].running, cluster.nodes[1].last_words())
+
+    async def write(self, client: ConsensusClient) -> None:
+        """Writes more than the log's first file can take."""
+        for at in range(4):
+            await client.put(b"key", bytes(500_000) + b"%d" % at)

@@ -1,0 +1,247 @@
+"""Unix sockets of the daemon, and twistd's pid file, after a crash; real sockets and files."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import tempfile
+from itertools import pairwise
+from typing import Any, cast
+from unittest import mock
+
+from twisted.internet.error import CannotListenError, ConnectionDone
+from twisted.internet.interfaces import IHalfCloseableProtocol
+from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.internet.task import Clock, deferLater
+from twisted.internet.threads import deferToThread
+from twisted.python.failure import Failure
+from twisted.trial.unittest import SynchronousTestCase, TestCase
+from zope.interface import implementer
+
+from zlayer_consensus.daemon.process import _listen
+from zlayer_consensus.daemon.process._listen import listen, remove_stale_pid_file
+from zlayer_consensus.storage import IFileLock, RealFileSystem
+
+
+class Case(SynchronousTestCase):
+    def setUp(self) -> None:
+        temporary = tempfile.TemporaryDirectory()
+        self.addCleanup(temporary.cleanup)
+        self.directory = temporary.name
+
+
+class Echo(Protocol):
+    """Answers with what it receives, and closes the connection."""
+
+    def dataReceived(self, data: bytes) -> None:
+        assert self.transport is not None
+        self.transport.write(data)
+        self.transport.loseConnection()
+
+
+class AcceptingTests(TestCase):
+    async def test_rush(self) -> None:
+        """Connections are accepted in several turns of the event loop, however long the rush lasts."""
+        from twisted.internet import reactor
+
+        accepted: list[object] = []
+        factory: Any = Factory()
+        factory.noisy, factory.buildProtocol = False, accepted.append
+        port: Any = await listen(reactor, "tcp:0:interface=127.0.0.1", factory)
+        self.addCleanup(port.stopListening)
+        for _ in range(200):
+            self.addCleanup(socket.create_connection(port.socket.getsockname()).close)
+        for count in (64, 128, 192, 200):
+            port.doRead()
+            self.assertEqual(len(accepted), count)
+
+
+class ClosingTests(TestCase):
+    async def test_connections_that_wait_are_accepted(self) -> None:
+        """Their clients have sent requests already. A reset would leave them without knowledge of the outcome."""
+        from twisted.internet import reactor
+
+        directory = self.mktemp()
+        os.mkdir(directory)
+        path = os.path.relpath(os.path.join(directory, "socket"))
+        for description in ("tcp:0:interface=127.0.0.1", f"unix:{path}"):
+            with self.subTest(description):
+                factory = Factory.forProtocol(Echo)
+                factory.noisy = False
+                port: Any = await listen(reactor, description, factory)
+                waiting = [socket.socket(port.socket.family) for _ in range(9)]
+                for client in waiting:
+                    self.addCleanup(client.close)
+                    client.connect(port.socket.getsockname())
+                    client.sendall(b"request")
+                await port.stopListening()
+                for client in waiting:
+                    self.assertEqual(await deferToThread(client.recv, 100), b"request")
+
+
+@implementer(IHalfCloseableProtocol)
+class LastWord(Protocol):
+    """Replies when the client has closed its side."""
+
+    factory: Any
+    transport: Any
+
+    def connectionMade(self) -> None:
+        self.factory.transports.append(self.transport)
+
+    def readConnectionLost(self) -> None:
+        self.factory.ended()
+        self.transport.write(b"bye")
+        self.transport.loseConnection()
+
+    def writeConnectionLost(self) -> None:
+        pass
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        if not reason.check(ConnectionDone):
+            self.factory.ended()
+        self.factory.transports.remove(self.transport)
+
+
+class MassCloseTests(TestCase):
+    timeout = 60
+
+    async def test_timers_run_while_many_connections_close(self) -> None:
+        """Each close takes 1 ms by the listener's clock. Half of the clients reset, the others wait for a reply."""
+        from twisted.internet import reactor
+
+        clock, progress = Clock(), [0]
+        ended: list[None] = []
+        source: Any = reactor
+        slow = mock.Mock(seconds=clock.seconds, callLater=source.callLater)
+        self.patch(_listen, "monotonic", lambda _: slow)
+
+        def end() -> None:
+            ended.append(None)
+            clock.advance(0.001)
+
+        factory: Any = Factory.forProtocol(LastWord)
+        factory.noisy, factory.transports, factory.ended = False, [], end
+        port: Any = await listen(reactor, "tcp:0:interface=127.0.0.1", factory)
+        self.addCleanup(port.stopListening)
+        clients = [socket.create_connection(port.socket.getsockname()) for _ in range(200)]
+        while len(factory.transports) < len(clients):
+            await deferLater(source, 0)
+        for client in clients[::2]:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            client.close()
+        for client in clients[1::2]:
+            self.addCleanup(client.close)
+            client.shutdown(socket.SHUT_WR)
+        while factory.transports:
+            await deferLater(source, 0)
+            progress.append(len(ended))
+        self.assertEqual(len(ended), len(clients))
+        self.assertLess(max(after - before for before, after in pairwise(progress)), 20)
+        self.assertEqual({client.recv(9) for client in clients[1::2]}, {b"bye"})
+        await deferLater(source, 0)  # the listener's last turn
+
+
+class UnixSocketTests(TestCase, Case):
+    def setUp(self) -> None:
+        Case.setUp(self)
+        from twisted.internet import reactor
+
+        self.reactor = cast(Any, reactor)
+        self.path = os.path.join(self.directory, "socket")
+        self.factory = Factory.forProtocol(Protocol)
+        self.factory.noisy = False
+
+    async def listening(self, options: str = "") -> int:
+        """Listens, and returns the mode of the socket."""
+        port = await listen(self.reactor, f"unix:{self.path}{options}", self.factory)
+        self.addCleanup(port.stopListening)
+        self.assertEqual(os.listdir(self.directory), ["socket"])
+        return os.stat(self.path).st_mode & 0o777
+
+    def leave(self) -> socket.socket:
+        """Leaves a socket behind, as a process does that is killed once the returned one is closed."""
+        left = socket.socket(socket.AF_UNIX)
+        left.bind(self.path)
+        return left
+
+    async def test_mode(self) -> None:
+        self.addCleanup(os.umask, os.umask(0o027))
+        self.assertEqual(await self.listening(), 0o640)
+
+    async def test_mode_that_is_named(self) -> None:
+        self.addCleanup(os.umask, os.umask(0o027))
+        self.assertEqual(await self.listening(":mode=666:backlog=100"), 0o666)
+
+    async def test_left_behind(self) -> None:
+        self.leave().close()
+        await self.listening()
+
+    async def test_somebody_listens(self) -> None:
+        """Also if nobody has accepted for long, and the queue is full."""
+        with self.leave() as alive:
+            alive.listen(0)
+            waiting = []
+            for _ in range(3):
+                error = await self.assertFailure(
+                    listen(self.reactor, f"unix:{self.path}", self.factory), CannotListenError
+                )
+                self.assertIn("in use", str(error))
+                waiting.append(socket.socket(socket.AF_UNIX))
+                waiting[-1].setblocking(False)
+                waiting[-1].connect_ex(self.path)
+            for each in waiting:
+                each.close()
+        self.assertTrue(os.path.exists(self.path))
+
+    async def test_another_kind_of_file(self) -> None:
+        with open(self.path, "w", encoding="ascii") as file:
+            file.write("precious")
+        await self.assertFailure(listen(self.reactor, f"unix:{self.path}", self.factory), CannotListenError)
+        with open(self.path, encoding="ascii") as file:
+            self.assertEqual(file.read(), "precious")
+
+
+class PidFileTests(Case):
+    def setUp(self) -> None:
+        super().setUp()
+        self.pid_file = os.path.join(self.directory, "twistd.pid")
+        self.write(os.getppid())
+
+    def lock(self) -> IFileLock:
+        """Lock the data directory, as the process that the pid file names."""
+        with mock.patch("os.getpid", os.getppid):
+            return RealFileSystem().lock(f"{self.directory}/LOCK")
+
+    def write(self, pid: int) -> None:
+        with open(self.pid_file, "w", encoding="ascii") as file:
+            file.write(str(pid))
+
+    def forgotten(self) -> bool:
+        remove_stale_pid_file({"pidfile": self.pid_file}, self.directory)
+        return not os.path.exists(self.pid_file)
+
+    def test_of_the_node_that_crashed(self) -> None:
+        self.lock().release()
+        self.assertTrue(self.forgotten())
+        self.assertTrue(self.forgotten(), "there is none")
+
+    def test_of_a_node_that_crashed_before_it_had_its_data_directory(self) -> None:
+        """In a container, the next one has its process id."""
+        self.write(os.getpid())
+        self.assertTrue(self.forgotten())
+
+    def test_of_a_node_that_runs(self) -> None:
+        self.addCleanup(self.lock().release)
+        self.assertFalse(self.forgotten())
+
+    def test_of_another_program(self) -> None:
+        self.assertFalse(self.forgotten(), "no node ever ran")
+        self.lock().release()
+        self.write(1)
+        self.assertFalse(self.forgotten())
+
+    def test_none_wanted(self) -> None:
+        remove_stale_pid_file({"pidfile": ""}, self.directory)
+        self.assertTrue(os.path.exists(self.pid_file))

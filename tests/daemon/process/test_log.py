@@ -1,0 +1,81 @@
+from __future__ import annotations
+
+import json
+import math
+from typing import Any
+
+from twisted.logger import Logger, LogLevel, LogPublisher, PredicateResult
+from twisted.python import log as legacy
+from twisted.python.failure import Failure
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus.daemon.process._log import as_json, level_filter
+
+
+class LogLevelTests(SynchronousTestCase):
+    def passes(self, level: str, event_level: LogLevel, namespace: str) -> bool:
+        event: dict[str, Any] = {"log_level": event_level, "log_namespace": namespace}
+        return level_filter(level)(event) is not PredicateResult.no
+
+    def test_level(self) -> None:
+        self.assertTrue(self.passes("warn", LogLevel.error, "zlayer_consensus.node"))
+        self.assertFalse(self.passes("warn", LogLevel.info, "zlayer_consensus.node"))
+
+    def test_twisted_is_quieter(self) -> None:
+        """Unless somebody debugs, Twisted's reports on sockets and factories are noise; its warnings are not."""
+        self.assertFalse(self.passes("info", LogLevel.info, "twisted.web.server"))
+        self.assertTrue(self.passes("info", LogLevel.warn, "twisted.web.server"))
+        self.assertTrue(self.passes("debug", LogLevel.debug, "twisted.web.server"))
+
+    def test_others_are_not(self) -> None:
+        self.assertTrue(self.passes("info", LogLevel.info, Logger("shop.app").namespace))
+
+
+class JsonTests(SynchronousTestCase):
+    def line(self, **event: Any) -> dict[str, Any]:
+        line = as_json({"log_time": 1800000000.25, "log_namespace": "shop", "log_level": LogLevel.warn, **event})
+        self.assertEqual(line.count("\n"), 1)
+        self.assertTrue(line.endswith("}\n"))
+        value: dict[str, Any] = json.loads(line)
+        return value
+
+    def test_event(self) -> None:
+        """The message is for people; its values are there for programs, too."""
+        found = self.line(
+            log_format="node {node} at\n{address}: {free}", node=3, address="ü", free=0.5, log_source=self
+        )
+        self.assertEqual(
+            found,
+            {
+                "time": "2027-01-15T08:00:00.250+00:00",
+                "level": "warn",
+                "namespace": "shop",
+                "message": "node 3 at\nü: 0.5",
+                "fields": {"node": 3, "address": "ü", "free": 0.5},
+            },
+        )
+
+    def test_values_that_json_does_not_have(self) -> None:
+        class Odd:
+            def __str__(self) -> str:
+                raise ValueError("no text")
+
+        found = self.line(log_format="", data=b"ab", wait=math.inf, error=KeyError("k"), odd=Odd(), broken="\udc80")
+        fields = found["fields"]
+        self.assertEqual((fields["data"], fields["wait"], fields["error"]), ("ab", "inf", "'k'"))
+        self.assertIn("Odd", fields["odd"])
+        self.assertEqual(fields["broken"], "\udc80")
+
+    def test_traceback(self) -> None:
+        found = self.line(log_format="it failed", log_failure=Failure(ValueError("wrong")))
+        self.assertEqual(found["message"], "it failed")
+        self.assertIn("ValueError: wrong", found["traceback"])
+
+    def test_older_interface_of_twisted(self) -> None:
+        """Many libraries use it. It repeats everything under other names."""
+        lines: list[str] = []
+        observer: Any = lambda event: lines.append(as_json(event))  # noqa: E731
+        publisher = legacy.LogPublisher(publishPublisher=LogPublisher(observer))
+        publisher.msg("listening", port=80)
+        found = json.loads(lines[0])
+        self.assertEqual((found["message"], found["fields"]), ("listening", {"port": 80}))

@@ -1,0 +1,76 @@
+"""Impossible arguments and too many requests are refused, and stop nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from twisted.internet.defer import Deferred
+
+from zlayer_consensus.errors import Overloaded
+from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.raft import Life, ReadIndexReply, ReadIndexRequest
+
+from ...kits.node_cluster import NodeTestCase, envelope_from
+
+IMPOSSIBLE: tuple[Any, ...] = (float("inf"), float("nan"), -float("inf"), 0, -1.0, 86_401, 1e300, True, "5", b"5", [1])
+
+OPERATIONS: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]] = {
+    "propose": lambda node, timeout: node.propose(["set", "key", 1], timeout=timeout),
+    "propose_with_index": lambda node, timeout: node.propose_with_index(["set", "key", 1], timeout=timeout),
+    "propose_many": lambda node, timeout: node.propose_many([["set", "key", 1]] * 3000, timeout=timeout),
+    "register_session": lambda node, timeout: node.register_session(timeout=timeout),
+    "read_state": lambda node, timeout: node.read_state(lambda machine: 1, timeout),
+    "ensure_linearizable": lambda node, timeout: node.ensure_linearizable(timeout),
+    "add_learner": lambda node, timeout: node.add_learner(9, "node9:7000", timeout=timeout),
+    "add_voter": lambda node, timeout: node.add_voter(9, "node9:7000", timeout=timeout),
+    "remove_voter": lambda node, timeout: node.remove_voter(3, timeout=timeout),
+    "remove_learner": lambda node, timeout: node.remove_learner(3, timeout=timeout),
+    "change_membership": lambda node, timeout: node.change_membership([1, 2], timeout=timeout),
+    "change_address": lambda node, timeout: node.change_address(3, "elsewhere:7000", timeout=timeout),
+    "transfer_leadership": lambda node, timeout: node.transfer_leadership(timeout=timeout),
+    "wait": lambda node, timeout: node.wait(lambda metrics: False, timeout),
+    "wait.term": lambda node, timeout: node.wait.term(1000, timeout),
+}
+
+
+class TimeoutTests(NodeTestCase):
+    def test_impossible_timeouts(self) -> None:
+        """H-87: each operation refuses them with a failed Deferred, at a leader and at a follower; nothing stays."""
+        before = self.lead.metrics()
+        for node in (self.lead, self.follower):
+            for name, operation in OPERATIONS.items():
+                for timeout in IMPOSSIBLE:
+                    with self.subTest(f"{name}, {timeout!r}"):
+                        error = self.failureResultOf(operation(node, timeout), ValueError).value
+                        self.assertIn(repr(timeout), str(error))
+        self.cluster.run(1.0)
+        self.assertEqual(self.lead.metrics().last, before.last)
+        for node in self.cluster.nodes.values():
+            metrics = node.metrics()
+            self.assertEqual((metrics.stopped, metrics.pending_proposals, metrics.pending_reads), (False, 0, 0))
+
+    def test_longest_and_shortest(self) -> None:
+        for node in (self.lead, self.follower):
+            for timeout in (86_400, 86_400.0, 1, None):
+                self.cluster.result(node.propose(["set", "key", 1], timeout=timeout))
+                self.assertEqual(self.cluster.result(node.read_state(lambda state: state["key"], timeout)), 1)
+            self.cluster.result(node.wait(lambda metrics: True, 1e-9))
+        self.cluster.error(self.follower.wait(lambda metrics: False, 1e-9))
+
+
+class CallerTests(NodeTestCase):
+    def test_strangers_leave_room_for_members(self) -> None:
+        """A leader answers patient reads with its next heartbeats. One stream can bring thousands before that."""
+        self.cluster.settle()
+        envelope = envelope_from(self.follower, self.lead)
+        stranger = replace(envelope, sender_id=77, sender_incarnation=b"s" * 16, sender_life=Life(1, b"stranger"))
+        term = self.lead.metrics().term
+        reads = [self.lead.handle(stranger, ReadIndexRequest(term, number, patient=True)) for number in range(5000)]
+        self.failureResultOf(reads.pop(), Overloaded)
+        read = self.lead.handle(envelope, ReadIndexRequest(term, 1))
+        self.assertIsInstance(self.cluster.result(read), ReadIndexReply)
+        self.cluster.result(reads[0])
+        for refused in reads:
+            _ = refused.addErrback(lambda failure: failure.trap(Overloaded))

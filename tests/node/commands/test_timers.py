@@ -1,0 +1,246 @@
+"""An application's timers fire at every member at the same entry: never early, and also in an idle cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer_only
+
+from zlayer_consensus import ApplyFailed, ConsensusNode, DomainError, IStateMachine, MemStateMachine, TimerFired
+from zlayer_consensus.raft import EntryKind
+from zlayer_consensus.storage import ApplyContext
+from zlayer_consensus.testing import StateMachineContract
+
+from ...kits.alarms import Alarms, next_alarm, ring, set_alarm
+from ...kits.node_cluster import NodeCluster, log_lines, parts
+
+
+def function_machine(next_timer: Any = next_alarm, on_timer: Any = ring) -> MemStateMachine:
+    return MemStateMachine(dict[str, int](), set_alarm, next_timer=next_timer, on_timer=on_timer)
+
+
+def timer_entries(node: ConsensusNode) -> list[int]:
+    """Return the cluster times of the timer entries in a node's log."""
+    core = parts(node).core
+    entries = core.entries(1, core.last.index, 1 << 30)
+    assert entries is not None and len(entries) == core.last.index
+    return [entry.elapsed_ms for entry in entries if entry.kind == EntryKind.TIMER]
+
+
+class TimersTestCase(SynchronousTestCase):
+    def begin(self, make: Callable[[], MemStateMachine] = function_machine, **settings: Any) -> ConsensusNode:
+        self.cluster = cluster = NodeCluster(self, **settings)
+        cluster.make_machine = make
+        lead = cluster.begin(1, 2, 3)
+        self.fired: dict[int, list[TimerFired]] = {}
+        for node in cluster.nodes.values():
+            self.watch(node)
+        return lead
+
+    def watch(self, node: ConsensusNode) -> None:
+        fired = self.fired[node.node_id] = []
+        node.on_state_change(lambda change: fired.append(change) if isinstance(change, TimerFired) else None)
+
+    def set(self, name: str, ms: int | None) -> float:
+        """Set an alarm; return when that was proposed."""
+        lead = self.cluster.leader()
+        now = self.cluster.clock.seconds()
+        self.cluster.result(lead.propose([name, ms]))
+        return now
+
+    def until_none_left(self) -> float:
+        self.cluster.until(lambda: not self.cluster.leader().machine.state, 120)
+        return self.cluster.clock.seconds()
+
+
+class FiringTests(TimersTestCase):
+    def test_state_and_functions(self) -> None:
+        self.fires_in_an_idle_cluster(self.begin(digest_interval=0))  # else one entry asks for a digest
+
+    def test_class(self) -> None:
+        self.fires_in_an_idle_cluster(self.begin(lambda: MemStateMachine(Alarms())))
+
+    def fires_in_an_idle_cluster(self, lead: ConsensusNode) -> None:
+        began = self.set("a", 700)
+        self.assertTrue(0.699 <= self.until_none_left() - began < 0.75)
+        self.cluster.settle()
+        last = lead.metrics().last.index
+        self.assertEqual(list(self.fired.values()), [[TimerFired(last, "a")]] * 3)
+        self.assertEqual(len(timer_entries(lead)), 1)
+        self.cluster.run(20.0, step=0.1)
+        self.assertEqual(lead.metrics().last.index, last, "without a timer, an idle cluster writes nothing")
+
+    def test_an_earlier_timer_overtakes_a_later_one(self) -> None:
+        self.begin()
+        self.set("late", 60_000)
+        self.cluster.run(0.1)
+        self.set("early", 100)
+        self.cluster.run(0.2)
+        self.assertEqual([each.result for each in self.fired[1]], ["early"])
+
+    def test_only_timer_entries_fire_timers(self) -> None:
+        """A command may meet a deadline that has passed, and clear it. No entry is then written for it."""
+        lead = self.begin()
+        self.cluster.result(lead.propose_many([["a", 0], ["a", None]]))
+        self.cluster.run(1.0)
+        self.assertEqual((self.fired[lead.node_id], timer_entries(lead)), ([], []))
+
+    def test_a_renewal_ahead_of_the_timer_entry_wins(self) -> None:
+        lead = self.begin()
+        self.set("a", 100)
+        self.cluster.run(0.05)
+        self.cluster.network.default.delay = (0.2, 0.2)
+        self.set("a", 60_000)
+        self.cluster.settle()
+        self.assertEqual((len(timer_entries(lead)), self.fired[lead.node_id]), (1, []))
+
+    def test_many_timers_fire_in_parts(self) -> None:
+        lead = self.begin()
+        self.cluster.network.default.delay = (0.0, 0.0)
+        self.cluster.result(lead.propose_many([[f"{n:02}", 100] for n in range(50)]))
+        self.until_none_left()
+        self.assertEqual([each.result for each in self.fired[lead.node_id]], [f"{n:02}" for n in range(50)])
+        times = timer_entries(lead)
+        self.assertGreaterEqual(min(b - a for a, b in pairwise(times)), 9)
+        self.assertEqual(lead.metrics().failing_tasks, {})
+
+    def test_a_busy_leader_does_not_ask_after_every_entry(self) -> None:
+        asked: list[None] = []
+        lead = self.begin(lambda: function_machine(next_timer=lambda _: asked.append(None)))
+        self.cluster.network.default.delay, self.cluster.step = (0.0, 0.0), 0.0001
+        for _ in range(50):
+            self.cluster.result(lead.propose(["a", None]))
+        self.assertLessEqual(len(asked), 2)
+
+
+class FailureTests(TimersTestCase):
+    def test_elections_lose_only_a_few_seconds(self) -> None:
+        """The time is recorded meanwhile. Otherwise each leader would start the 30 seconds anew."""
+        self.begin()
+        began = self.set("a", 30_000)
+        for _ in range(2):
+            self.cluster.run(11.0, step=0.05)
+            self.cluster.result(self.cluster.leader().transfer_leadership())
+        self.assertTrue(30 <= self.until_none_left() - began < 37)
+        self.assertLessEqual(len(timer_entries(self.cluster.leader())), 11)
+
+    def test_without_a_majority_only_one_entry_is_appended(self) -> None:
+        lead = self.begin()
+        self.set("a", 100)
+        self.cluster.settle()
+        self.cluster.isolate(lead)
+        self.cluster.run(10.0)
+        self.assertEqual((len(timer_entries(lead)), self.fired[lead.node_id]), (1, []))
+        self.cluster.network.heal()
+        self.cluster.until(lambda: all(self.fired.values()))
+        self.assertEqual(self.fired[1], self.fired[2])
+        self.assertEqual(self.fired[1], self.fired[3])
+
+    def test_a_leader_that_has_its_state_from_a_snapshot(self) -> None:
+        lead = self.begin(max_in_snapshot_log_to_keep=0)
+        self.set("a", 20_000)
+        self.cluster.result(lead.trigger("snapshot"))
+        node = self.cluster.make(4)
+        self.cluster.result(lead.add_voter(4, self.cluster.address(4)))
+        self.assertIsNotNone(node.metrics().snapshot)
+        self.watch(node)
+        self.cluster.result(lead.transfer_leadership(4))
+        self.until_none_left()
+        self.assertEqual([each.result for each in self.fired[4]], ["a"])
+
+    def test_a_transfer_that_fails(self) -> None:
+        lead = self.begin()
+        target = self.cluster.followers()[0]
+        self.set("a", 200)
+        self.cluster.isolate(target)
+        self.cluster.error(lead.transfer_leadership(target.node_id))
+        self.until_none_left()
+        self.assertTrue(lead.is_leader)
+
+    def test_full_disks_stop_timers(self) -> None:
+        lead = self.begin()
+        self.set("a", 2000)
+        last = lead.metrics().last
+        for node in (*self.cluster.followers(), lead):  # the leader last, or it would hand over
+            self.patch(parts(node).space, "_is_short", lambda *_: True)
+            parts(node).driver.disk_full(True)
+            self.cluster.run(0.6)
+        self.cluster.run(5.0)
+        self.assertEqual(lead.metrics().last, last)
+        for node in self.cluster.nodes.values():
+            self.patch(parts(node).space, "_is_short", lambda *_: False)
+            parts(node).driver.disk_full(False)
+        self.until_none_left()
+
+
+class MistakeTests(TimersTestCase):
+    def test_a_timer_that_stays_due_is_reported(self) -> None:
+        lines, lead = log_lines(self), self.begin(lambda: function_machine(on_timer=lambda *_: None))
+        began = self.set("a", 0)
+        self.cluster.until(lambda: bool(lead.metrics().failing_tasks))
+        self.assertIn("on_timer must remove", lead.metrics().failing_tasks["running timers"])
+        self.cluster.run(1.0)
+        self.assertLessEqual(len(timer_entries(lead)), 100 * (self.cluster.clock.seconds() - began))
+        self.assertEqual(len([line for line in lines if line.startswith("error") and "timer entries" in line]), 1)
+        self.set("a", None)
+        self.cluster.until(lambda: not lead.metrics().failing_tasks, 1.0)
+
+    def test_next_timer_fails_at_the_leader(self) -> None:
+        """Nothing is in the log, so no node has to stop."""
+        lead = self.begin(lambda: function_machine(next_timer=lambda alarms: "soon" if "a" in alarms else None))
+        self.set("a", 0)
+        self.cluster.run(1.0)
+        self.assertIn("TypeError", lead.metrics().failing_tasks["running timers"])
+        self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
+        self.cluster.result(lead.transfer_leadership())
+        self.cluster.run(1.0)
+        self.assertEqual(lead.metrics().failing_tasks, {})
+        self.assertIn("running timers", self.cluster.leader().metrics().failing_tasks)
+        self.flushLoggedErrors(TypeError)
+
+    def test_an_exception_in_on_timer_stops_the_node(self) -> None:
+        def refuse(_alarms: object, _context: ApplyContext) -> None:
+            raise DomainError("no", "there is nobody to refuse")
+
+        lead = self.begin(lambda: function_machine(on_timer=refuse))
+        self.set("a", 0)
+        cause = self.cluster.result(lead.when_stopped())
+        assert isinstance(cause, ApplyFailed)
+        self.assertEqual((cause.command, cause.index), ("a timer", lead.metrics().applied + 1))
+        self.cluster.close()
+        self.assertTrue(self.flushLoggedErrors(DomainError))
+
+    def test_half_configured_timers_are_refused(self) -> None:
+        @implementer_only(IStateMachine)
+        class Undeclared(Alarms):
+            pass
+
+        class WithoutContext(Alarms):
+            def on_timer(self) -> None:  # type: ignore[override]  # the mistake
+                pass
+
+        async def coroutine(_alarms: object, _context: object) -> None:
+            pass
+
+        store: Any = MemStateMachine
+        for make, text in (
+            (lambda: function_machine(on_timer=None), "on_timer(state, context)"),
+            (lambda: function_machine(next_timer=None), "next_timer(state)"),
+            (lambda: function_machine(on_timer=next_alarm), "too many"),
+            (lambda: function_machine(on_timer=coroutine), "not a coroutine"),
+            (lambda: store(Undeclared()), "add IStateTimers"),
+            (lambda: store(WithoutContext()), "on_timer(context)"),
+            (lambda: store(Alarms(), on_timer=ring), "a class implements IStateTimers"),
+        ):
+            self.assertIn(text, str(self.assertRaises(TypeError, make)))
+
+
+class ContractTests(StateMachineContract, SynchronousTestCase):
+    def make_machine(self) -> IStateMachine:
+        return function_machine().reopened().machine
+
+    def commands(self) -> list[Any]:
+        return [["a", 500], ["b", 100], ["c", 900], ["b", None]]

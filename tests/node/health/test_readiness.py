@@ -1,0 +1,162 @@
+"""A node is ready when it can replace another: when it has what the cluster has, and counts."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any, ClassVar
+
+from twisted.internet.defer import Deferred
+
+from zlayer_consensus.raft import HeartbeatRequest, ReadIndexRequest
+
+from ...kits.node_cluster import NodeTestCase
+
+
+class ReadinessTests(NodeTestCase):
+    settings: ClassVar[dict[str, Any]] = {"max_payload_entries": 4}
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.cluster.until(lambda: all(node.metrics().ready for node in self.cluster.nodes.values()))
+
+    def fill(self, count: int = 200) -> None:
+        self.cluster.result(self.lead.propose_many([["set", str(n), "x" * 1000] for n in range(count)]))
+
+    def test_a_blank_node_is_not(self) -> None:
+        node = self.cluster.make(4)
+        self.cluster.run(5.0)
+        self.assertEqual(
+            (node.metrics().ready, node.metrics().not_ready), (False, "the node is not a member of a cluster yet")
+        )
+
+    def test_one_that_lacks_entries_is_not(self) -> None:
+        """It knows its leader and has applied all that it knew at its start, but not what was written meanwhile."""
+        victim = self.follower.node_id
+        self.cluster.crash(victim)
+        self.fill()
+        self.cluster.network.default.delay = (0.1, 0.1)
+        node = self.cluster.make(victim)
+        acknowledged = self.lead.metrics().applied
+        seen: list[str] = []
+
+        def ready() -> bool:
+            metrics = node.metrics()
+            seen.append(metrics.not_ready)
+            return metrics.ready
+
+        self.cluster.until(ready)
+        self.assertGreaterEqual(node.metrics().applied, acknowledged)
+        self.assertTrue([reason for reason in seen if "entries that the cluster" in reason], set(seen))
+
+    def test_without_a_majority_nobody_is(self) -> None:
+        """Neither the leader that still takes itself for one, nor a follower that is cut off."""
+        for node in list(self.cluster.nodes.values()):
+            self.cluster.isolate(node)
+        self.cluster.run(2 * 3.0 + 0.1)
+        self.assertEqual([node.metrics().ready for node in self.cluster.nodes.values()], [False] * 3)
+        self.cluster.network.heal()
+        self.cluster.until(lambda: all(node.metrics().ready for node in self.cluster.nodes.values()), 12.0)
+
+    def test_an_election_changes_nothing(self) -> None:
+        """A load balancer that goes by it must not drop everybody because one node was stopped in order."""
+        rest = self.cluster.followers()
+        stopped = self.lead.shutdown()
+        for _ in range(600):
+            self.cluster.clock.advance(0.01)
+            self.assertEqual([node.metrics().not_ready for node in rest], ["", ""])
+        self.successResultOf(stopped)
+        self.assertEqual(self.lead.metrics().not_ready, "the node has stopped")
+
+    def test_a_disk_that_stands_still(self) -> None:
+        """What is only in memory there is nothing that a majority could rely on."""
+        node = self.follower
+        self.patch(self.cluster.logs[node.node_id], "write", lambda _: Deferred())
+        self.fill(10)
+        self.cluster.run(7.0)
+        self.assertFalse(node.metrics().ready)
+
+    def test_a_repaired_log(self) -> None:
+        node = self.follower
+        self.cluster.crash(node.node_id)
+        self.cluster.isolate(self.cluster.make(node.node_id, self.cluster.emptied(node.node_id, repair=b"r" * 16)))
+        self.assertIn("was repaired", self.cluster.nodes[node.node_id].metrics().not_ready)
+        self.cluster.network.heal()
+        self.cluster.until(lambda: self.cluster.nodes[node.node_id].metrics().ready)
+
+    def test_one_that_the_leader_distrusts(self) -> None:
+        """It has every entry again, and still counts for nothing."""
+        self.fill(10)
+        self.cluster.settle()
+        node = self.follower
+        self.cluster.crash(node.node_id)
+        again = self.cluster.make(node.node_id, self.cluster.emptied(node.node_id))
+        self.cluster.run(10.0)
+        self.assertEqual(again.metrics().applied, self.lead.metrics().applied)
+        self.assertIn("does not count towards a quorum", again.metrics().not_ready)
+
+    def test_a_learner_that_stays_one_is(self) -> None:
+        node = self.cluster.make(4)
+        self.cluster.result(self.lead.add_learner(4, node.address))
+        self.cluster.result(node.wait.ready(timeout=5.0))
+
+    def test_a_new_voter_is_once_it_is_one(self) -> None:
+        """From the first entry on that names it, it knows what it is to be; so also if its leader dies meanwhile."""
+        self.fill()
+        self.cluster.network.default.delay = (0.05, 0.05)
+        for node_id, add in ((4, self.lead.add_voter), (5, self._add_learner_for_promotion)):
+            node = self.cluster.make(node_id)
+            adding = add(node_id, node.address)
+            self.cluster.until(lambda node=node: node.metrics().ready)  # type: ignore[misc]
+            self.assertIn(node_id, self.lead.metrics().membership.voters)
+            self.assertFalse(
+                self.lead.metrics().membership.joint and node_id in self.lead.metrics().membership.outgoing
+            )
+            self.cluster.result(adding)
+
+    def _add_learner_for_promotion(self, node_id: int, address: str) -> Any:
+        return self.lead.add_learner(node_id, address, auto_promote=True, blocking=False)
+
+    def test_it_costs_an_idle_cluster_next_to_nothing(self) -> None:
+        """One small message a second from each follower; the heartbeats are the usual ones."""
+        self.cluster.settle()
+        sent: Counter[type] = Counter()
+        self.cluster.network.watch = lambda what, _source, _target, message: sent.update(
+            [type(message)] if what == "request" else []
+        )
+        self.cluster.run(20.0)
+        self.assertLessEqual(sent[ReadIndexRequest], 2 * 21)
+        self.assertLessEqual(sent[HeartbeatRequest], 2 * 5 * 21)
+
+    def test_a_rolling_restart_that_waits_for_it_never_loses_the_majority(self) -> None:
+        """Under load, with members that lack much when they come back: there is a leader that commits all the time."""
+        cluster = self.cluster
+        cluster.network.default.delay = (0.01, 0.02)
+        written: list[int] = []
+
+        def write() -> None:
+            number = len(written)
+            written.append(0)
+            lead = next((node for node in cluster.nodes.values() if node.is_leader), None)
+            if lead is not None:
+                done = lead.propose(["set", str(number), "x" * 1000], forward=False)
+                _ = done.addCallbacks(lambda _: written.__setitem__(number, 1), lambda _: None)
+
+        def load(seconds: float) -> int:
+            """Returns how many of the writes of this time succeeded."""
+            first = len(written)
+            for _ in range(round(seconds / 0.02)):
+                write()
+                cluster.clock.advance(0.02)
+            return sum(written[first:])
+
+        for node_id in (1, 2, 3):
+            cluster.result(cluster.nodes[node_id].shutdown())
+            cluster.dead.append(cluster.nodes.pop(node_id))
+            self.assertGreater(load(8.0), 300, "two are left, and are enough")
+            node = cluster.make(node_id)
+            for _ in range(100):
+                if node.metrics().ready:
+                    break
+                load(0.2)
+            self.assertTrue(node.metrics().ready)
+        cluster.settle()

@@ -1,0 +1,279 @@
+"""Learners, voters, removals, addresses and leadership: the operations of whole nodes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zlayer_consensus.errors import (
+    InvalidMessage,
+    MembershipRefused,
+    NodeRemoved,
+    NodeStopped,
+    NotLeader,
+    OutcomeUnknown,
+)
+from zlayer_consensus.network import ForwardedProposal, OperateRequest, ProposeRequest
+from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.raft import Membership
+from zlayer_consensus.storage import MemLogStore
+
+from ...kits.node_cluster import NodeTestCase, envelope_from, parts
+
+
+class MembershipTests(NodeTestCase):
+    def blank(self, node_id: int = 4) -> ConsensusNode:
+        """A running node that belongs to nothing."""
+        return self.cluster.make(node_id)
+
+    def fill(self, count: int = 50) -> None:
+        self.cluster.result(self.lead.propose_many([["set", str(n), n] for n in range(count)]))
+
+    def test_a_learner_gets_everything_and_has_no_vote(self) -> None:
+        """The blank node accepts the cluster by first contact: the leader knows its incarnation."""
+        self.fill()
+        node = self.blank()
+        membership = self.cluster.result(self.lead.add_learner(4, node.address, "client4:8000"))
+        self.assertIsInstance(membership, Membership)
+        self.assertEqual((membership.voters, membership.learners), ({1, 2, 3}, {4}))
+        self.cluster.settle()
+        self.assertEqual(node.machine.state, self.lead.machine.state)
+        self.assertEqual(node.metrics().cluster_id, self.lead.metrics().cluster_id)
+        self.assertEqual((node.metrics().role, node.learner_ids), ("learner", {4}))
+        self.assertEqual(self.cluster.result(node.read_state(lambda state: len(state))), 50)
+
+    def test_a_voter_is_a_learner_first(self) -> None:
+        """H-44."""
+        self.fill()
+        node = self.blank()
+        membership = self.cluster.result(self.lead.add_voter(4, node.address))
+        self.assertEqual((membership.voters, membership.joint), ({1, 2, 3, 4}, False))
+        self.cluster.settle()
+        self.assertEqual(node.metrics().role, "follower")
+
+    def test_operations_are_forwarded(self) -> None:
+        node = self.blank()
+        membership = self.cluster.result(self.follower.add_voter(4, node.address))
+        self.assertEqual(membership.voters, {1, 2, 3, 4})
+        refused = self.cluster.error(self.follower.remove_voter(9), MembershipRefused)
+        self.assertEqual(refused.reason, "unknown_member")
+        self.cluster.error(self.follower.remove_voter(4, forward=False), NotLeader)
+        membership = self.cluster.result(self.follower.remove_voter(4, retain=True))
+        self.assertEqual((membership.voters, membership.learners), ({1, 2, 3}, {4}))
+
+    def test_promotion_at_a_follower_that_lags(self) -> None:
+        """A member is promoted where the leader knows it to be, whatever the node that was asked has heard."""
+        node = self.cluster.make(4)
+        lagging = self.follower
+        self.cluster.isolate(lagging)
+        self.cluster.result(self.lead.add_learner(4, node.address, "client4:8000"))
+        self.assertNotIn(4, lagging.learner_ids)
+        self.cluster.network.heal()
+        membership = self.cluster.result(lagging.add_voter(4))
+        self.assertEqual(membership.voters, {1, 2, 3, 4})
+        member = membership.members[4]
+        self.assertEqual((member.peer_address, member.client_address), (node.address, "client4:8000"))
+        self.assertEqual(self.cluster.error(lagging.add_voter(9), MembershipRefused).reason, "unknown_member")
+
+    def test_operations_may_be_repeated(self) -> None:
+        """After an unknown outcome one may try again."""
+        node = self.blank()
+        for _ in range(2):
+            self.assertEqual(self.cluster.result(self.lead.add_learner(4, node.address)).learners, {4})
+        for _ in range(2):
+            self.assertEqual(self.cluster.result(self.lead.add_voter(4, node.address)).voters, {1, 2, 3, 4})
+
+    def test_not_blocking(self) -> None:
+        """It fires although the learner gets nothing yet."""
+        node = self.blank()
+        adding = self.lead.add_learner(4, node.address, blocking=False)
+        self.cluster.until(lambda: node.node_id in self.lead.learner_ids)
+        self.cluster.network.partition([node.address], [self.lead.address])
+        self.assertEqual(self.cluster.result(adding).learners, {4})
+
+    def test_a_node_that_answers_late(self) -> None:
+        """One that has just started may need longer than a heartbeat may take, and is added or moved all the same."""
+        node = self.blank()
+        self.cluster.network.link(self.lead.address, node.address).delay = (2.0, 2.0)
+        for _ in range(2):
+            adding = self.lead.add_learner(4, node.address, blocking=False)
+            self.assertEqual(self.cluster.result(adding).learners, {4})
+        self.cluster.result(self.lead.change_address(4, node.address))
+
+    def test_promotion_waits_for_a_silent_learner(self) -> None:
+        node = self.blank()
+        self.cluster.result(self.lead.add_learner(4, node.address))
+        self.cluster.isolate(node)
+        self.cluster.run(5.0)
+        promoting = self.lead.add_voter(4)
+        self.cluster.run(5.0)
+        self.assertNoResult(promoting)
+        self.cluster.network.heal()
+        self.assertEqual(self.cluster.result(promoting).voters, {1, 2, 3, 4})
+
+    def test_catching_up_has_its_time(self) -> None:
+        """J-47: the learner was added, and lacks everything; the error says so, and that it becomes a voter yet."""
+        node = self.blank()
+        adding = self.lead.add_voter(4, node.address, timeout=3.0)
+        self.cluster.until(lambda: node.node_id in self.lead.learner_ids)
+        self.cluster.network.partition([node.address], [self.lead.address])
+        self.assertIn("as soon as it has caught up", str(self.cluster.error(adding, OutcomeUnknown, seconds=4.0)))
+        self.assertEqual((self.lead.voter_ids, self.lead.learner_ids), ({1, 2, 3}, {4}))
+        self.cluster.network.heal()
+        self.cluster.result(self.lead.wait.voter_ids({1, 2, 3, 4}, timeout=10.0))
+
+    def test_the_wrong_node_is_not_added(self) -> None:
+        """J-12: whoever answers there must be the one that was meant, and free."""
+        other = self.blank(4)
+        self.cluster.result(other.bootstrap())
+        cases = (
+            (5, other.address, "wrong_node", "answers at node4:7000, not node 5"),
+            (4, other.address, "wrong_node", "a node of another cluster"),
+            (5, "nowhere:1", "unreachable", "node 5 does not answer at nowhere:1: the connection was refused"),
+        )
+        for node_id, address, reason, detail in cases:
+            with self.subTest(detail):
+                error = self.cluster.error(self.lead.add_learner(node_id, address), MembershipRefused)
+                self.assertEqual(error.reason, reason)
+                self.assertIn(detail, error.detail)
+        self.assertEqual(self.lead.learner_ids, frozenset())
+
+    def test_removed_voter_stops(self) -> None:
+        """H-47, J-65: it stops with its own cause, and its id is used up (H-49)."""
+        node = self.follower
+        told = node.when_stopped()
+        membership = self.cluster.result(self.lead.remove_voter(node.node_id))
+        self.assertEqual(membership.voters, {1, 2, 3} - {node.node_id})
+        self.assertIsInstance(self.cluster.result(told), NodeRemoved)
+        del self.cluster.nodes[node.node_id]
+        back = self.cluster.make(node.node_id, log=MemLogStore(node.node_id))
+        for address in (back.address, "nowhere:1"):  # whoever is there, it is never asked
+            error = self.cluster.error(self.lead.add_learner(node.node_id, address), MembershipRefused)
+            self.assertEqual(error.reason, "tombstoned")
+            self.assertIn("was used by a former member and can never be used again; 4 is free", error.detail)
+        self.cluster.result(self.lead.propose(["set", "a", 1]))
+
+    def test_removed_leader_hands_over_and_stops(self) -> None:
+        """H-42: it manages until the change is committed, and answers it."""
+        told = self.lead.when_stopped()
+        membership = self.cluster.result(self.lead.remove_voter(self.lead.node_id))
+        self.assertEqual(membership.voters, {1, 2, 3} - {self.lead.node_id})
+        self.assertIsInstance(self.cluster.result(told), NodeRemoved)
+        del self.cluster.nodes[self.lead.node_id]
+        new = self.cluster.leader()
+        self.cluster.result(new.propose(["set", "a", 1]))
+
+    def test_removed_while_cut_off(self) -> None:
+        """H-47: it learns of its removal from the refusal of its RPCs."""
+        node = self.follower
+        self.cluster.isolate(node)
+        told = node.when_stopped()
+        self.cluster.result(self.lead.remove_voter(node.node_id))
+        self.cluster.run(10.0)
+        self.assertNoResult(told)
+        self.cluster.network.heal()
+        self.assertIsInstance(self.cluster.result(told), NodeRemoved)
+
+    def test_removed_node_does_not_start_again(self) -> None:
+        """H-47: also if its own snapshot has the removal, so that nobody would ever tell it."""
+        node = self.follower
+        told = node.when_stopped()
+        removing = self.lead.remove_voter(node.node_id)
+        self.cluster.until(lambda: node.node_id in parts(node).core.committed_membership.tombstones)
+        self.cluster.until(lambda: node.metrics().applied >= node.metrics().commit)
+        self.cluster.result(node.trigger("snapshot"))
+        self.cluster.result(removing)
+        self.assertIsInstance(self.cluster.result(told), NodeRemoved)
+        self.cluster.dead.append(self.cluster.nodes.pop(node.node_id))
+        log, machine = self.cluster.logs[node.node_id].reopened(), node._store.reopened()  # type: ignore[attr-defined]
+        with self.assertRaises(NodeRemoved):
+            self.cluster.make(node.node_id, log=log, machine=machine)
+        again = self.cluster.nodes.pop(node.node_id)
+        self.cluster.dead.append(again)
+        self.assertIsInstance(self.cluster.result(again.stopped), NodeRemoved)
+        self.cluster.error(again.propose(["time"]), NodeStopped)
+
+    def test_wiped_node_counts_for_nothing(self) -> None:
+        """H-29, J-11, S-19: the same id with another data directory is refused, by both sides, and changes nothing."""
+        node = self.follower
+        self.cluster.crash(node.node_id)
+        self.cluster.network.heal()
+        term = self.lead.metrics().term
+        wiped = self.cluster.make(node.node_id, log=MemLogStore(node.node_id))
+        self.cluster.run(10.0)
+        self.assertEqual(self.lead.metrics().term, term)
+        self.assertEqual((wiped.metrics().last.index, wiped.metrics().cluster_id), (0, b""))
+        self.cluster.result(self.lead.propose(["set", "a", 1]))
+
+    def test_forwarded_nonsense_is_refused(self) -> None:
+        """A-21: unknown operations, missing, extra and wrong arguments change nothing."""
+        envelope = envelope_from(self.follower, self.lead)
+        good = b"\xa1gnode_id\x09"
+        cases = (
+            ("explode", good),
+            ("remove_learner", b"\xa0"),
+            ("remove_learner", b"\xa1gnode_idctwo"),
+            ("remove_learner", b"\xa1gnode_id\xf5"),
+            ("remove_learner", b"\xff"),
+            ("remove_learner", b"\x9a\x00\x01\x00\x00" + b"\x80" * (1 << 16)),
+            ("add_voter", good),
+        )
+        for number, (name, payload) in enumerate(cases):
+            with self.subTest(name=name, payload=payload):
+                request = OperateRequest(self.lead.metrics().term, 0, number, name, payload, 1000)
+                self.cluster.error(self.lead.handle(envelope, request), InvalidMessage)
+        last = self.lead.metrics().last
+        wrong = (
+            ForwardedProposal(b"\xff", 1, 0, 0, 1000),
+            ForwardedProposal(b"\x01", 2, 0, 0, 1000),
+            ForwardedProposal(b"\x01", 1, 1, 0, 1000),
+            ForwardedProposal(b"\x01", 1, 1 << 63, 1, 1000),
+            ForwardedProposal(b"\x01", 1, 0, 0, 0),
+        )
+        reply: Any = self.cluster.result(
+            self.lead.handle(envelope, ProposeRequest(self.lead.metrics().term, 9, 9, wrong))
+        )
+        self.assertEqual([each.error for each in reply.outcomes], ["conversion"] + ["invalid_message"] * 4)
+        self.assertEqual(self.lead.metrics().last, last)
+
+
+class QuorumTests(NodeTestCase):
+    def test_a_voter_that_died_just_now_counts_for_nothing(self) -> None:
+        """H-45: removing one of the two that are left, right after the third died, would stop the cluster for ever."""
+        alive, dead = (node.node_id for node in self.cluster.followers())
+        self.cluster.crash(dead)
+        self.cluster.run(0.6)
+        self.assertIn(self.lead.node_id, self.lead.voter_ids)
+        error = self.cluster.error(self.lead.remove_voter(alive), MembershipRefused)
+        self.assertEqual(error.reason, "quorum_at_risk")
+        self.assertFalse(self.lead.metrics().membership.joint)
+        self.assertEqual(self.cluster.result(self.lead.remove_voter(dead)).voters, {self.lead.node_id, alive})
+        self.cluster.result(self.lead.propose(["set", "a", 1]))
+
+    def test_a_learner_that_died_just_now_gets_no_vote(self) -> None:
+        """H-44: of two voters, both are needed."""
+        for follower in self.cluster.followers():
+            self.cluster.result(self.lead.remove_voter(follower.node_id))
+        node = self.cluster.make(4)
+        self.cluster.result(self.lead.add_learner(4, node.address))
+        self.cluster.crash(4)
+        self.cluster.run(0.6)
+        error = self.cluster.error(self.lead.change_membership([self.lead.node_id, 4]), MembershipRefused)
+        self.assertEqual(error.reason, "not_caught_up")
+        self.cluster.result(self.lead.propose(["set", "a", 1]))
+
+
+class TransferTests(NodeTestCase):
+    def test_transfer_to_a_certain_node(self) -> None:
+        target = self.follower
+        self.assertEqual(self.cluster.result(self.lead.transfer_leadership(target.node_id)), target.node_id)
+        self.cluster.until(lambda: target.is_leader)
+        self.assertFalse(self.lead.is_leader)
+
+    def test_transfer_to_whoever_lacks_least(self) -> None:
+        taken = self.cluster.result(self.lead.transfer_leadership())
+        self.cluster.until(lambda: self.cluster.nodes[taken].is_leader)
+
+    def test_transfer_asked_for_at_a_follower(self) -> None:
+        node = self.follower
+        self.assertEqual(self.cluster.result(node.transfer_leadership(node.node_id)), node.node_id)
+        self.cluster.until(lambda: node.is_leader)

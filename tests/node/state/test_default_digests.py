@@ -1,0 +1,374 @@
+"""J-92: the members of a state-and-function application compare their whole states, and none of them stops."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus import Application, ApplyContext, ConsensusNode
+from zlayer_consensus.network import DigestRequest
+from zlayer_consensus.node import DigestMetrics
+from zlayer_consensus.storage import MemStateMachine
+
+from ...kits.node_cluster import NodeCluster, envelope_from, log_lines, parts
+from ...kits.slow_states import SlowMachine, run_by_turns
+from ..test_upgrades import UpgradeTestCase
+
+
+def digest_of(node: ConsensusNode) -> DigestMetrics:
+    digest = node.metrics().digest
+    assert digest is not None
+    return digest
+
+
+class DigestCase(SynchronousTestCase):
+    def begin(self, *ids: int, **settings: Any) -> None:
+        self.lines = log_lines(self)
+        self.cluster = NodeCluster(self, **settings)
+        self.cluster.make_machine = lambda: MemStateMachine(SlowMachine(self.cluster.clock))
+        self.lead = self.cluster.begin(*ids or (1, 2, 3))
+
+    def write(self, value: Any = 1) -> None:
+        self.cluster.result(self.lead.propose(["set", "a", value]))
+
+    def wait(self, seconds: float = 11.0) -> int:
+        """Let time pass; return how many entries were appended meanwhile."""
+        before = self.lead.metrics().last.index
+        self.cluster.run(seconds, step=0.05)
+        return self.lead.metrics().last.index - before
+
+    def assert_all_agree(self) -> None:
+        last = self.lead.metrics().last.index
+        seen = {(digest_of(node).index, digest_of(node).agreed) for node in self.cluster.nodes.values()}
+        self.assertEqual((seen, digest_of(self.lead).alarms), ({(last, last)}, 0))
+
+
+class EntryTests(DigestCase):
+    def test_one_entry_follows_a_change_and_none_follows_idleness(self) -> None:
+        self.begin()
+        self.assertEqual(self.wait(25), 0)
+        self.write()
+        self.assertEqual(self.wait(45), 1)
+        self.assert_all_agree()
+
+    def test_an_election_and_a_session_are_no_change(self) -> None:
+        self.begin()
+        self.write()
+        self.wait()
+        self.cluster.result(self.lead.transfer_leadership())
+        self.lead = self.cluster.leader()
+        self.cluster.result(self.lead.register_session())
+        self.assertEqual(self.wait(25), 0)
+
+    def test_a_timer_is_a_change(self) -> None:
+        self.cluster = NodeCluster(self)
+        self.cluster.make_machine = lambda: MemStateMachine(
+            dict[str, Any](due=5000),
+            lambda state, command: None,
+            next_timer=lambda state: state["due"],
+            on_timer=lambda state, context: state.update(due=None),
+        )
+        self.lead = self.cluster.begin(1, 2, 3)
+        self.wait(35)
+        self.assert_all_agree()
+
+    def test_a_single_node_hashes_only_once_it_has_company(self) -> None:
+        self.begin(1)
+        self.write()
+        self.assertEqual(self.wait(25), 0)
+        self.cluster.result(self.lead.add_learner(2, self.cluster.make(2).address))
+        self.assertEqual(self.wait(25), 1)
+        self.assert_all_agree()
+
+    def test_off(self) -> None:
+        self.begin(digest_interval=0)
+        self.write()
+        self.assertEqual(self.wait(25), 0)
+
+    def test_a_restart_hashes_no_old_entry_and_gets_a_new_one(self) -> None:
+        self.begin()
+        for value in range(3):
+            self.write(value)
+            self.wait()
+        node_id = self.cluster.followers()[0].node_id
+        self.cluster.crash(node_id)
+        self.assertEqual(self.wait(25), 0, "a member that does not answer needs none")
+        node = self.cluster.make(node_id)
+        self.cluster.until(lambda: node.machine.state == {"a": 2})
+        self.assertEqual(node.machine.digests, [])
+        self.assertEqual(self.wait(35), 1)
+        self.assert_all_agree()
+
+    def test_a_snapshot_from_the_leader_replaces_a_wrong_state_and_its_digests(self) -> None:
+        self.begin(max_in_snapshot_log_to_keep=0)
+        node = self.cluster.followers()[0]
+        node.machine.state["wrong"] = True
+        self.write({"b", "a", "c"})
+        self.wait()
+        self.assertTrue(digest_of(self.lead).alarm)
+        self.cluster.isolate(node)
+        self.write({"c", "d", "e"})
+        self.wait(14)  # until the leader has stopped polling for this digest, or it may see the wrong one again
+        self.cluster.result(self.lead.trigger("snapshot"))
+        self.cluster.result(self.lead.trigger("purge"))
+        self.cluster.network.heal()
+        self.assertEqual(self.wait(35), 1)
+        self.assertEqual((digest_of(self.lead).alarm, digest_of(self.lead).alarms), ("", 1))
+        self.assertEqual(digest_of(node).agreed, self.lead.metrics().last.index)
+
+
+class CostTests(DigestCase):
+    def test_it_is_of_its_entry_while_later_ones_arrive(self) -> None:
+        """One member takes longer than an election timeout, and is asked meanwhile."""
+        self.begin()
+        slow = self.cluster.followers()[0]
+        slow.machine.seconds = 12.0
+        term = self.lead.metrics().term
+        self.write(1)
+        run_by_turns(self.cluster.clock, lambda: slow.machine.busy)
+        index = slow.metrics().applied
+        write = self.lead.propose(["set", "a", 2])
+        run_by_turns(self.cluster.clock, lambda: write.called and slow.metrics().commit > index)
+        self.assertEqual((slow.machine.busy, slow.machine.state), (1, {"a": 1}))
+        run_by_turns(self.cluster.clock, lambda: not slow.machine.busy)
+        slow.machine.seconds = 0.0
+        own, leaders = (parts(node).digests.report().digests[0] for node in (slow, self.lead))
+        self.assertEqual((own, own.index, self.lead.metrics().term), (leaders, index, term))
+        self.wait(60)
+        self.assert_all_agree()
+
+    def test_no_other_is_asked_for_while_a_member_still_hashes(self) -> None:
+        self.begin()
+        slow = self.cluster.followers()[0]
+        slow.machine.seconds = 25.0
+        self.write()
+        run_by_turns(self.cluster.clock, lambda: slow.machine.digests and not slow.machine.busy)
+        self.assertEqual(len(self.lead.machine.digests), 1)
+
+    def test_expensive_ones_get_rarer(self) -> None:
+        self.begin()
+        self.lead.machine.seconds = 0.3
+        for value in range(16):
+            self.write(value)
+            self.wait(5)
+        first, second = self.lead.machine.digests
+        self.assertGreater(second - first, 30)
+
+    def test_a_member_that_catches_up_skips_some(self) -> None:
+        self.begin(digest_interval=1.0)
+        node = self.cluster.followers()[0]
+        self.cluster.isolate(node)
+        for value in range(10):
+            self.write(value)
+            self.wait(3)
+        self.assertGreaterEqual(len(self.lead.machine.digests), 8)
+        node.machine.seconds = 0.1
+        self.cluster.network.heal()
+        self.cluster.until(lambda: node.machine.state == {"a": 9})
+        self.assertEqual(len(node.machine.digests), 1)
+        self.wait()
+        self.assert_all_agree()
+
+    def test_a_stop_ends_it(self) -> None:
+        self.begin()
+        node = self.cluster.followers()[0]
+        node.machine.seconds = 1000.0
+        self.write()
+        run_by_turns(self.cluster.clock, lambda: node.machine.busy)
+        stopped = node.shutdown()
+        run_by_turns(self.cluster.clock, lambda: stopped.called)
+        self.assertEqual(parts(node).applied.holds, 0)
+
+
+class AlarmTests(DigestCase):
+    def check_alarm(self, wrong: ConsensusNode) -> None:
+        wrong.machine.state["count"] = 3
+        for value in range(3):
+            self.write(value)
+            self.wait()
+        digest = digest_of(self.lead)
+        self.assertIn("the members' states have different digests: node 1 ", digest.alarm)
+        self.assertEqual((digest.alarms, digest.contradicted), (1, ()))
+        self.assertEqual(self.cluster.result(wrong.ask_status(self.lead.node_id)).problem, digest.alarm)
+        [line] = (line for line in self.lines if line.startswith("critical"))
+        self.assertIn("no member stops", line)
+        self.assertEqual({node.metrics().stopped for node in self.cluster.nodes.values()}, {False})
+        self.assertEqual((self.wait(25), digest_of(self.lead).alarm), (0, digest.alarm))
+        del wrong.machine.state["count"]
+        self.write()
+        self.wait()
+        self.assertEqual(digest_of(self.lead).alarm, "")
+
+    def test_a_follower_differs(self) -> None:
+        self.begin()
+        self.check_alarm(self.cluster.followers()[0])
+
+    def test_the_leader_differs(self) -> None:
+        self.begin()
+        self.check_alarm(self.lead)
+
+    def test_a_learner_differs(self) -> None:
+        self.begin(1, 2)
+        learner = self.cluster.make(3)
+        self.cluster.result(self.lead.add_learner(3, learner.address))
+        self.check_alarm(learner)
+
+    def test_the_next_leader_raises_it_again(self) -> None:
+        self.begin()
+        self.lead.machine.state["count"] = 3
+        self.write()
+        self.wait()
+        old = self.lead
+        self.cluster.result(old.transfer_leadership())
+        self.lead = self.cluster.leader()
+        self.wait()
+        self.assertEqual((digest_of(old).alarm, bool(digest_of(self.lead).alarm)), ("", True))
+
+    def test_a_true_verdict_stops_nobody(self) -> None:
+        self.begin()
+        node = self.cluster.followers()[0]
+        node.machine.state["count"] = 3
+        self.write()
+        self.wait()
+        report = parts(self.lead).digests.report()
+        self.cluster.result(node.handle(envelope_from(self.lead, node), DigestRequest(report.kind, *report.digests[0])))
+        self.wait()
+        self.assertEqual((node.metrics().stopped, digest_of(node).agreed), (False, 0))
+
+    def test_a_state_that_cannot_be_encoded(self) -> None:
+        """At one member it is a difference. At all of them it is a failing task, and is not hashed again and again."""
+        self.begin()
+        for node, differs in zip(self.cluster.nodes.values(), (True, True, False), strict=True):
+            node.machine.state["jobs"] = defaultdict(int)
+            self.write()
+            self.wait()
+            self.assertEqual(bool(digest_of(self.lead).alarm), differs)
+            self.assertIn("state['jobs']", node.metrics().failing_tasks["hashing the state"])
+        self.assertEqual(self.wait(25), 0)
+        self.assertEqual(len([line for line in self.lines if "cannot compare its state" in line]), 3)
+        for node in self.cluster.nodes.values():
+            del node.machine.state["jobs"]
+        self.write()
+        self.wait()
+        self.assertEqual(self.lead.metrics().failing_tasks, {})
+
+
+@dataclass
+class Count:
+    value: int = 0
+
+
+@dataclass
+class NewCount(Count):
+    history: list[int] = field(default_factory=list)
+
+
+def add(state: Count, step: int) -> None:
+    state.value += step
+
+
+def add_guarded(state: NewCount, step: int, context: ApplyContext) -> None:
+    state.value += step
+    if context.version >= 2:
+        state.history.append(step)
+
+
+def add_unguarded(state: NewCount, step: int) -> None:
+    state.value += 3 * step
+
+
+FIRST = Application(Count(), add)
+GUARDED = Application(NewCount(), add_guarded, version=2)
+UNGUARDED = Application(NewCount(), add_unguarded, version=2)
+
+
+class UpgradeTests(UpgradeTestCase):
+    def begin(self, *ids: int, **settings: Any) -> None:
+        self.cluster.settings |= settings
+        self.install(FIRST)
+        self.cluster.begin(*ids or (1, 2, 3))
+        self.add()
+
+    def add(self) -> None:
+        self.cluster.result(self.cluster.leader().propose(1))
+        self.cluster.settle()
+
+    def alarm_after(self, seconds: float) -> str:
+        self.cluster.run(seconds, step=0.05)
+        return digest_of(self.cluster.leader()).alarm
+
+    def diverge(self, **settings: Any) -> None:
+        """Upgrade all members, such that their snapshots have 2, 2 and 4."""
+        self.begin(**settings)
+        self.cluster.result(self.cluster.nodes[3].trigger("snapshot"))
+        self.replace(3, UNGUARDED)
+        self.add()
+        for node in self.cluster.nodes.values():
+            self.cluster.result(node.trigger("snapshot"))
+        self.replace(2, UNGUARDED)
+        self.replace(1, UNGUARDED)
+        self.assertEqual(sorted(state.value for state in self.cluster.states()), [2, 2, 4])
+
+    def test_versions_with_different_fields_agree(self) -> None:
+        self.begin()
+        self.replace(1, GUARDED)
+        self.add()
+        self.assertEqual(self.alarm_after(35), "")
+        last = self.cluster.leader().metrics().last.index
+        self.assertEqual({digest_of(node).agreed for node in self.cluster.nodes.values()}, {last})
+
+    def test_the_comparison_does_not_wait_for_the_interval(self) -> None:
+        self.begin(digest_interval=3600)
+        for node_id in (1, 2, 3):
+            self.replace(node_id, GUARDED)
+        self.cluster.until(lambda: self.levels() == {"1.2"}, seconds=3)
+        self.assertTrue(all(digest_of(node).index for node in self.cluster.nodes.values()))
+
+    def test_a_single_node_does_not_wait(self) -> None:
+        self.begin(1)
+        self.replace(1, GUARDED)
+        self.cluster.until(lambda: self.levels() == {"1.2"}, seconds=3)
+
+    def test_a_change_that_is_not_guarded_raises_the_alarm_and_can_be_rolled_back(self) -> None:
+        self.begin()
+        self.replace(1, UNGUARDED)
+        self.replace(2, UNGUARDED)
+        self.assertTrue(self.alarm_after(25))
+        self.assertEqual({node.metrics().stopped for node in self.cluster.nodes.values()}, {False})
+        self.replace(1, FIRST)
+        self.replace(2, FIRST)
+        self.assertEqual(self.alarm_after(25), "")
+        self.assertEqual(self.cluster.states(), [Count(1)] * 3)
+
+    def test_a_difference_that_no_comparison_has_seen_yet_holds_the_version(self) -> None:
+        self.diverge(digest_interval=3600)
+        self.assertTrue(self.alarm_after(5))
+        last = self.cluster.leader().metrics().last
+        self.assertTrue(self.alarm_after(30))
+        self.assertEqual((self.levels(), self.cluster.leader().metrics().last), ({"1.1"}, last))
+
+    def test_it_rises_once_the_member_that_differs_is_gone(self) -> None:
+        self.diverge()
+        self.assertTrue(self.alarm_after(25))
+        self.assertEqual(self.levels(), {"1.1"})
+        self.cluster.stop(3)
+        self.assertEqual((self.alarm_after(25), self.levels()), ("", {"1.1"}))
+        self.cluster.result(self.cluster.leader().remove_voter(3))
+        self.cluster.until(lambda: self.levels() == {"1.2"}, seconds=3)
+
+    def test_an_earlier_agreement_does_not_count(self) -> None:
+        """The leader has found all equal; then the last member comes back with a state that differs."""
+        self.begin()
+        self.replace(1, GUARDED)
+        self.replace(2, GUARDED)
+        self.cluster.result(self.cluster.leader().transfer_leadership(1))
+        self.assertEqual(self.alarm_after(25), "")
+        self.replace(3, UNGUARDED)
+        self.assertEqual((bool(self.alarm_after(5)), self.levels()), (True, {"1.1"}))
+
+    def test_without_comparisons_nothing_holds_it(self) -> None:
+        self.diverge(digest_interval=0)
+        self.cluster.until(lambda: self.levels() == {"1.2"}, seconds=3)

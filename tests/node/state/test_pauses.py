@@ -1,0 +1,141 @@
+"""While the state of a function is encoded, nothing is applied, and everything else goes on."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus.errors import SnapshotFailed
+from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
+
+from ...kits.node_cluster import NodeCluster, apply, log_lines, parts
+from ...kits.slow_states import SlowMachine, run_by_turns
+
+
+class PauseTests(SynchronousTestCase):
+    def begin(self, *ids: int, **settings: Any) -> ConsensusNode:
+        self.said = log_lines(self)
+        self.cluster = NodeCluster(self, digest_interval=0, **settings)
+        self.cluster.make_machine = lambda: MemStateMachine(SlowMachine(self.cluster.clock))
+        self.lead = self.cluster.begin(*ids)
+        self.cluster.result(self.lead.propose(["set", "a", 1]))
+        self.cluster.settle()
+        return self.lead
+
+    def write(self, count: int, value: Any = 0) -> None:
+        self.cluster.result(self.lead.propose_many([["set", "b", value]] * count))
+
+    def test_heartbeats_and_replication_go_on(self) -> None:
+        """The snapshot takes longer than an election timeout, and has the state of its beginning."""
+        lead = self.begin(1, 2, 3)
+        before = lead.metrics()
+        lead.machine.seconds = 4.0
+        snapshot = lead.trigger("snapshot")
+        write = lead.propose(["set", "a", 2])
+        run_by_turns(self.cluster.clock, lambda: all(each.machine.state["a"] == 2 for each in self.cluster.followers()))
+        self.assertEqual((lead.machine.busy, lead.machine.state["a"]), (1, 1))
+        self.assertNoResult(write)
+        run_by_turns(self.cluster.clock, lambda: not lead.machine.busy)
+        self.cluster.result(snapshot)
+        self.cluster.result(write)
+        self.assertEqual((lead.is_leader, lead.metrics().term), (True, before.term))
+        self.assertEqual(lead.metrics().snapshot, before.applied_id)
+        saved = MemStateMachine({}, apply).machine
+        reader = parts(lead).store.reader()
+        chunks = list(iter(lambda: self.successResultOf(reader.next_chunk()), None))
+        reader.close()
+        assert isinstance(saved, FunctionStateMachine)
+        saved.start_from(b"zstate" + b"".join(chunks).partition(b"zstate")[2])
+        self.assertEqual(saved.state, {"a": 1})
+
+    def test_a_snapshot_that_a_callback_begins_among_other_entries(self) -> None:
+        lead = self.begin(1)
+        lead.machine.seconds = 0.1
+        snapshot = lead.propose(["set", "a", 2]).addCallback(lambda _: lead.trigger("snapshot"))
+        later = lead.propose(["set", "a", 3])
+        run_by_turns(self.cluster.clock, lambda: lead.machine.busy)
+        self.assertEqual(lead.machine.state["a"], 2)
+        self.cluster.result(later)
+        self.cluster.result(snapshot)
+
+    def test_applying_does_not_wait_for_the_disk(self) -> None:
+        lead = self.begin(1)
+        lead.machine.seconds = 0.1
+        store = parts(lead).store
+        make_writer = store.writer
+
+        def writer(point: Any) -> Any:
+            made = make_writer(point)
+            self.patch(made, "write", lambda data: Deferred())
+            return made
+
+        self.patch(store, "writer", writer)
+        snapshot = lead.trigger("snapshot")
+        self.cluster.result(lead.propose(["set", "a", 2]))
+        self.assertNoResult(snapshot)
+        _ = snapshot.addErrback(lambda _: None)
+
+    def test_applying_goes_on_after_a_failure(self) -> None:
+        lead = self.begin(1)
+        lead.machine.seconds = 0.1
+        lead.machine.cluster_shape = FunctionStateMachine({}, apply, state_type=dict[str, str]).state_shape
+        snapshot = lead.trigger("snapshot")
+        self.cluster.result(lead.propose(["set", "a", 2]))
+        error = self.cluster.error(snapshot, SnapshotFailed)
+        self.assertIn("state['a'] (int) is too new for the cluster's version; apply has to guard it", str(error))
+
+    def test_a_stop_ends_it(self) -> None:
+        lead = self.begin(1)
+        lead.machine.seconds = 1000.0
+        _ = lead.trigger("snapshot").addErrback(lambda _: None)
+        began = self.cluster.clock.seconds()
+        stopped = lead.shutdown()
+        run_by_turns(self.cluster.clock, lambda: stopped.called)
+        self.assertLess(self.cluster.clock.seconds() - began, 10)
+        self.assertEqual(parts(lead).applied.holds, 0)
+
+    def test_a_snapshot_from_the_leader_ends_it(self) -> None:
+        lead = self.begin(1, 2, 3, max_in_snapshot_log_to_keep=0)
+        node = self.cluster.followers()[0]
+        self.cluster.isolate(node)
+        self.write(10, "new")
+        self.cluster.run(5.0)
+        self.cluster.result(lead.trigger("snapshot"))
+        self.cluster.result(lead.trigger("purge"))
+        node.machine.seconds = 1000.0
+        snapshot = node.trigger("snapshot")
+        self.cluster.network.heal()
+        run_by_turns(self.cluster.clock, lambda: node.machine.state.get("b") == "new")
+        _ = lead.propose(["set", "b", "newer"])
+        run_by_turns(self.cluster.clock, lambda: node.machine.state["b"] == "newer")
+        self.assertLess(self.cluster.clock.seconds(), 100)
+        self.cluster.result(snapshot)
+
+    def test_expensive_snapshots_get_rarer(self) -> None:
+        lead = self.begin(1, snapshot_logs_since_last=10)
+        lead.machine.seconds = 0.5
+        end = self.cluster.clock.seconds() + 35
+        while self.cluster.clock.seconds() < end:
+            self.write(10)
+            self.cluster.run(0.5, step=0.1)
+        self.assertEqual(len(lead.machine.snapshots), 4)
+
+    def test_but_not_those_that_protect_the_disk(self) -> None:
+        lead = self.begin(1, snapshot_bytes_since_last=1 << 20)
+        lead.machine.seconds = 0.5
+        for _ in range(3):
+            self.write(5, bytes(250_000))
+            self.cluster.run(0.1)
+        self.assertEqual(len(lead.machine.snapshots), 3)
+
+    def test_long_pauses_are_logged_when_they_have_doubled(self) -> None:
+        lead = self.begin(1)
+        for lead.machine.seconds in (0.8, 1.2, 1.6, 2.6):
+            self.write(1)
+            self.cluster.result(lead.trigger("snapshot"))
+        first, second = (line for line in self.said if "implement IStateMachine" in line)
+        self.assertIn("node 1 applied no commands for 1.2 s, while it encoded the state for a snapshot", first)
+        self.assertIn("2.6 s", second)

@@ -1,0 +1,206 @@
+"""Application values to bytes and back, without loss.
+
+One replica encodes a value, and others decode it. So a codec returns exactly what was encoded, down to the type of
+every container, or refuses to encode it: an entry that cannot be decoded would stop every node that applies it, and a
+snapshot that cannot be loaded is lost data. Commands and results have three codecs: for raw bytes, for plain values,
+and for declared types. A state has :class:`StateCodec`, which works in slices.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from .. import _cbor
+from .._plain import CBOR_DEPTH, PlainCodec, Problem, Walk, dumps
+from .._shapes import Shape
+from ...errors import ConversionError
+from ._compare import compare
+from ._declared import Configure, declared_name, form_of, is_class_type
+from ._forms import ANY, form_of_shape, place_of, shape_of, type_name
+from ._state import StateCodec
+
+__all__ = ["Codec", "Configure", "StateCodec", "codec_for", "is_class_type"]
+
+_RAW: Shape = [["raw"]]
+_ITEMS_PER_VALUE = 16
+"""A value that a walk has counted takes fewer items of CBOR than this, unless it is the value of an enum's member."""
+
+
+class Codec(Protocol):
+    """Turns values of one declared type into bytes, and back."""
+
+    shape: Shape
+    """The description of the type; see :mod:`zlayer_consensus._encoding._shapes`."""
+
+    def encode(self, value: Any) -> bytes:
+        """Encode ``value``.
+
+        :raises ConversionError: if it is not of the declared type, or decoding would not return an equal value.
+        """
+
+    def decode(self, data: bytes) -> Any:
+        """Decode the output of :meth:`encode`.
+
+        :raises ConversionError: if ``data`` is anything else.
+        """
+
+    def own(self, value: Any) -> Any:
+        """Return a deep copy that the caller may keep and change, as if the value had been encoded and decoded.
+
+        An immutable value is returned itself.
+
+        :raises ConversionError: if it cannot be encoded.
+        """
+
+    def misfit(self, value: Any, old_shape: Shape) -> str:
+        """Return the path of what code with ``old_shape`` could not decode in ``value``; empty if it can decode it.
+
+        A path such as ``request.cost`` names a field. ``request (Reset)`` names a member of a union, enum or literal.
+
+        :raises ConversionError: if ``value`` cannot be encoded at all.
+        """
+
+
+class BytesCodec:
+    """Passes bytes through unchanged."""
+
+    def __init__(self, what: str) -> None:
+        self._what = what
+        self.shape = _RAW
+
+    def encode(self, value: Any) -> bytes:
+        """Return ``value``, which must be bytes."""
+        if type(value) is not bytes:
+            raise ConversionError(self._what, "bytes", f"got {type_name(type(value))}")
+        return value
+
+    def decode(self, data: bytes) -> bytes:
+        """Return ``data``."""
+        return data
+
+    def own(self, value: Any) -> bytes:
+        """Return ``value``, which must be bytes."""
+        return self.encode(value)
+
+    def misfit(self, value: Any, old_shape: Shape) -> str:
+        """See :meth:`Codec.misfit`."""
+        self.encode(value)
+        return "" if old_shape == _RAW else self._what
+
+
+class UndeclaredCodec(PlainCodec):
+    """Plain values, for which the application has declared no type."""
+
+    shape = shape_of(ANY)
+
+    def misfit(self, value: Any, old_shape: Shape) -> str:
+        """See :meth:`Codec.misfit`."""
+        return _misfit(self.encode(value), old_shape, self._what)
+
+
+class TypedCodec:
+    """A declared type: attrs classes, dataclasses, unions of them, and annotated containers of these.
+
+    :param kind: the type.
+    :param what: ``request`` or ``response``, for errors.
+    :param max_items: as for :class:`~zlayer_consensus._encoding._plain.PlainCodec`.
+    :param configure: registers further hooks.
+    :raises TypeError: if the type, or one that it contains, cannot be converted.
+    """
+
+    def __init__(self, kind: Any, what: str, *, max_items: int | None, configure: Configure | None) -> None:
+        self._name = declared_name(kind)
+        self._what = what
+        self._max_items = max_items
+        self._form = form_of(kind, tagged=True, configure=configure)
+        self.shape = shape_of(self._form)
+
+    def encode(self, value: Any) -> bytes:
+        """See :meth:`Codec.encode`."""
+        walk = Walk()
+        data = self._dumps(self._write(value, walk))
+        if walk.unsure:
+            self._come_back(value, data)
+        return data
+
+    def own(self, value: Any) -> Any:
+        """See :meth:`Codec.own`."""
+        walk = Walk()
+        wire = self._write(value, walk)
+        if walk.unsure:
+            return self._come_back(value, self._dumps(wire))
+        if self._max_items is not None and walk.size * _ITEMS_PER_VALUE > self._max_items:
+            self._dumps(wire)
+        return self._form.read(wire) if walk.mutable else value
+
+    def decode(self, data: bytes) -> Any:
+        """Decode strictly: exact types, no missing and no unknown field."""
+        try:
+            return self._form.read(_cbor.loads(data, max_depth=CBOR_DEPTH, max_items=self._max_items, schema=True))
+        except Problem as problem:
+            raise self._error(problem.at(self._what)) from problem.__cause__
+        except _cbor.CborError as error:
+            raise self._error(str(error)) from error
+
+    def misfit(self, value: Any, old_shape: Shape) -> str:
+        """See :meth:`Codec.misfit`."""
+        return _misfit(self.encode(value), old_shape, self._what)
+
+    def _write(self, value: Any, walk: Walk) -> Any:
+        try:
+            return self._form.write(value, 0, walk)
+        except Problem as problem:
+            raise self._error(problem.at(self._what)) from problem.__cause__
+
+    def _dumps(self, wire: Any) -> bytes:
+        data = dumps(wire)
+        if self._max_items is not None and len(data) > self._max_items:
+            try:
+                _cbor.check_count(data, self._max_items)
+            except _cbor.CborError as error:
+                raise self._error(str(error)) from None
+        return data
+
+    def _come_back(self, value: Any, data: bytes) -> Any:
+        """Return what ``data`` decodes to, which must not differ from ``value``."""
+        after = self.decode(data)
+        try:
+            for _ in compare(value, after):
+                pass
+        except Problem as problem:
+            raise self._error(problem.at(self._what)) from None
+        except Exception as error:  # the application's __eq__ may raise anything
+            raise self._error(f"{self._what} cannot be compared: {error}") from error
+        return after
+
+    def _error(self, problem: str) -> ConversionError:
+        return ConversionError(self._what, self._name, problem)
+
+
+def _misfit(data: bytes, old_shape: Shape, what: str) -> str:
+    if old_shape == _RAW:
+        return what
+    try:
+        form_of_shape(old_shape).read(_cbor.loads(data, max_depth=CBOR_DEPTH))
+    except Problem as problem:
+        return place_of(problem, what)
+    return ""
+
+
+def codec_for(
+    kind: Any,
+    what: str,
+    *,
+    keep_order: bool = False,
+    max_items: int | None = None,
+    configure: Configure | None = None,
+) -> Codec:
+    """Return the codec of a type: bytes, ``Any`` for plain values, or a declared one. See :class:`TypedCodec`.
+
+    :param keep_order: whether plain values keep the order of a dict's keys. Declared types always do.
+    """
+    if kind is bytes:
+        return BytesCodec(what)
+    if kind is Any:
+        return UndeclaredCodec(what, keep_order=keep_order, max_items=max_items)
+    return TypedCodec(kind, what, max_items=max_items, configure=configure)

@@ -1,0 +1,141 @@
+"""The codec of a state, which can be of any size: snapshots and digests, in steps of a few milliseconds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from hashlib import sha256
+from itertools import count
+from typing import Any
+
+from .._plain import MAPPINGS, SCALARS, Problem, shown
+from .._shapes import Shape
+from ...errors import ConversionError
+from ._compare import contents
+from ._declared import declared_name, form_of, is_class_type
+from ._forms import form_of_shape, place_of, shape_of
+from ._slices import MOST_VALUES, Loader, Shared, Writer
+
+__all__ = ["StateCodec", "StateReader"]
+
+_MAGIC = b"zstate\x00\x02"
+_CHUNK = 256 << 10
+_DIGEST_BYTES = 16
+
+
+class StateCodec:
+    """Converts states of one type. A state must not change while one of the iterators works on it.
+
+    :param kind: the declared type, or ``Any`` for plain values.
+    :raises TypeError: if the type, or one that it contains, cannot be converted.
+    """
+
+    def __init__(self, kind: Any) -> None:
+        self._name = "plain value" if kind is Any else declared_name(kind)
+        self._form = form_of(kind, tagged=False, configure=None)
+        self.shape = shape_of(self._form)
+
+    def chunks(self, state: Any, old_shape: Shape | None = None) -> Iterator[bytes]:
+        """Yield the chunks of a snapshot, and empty ones for steps that have no output.
+
+        :param old_shape: the shape of an older type, which must be able to read the snapshot.
+        :raises ConversionError: if the state would not come back as it is, or does not fit ``old_shape``.
+        """
+        yield _MAGIC
+        old = None if old_shape in (None, self.shape) else Loader(form_of_shape(old_shape or []))
+        with _converting(self._name):
+            try:
+                for record, _ in Writer(checks=True).steps(self._form, state):
+                    yield record[:_CHUNK]
+                    yield from (record[at : at + _CHUNK] for at in range(_CHUNK, len(record), _CHUNK))
+                    if old is not None:
+                        self._check_fit(old, record)
+                        yield b""
+            except Shared as shared:
+                yield from self._refuse_shared(state, shared.identity)
+
+    def _check_fit(self, old: Loader, record: bytes) -> None:
+        try:
+            old.feed(record)
+        except Problem as problem:
+            text = "is too new for the cluster's version; apply has to guard it with context.version"
+            raise ConversionError("state", self._name, f"{place_of(problem, 'state')} {text}") from None
+
+    def _refuse_shared(self, state: Any, identity: int) -> Iterator[bytes]:
+        """Find the places of an object that is in the state twice, and raise.
+
+        A snapshot would restore two objects. A command that changes one of them would then have another effect on nodes
+        that have loaded the snapshot than on the others.
+        """
+        places: list[str] = []
+        for number, place in zip(count(), _places(state, identity, "state", set())):
+            if place:
+                places.append(place)
+            if len(places) == 2:
+                break
+            if number % (MOST_VALUES // 4 + 1) == 0:
+                yield b""
+        first, second, *_ = *places, "a key or a member of a set", "another one"
+        problem = f"{second} is the same object as {first}, and would come back as another one: keep it in one "
+        raise ConversionError("state", self._name, problem + "of these places, and its key in the other") from None
+
+    def digest(self, state: Any) -> Iterator[bytes]:
+        """Yield nothing but empty bytes, one for each step, and then the digest of the state.
+
+        Equal states have equal digests, also if one has a newer type whose new fields have their defaults.
+
+        :raises ConversionError: if the state cannot be encoded.
+        """
+        hasher = sha256()
+        with _converting(self._name):
+            for _, encoding in Writer(checks=False).steps(self._form, state):
+                hasher.update(encoding)
+                yield b""
+        yield hasher.digest()[:_DIGEST_BYTES]
+
+    def reader(self) -> StateReader:
+        """Return an object that builds a state from the chunks of a snapshot."""
+        return StateReader(Loader(self._form), self._name)
+
+
+class StateReader:
+    """Builds a state. Its methods raise :class:`~zlayer_consensus.errors.ConversionError`."""
+
+    def __init__(self, loader: Loader, name: str) -> None:
+        self._loader = loader
+        self._name = name
+        self._expected = _MAGIC
+
+    def feed(self, chunk: bytes) -> None:
+        """Decode the next bytes of the snapshot."""
+        start, self._expected = self._expected[: len(chunk)], self._expected[len(chunk) :]
+        if not chunk.startswith(start):
+            raise ConversionError("state", "snapshot of a state", "it was written by another kind of state machine")
+        with _converting(self._name):
+            self._loader.feed(chunk[len(start) :])
+
+    def finish(self) -> Any:
+        """Return the state."""
+        with _converting(self._name):
+            return self._loader.finish()
+
+
+@contextmanager
+def _converting(name: str) -> Iterator[None]:
+    try:
+        yield
+    except Problem as problem:
+        raise ConversionError("state", name, problem.at("state")) from problem.__cause__
+
+
+def _places(value: Any, identity: int, path: str, visited: set[int]) -> Iterator[str]:
+    """Yield for each item in ``value``, whose place is ``path``: its place if it has that ``id``, else nothing."""
+    yield path if id(value) == identity else ""
+    if type(value) in SCALARS or id(value) in visited:
+        return
+    visited.add(id(value))
+    named = type(value) not in MAPPINGS and is_class_type(type(value))
+    for key, item in contents(value):
+        yield from _places(item, identity, f"{path}.{key}" if named else f"{path}[{shown(key)}]", visited)
+    if isinstance(value, tuple) or named:  # it may be immutable, and then be in several places
+        visited.discard(id(value))

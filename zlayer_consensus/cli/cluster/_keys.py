@@ -1,0 +1,283 @@
+"""``zconsensus get``, ``put``, ``del``, ``range`` and ``txn``: keys of a running cluster."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from typing import Any, Final
+
+import click
+from click.shell_completion import CompletionItem
+
+from ...client import Compare, ConsensusClient, Delete, Deleted, Get, KeyValue, Put, Written
+from ...errors import ExitCode
+from .._files import standard_input, standard_output
+from .._output import Output, amount, plain
+from ._remote import Remote, cluster_command, completions
+
+__all__ = ["del_command", "get_command", "put_command", "range_command", "txn_command"]
+
+_COMPLETED: Final = 100
+"""The most keys that the shell is offered."""
+
+
+def text_of(data: bytes) -> str:
+    """Return bytes on one line: as they are if they are text, and otherwise in Python's notation, b'...'."""
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:
+        return repr(data)
+    return text if text.isprintable() else repr(data)
+
+
+class _Key(click.types.StringParamType):
+    """A key: the bytes of the argument. The shell completes it."""
+
+    name = "key"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """See :meth:`click.ParamType.convert`."""
+        if not value:
+            self.fail("a key has at least one byte", param, ctx)
+        return os.fsencode(value)
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+        """Return the keys that begin like this."""
+
+        async def read(client: ConsensusClient) -> list[str]:
+            page = await client.range(os.fsencode(incomplete), limit=_COMPLETED, stale=True)
+            return [text_of(each.key) for each in page.kvs]
+
+        return completions(ctx, read)
+
+
+_KEY = _Key()
+_REVISION = click.option(
+    "--revision", type=int, default=0, help="Read as of this revision of the store, not the newest."
+)
+_STALE = click.option("--stale", is_flag=True, help="Read what one member has, which may be old, but needs no leader.")
+
+
+def _show(out: Output, kv: KeyValue) -> None:
+    fields = {**kv._asdict(), "key": plain(kv.key), "value": plain(kv.value)}
+    out.put("key", fields, lambda: f"{out.heading(text_of(kv.key))}  {text_of(kv.value)}")
+
+
+@click.command("get")
+@click.argument("key", type=_KEY)
+@_REVISION
+@_STALE
+@cluster_command
+@click.pass_context
+def get_command(ctx: click.Context, remote: Remote, out: Output, key: bytes, revision: int, stale: bool) -> None:
+    """Print the value of KEY.
+
+    Into a file or a pipe, it prints exactly the bytes of the value. On a terminal, a binary value is shown in
+    Python's notation, b'...'.
+
+    Exit codes: 0 printed, 1 there is no such key, 14 the cluster does not answer or refuses.
+    """
+    found = remote.ask(lambda client: client.get(key, revision=revision, stale=stale))
+    if found is None:
+        out.note(f"there is no key {text_of(key)}")
+        ctx.exit(ExitCode.HARMLESS)
+    if out.as_json:
+        _show(out, found)
+    elif out.is_terminal:
+        out.text(text_of(found.value) if not _is_text(found.value) else found.value.decode().removesuffix("\n"))
+    else:
+        stream = standard_output()
+        stream.write(found.value)
+        stream.flush()
+
+
+def _is_text(value: bytes) -> bool:
+    """Return whether a value can be printed on a terminal as it is. It may have several lines."""
+    try:
+        return value.decode().replace("\n", "").replace("\t", "").isprintable()
+    except UnicodeDecodeError:
+        return False
+
+
+@click.command("put")
+@click.argument("key", type=_KEY)
+@click.argument("value", required=False)
+@cluster_command
+def put_command(remote: Remote, out: Output, key: bytes, value: str | None) -> None:
+    """Set KEY to VALUE, or to the contents of standard input if VALUE is - or missing.
+
+    \b
+      zconsensus put colour red
+      zconsensus put logo < logo.png
+    """
+    data = standard_input().read() if value is None or value == "-" else os.fsencode(value)
+    written = remote.ask(lambda client: client.put(key, data))
+    text = f"{text_of(key)} {out.good('is set')}, revision {written.revision}"
+    out.put("put", {"key": plain(key), **written._asdict()}, text)
+
+
+@click.command("del")
+@click.argument("keys", type=_KEY, nargs=-1, required=True, metavar="KEY...")
+@cluster_command
+@click.pass_context
+def del_command(ctx: click.Context, remote: Remote, out: Output, keys: tuple[bytes, ...]) -> None:
+    """Delete each KEY.
+
+    Exit codes: 0 deleted, 1 some did not exist, 14 the cluster does not answer or refuses.
+    """
+
+    async def delete(client: ConsensusClient) -> bool:
+        complete = True
+        for key in keys:
+            result = await client.delete(key)
+            complete = complete and result.deleted
+            what = out.good("is deleted") if result.deleted else out.warning("does not exist")
+            out.put("delete", {"key": plain(key), **result._asdict()}, f"{text_of(key)} {what}")
+        return complete
+
+    if not remote.ask(delete):
+        ctx.exit(ExitCode.HARMLESS)
+
+
+@click.command("range")
+@click.argument("prefix", default="")
+@click.option("--start", default="", help="Begin with this key.")
+@click.option("--end", default="", help="Stop before this key. It cannot be combined with PREFIX.")
+@click.option("--limit", type=click.IntRange(1), help="Print at most this many keys.")
+@click.option("--keys-only", is_flag=True, help="Print no values.")
+@_REVISION
+@_STALE
+@cluster_command
+def range_command(
+    remote: Remote,
+    out: Output,
+    prefix: str,
+    start: str,
+    end: str,
+    limit: int | None,
+    keys_only: bool,
+    revision: int,
+    stale: bool,
+) -> None:
+    """Print all keys that begin with PREFIX, and their values, in byte order.
+
+    All of them are as of the same revision. Binary data is shown in Python's notation, b'...', and --json has all
+    bytes exactly.
+    """
+    if prefix and end:
+        raise click.UsageError("--end cannot be combined with PREFIX")
+
+    async def show(client: ConsensusClient) -> int:
+        count = 0
+        bounds = {"start": os.fsencode(start), "end": os.fsencode(end)}
+        async for each in client.scan(os.fsencode(prefix), **bounds, revision=revision, stale=stale):
+            if keys_only:
+                out.put("key", {"key": plain(each.key)}, text_of(each.key))
+            else:
+                _show(out, each)
+            count += 1
+            if count == limit:
+                break
+        return count
+
+    count = remote.ask(show)
+    if out.is_terminal and not out.as_json:
+        out.text(out.faint(amount(count, "key")))
+
+
+# Transactions
+
+_TARGETS: Final = ("value", "version", "create_revision", "mod_revision")
+_COMPARISONS: Final = {"=": "equal", "!=": "not_equal", "<": "less", ">": "greater"}
+
+
+def _condition(_ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...]) -> list[Compare]:
+    return [_compare(text) for text in texts]
+
+
+def _compare(text: str) -> Compare:
+    words = _words(text)
+    if len(words) != 4:
+        raise click.BadParameter(f"{text!r} does not have four words, as 'version KEY = 0' has")
+    for word, known in ((words[0], _TARGETS), (words[2], _COMPARISONS)):
+        if word not in known:
+            raise click.BadParameter(f"{text!r} has {word!r} instead of {', '.join(known)}")
+    target: Any = words[0]
+    result: Any = _COMPARISONS[words[2]]
+    if target == "value":
+        return Compare(os.fsencode(words[1]), target, result, os.fsencode(words[3]))
+    if not words[3].isdecimal():
+        raise click.BadParameter(f"{text!r} compares {target} with {words[3]!r}, which is no number")
+    return Compare(os.fsencode(words[1]), target, result, int(words[3]))
+
+
+def _operations(_ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...]) -> list[Put | Get | Delete]:
+    return [_operation(text) for text in texts]
+
+
+def _operation(text: str) -> Put | Get | Delete:
+    match [os.fsencode(word) for word in _words(text)]:
+        case [b"put", key, value]:
+            return Put(key, value)
+        case [b"get", key]:
+            return Get(key)
+        case [b"del", key]:
+            return Delete(key)
+    raise click.BadParameter(f"{text!r} is not 'put KEY VALUE', 'get KEY' or 'del KEY'")
+
+
+def _words(text: str) -> list[str]:
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise click.BadParameter(f"{text!r}: {error}") from None
+
+
+@click.command("txn")
+@click.option("--if", "compare", multiple=True, callback=_condition, metavar="CONDITION", help="Compare this first.")
+@click.option(
+    "--then", "success", multiple=True, callback=_operations, metavar="OPERATION", help="Do this if all hold."
+)
+@click.option("--else", "failure", multiple=True, callback=_operations, metavar="OPERATION", help="Otherwise, do this.")
+@cluster_command
+@click.pass_context
+def txn_command(
+    ctx: click.Context,
+    remote: Remote,
+    out: Output,
+    compare: list[Compare],
+    success: list[Put | Get | Delete],
+    failure: list[Put | Get | Delete],
+) -> None:
+    """Do several operations in one step, depending on conditions.
+
+    \b
+      zconsensus txn --if 'version lock = 0' --then 'put lock anna' --else 'get lock'
+
+    A CONDITION compares the value, version, create_revision or mod_revision of a key with =, !=, < or >. A key that
+    does not exist has the version 0. An OPERATION is put KEY VALUE, get KEY or del KEY. Each option may be repeated.
+    Words with spaces need quotes of their own.
+
+    Exit codes: 0 all conditions hold, 1 some do not, 14 the cluster does not answer or refuses.
+    """
+    if not success and not failure:
+        raise click.UsageError("there is nothing to do; name an operation in --then or --else")
+    result = remote.ask(lambda client: client.txn(compare, success, failure))
+    held = "all conditions hold" if result.succeeded else "some condition does not hold"
+    out.put(
+        "txn",
+        {"succeeded": result.succeeded, "revision": result.revision},
+        (out.good if result.succeeded else out.warning)(held) if compare else "",
+    )
+    for operation, each in zip(success if result.succeeded else failure, result.results, strict=True):
+        if isinstance(each, KeyValue):
+            _show(out, each)
+        elif isinstance(each, Written):
+            fields = {"key": plain(operation.key), **each._asdict()}
+            out.put("put", fields, f"{text_of(operation.key)} {out.good('is set')}")
+        else:
+            gone = isinstance(each, Deleted) and each.deleted
+            text = f"{text_of(operation.key)} {'is deleted' if gone else 'does not exist'}"
+            out.put("delete" if isinstance(each, Deleted) else "missing", {"key": plain(operation.key)}, text)
+    if not result.succeeded:
+        ctx.exit(ExitCode.HARMLESS)

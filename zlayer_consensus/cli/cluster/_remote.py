@@ -1,0 +1,402 @@
+"""What the commands for running clusters share: how to reach the cluster, and what to do when that fails."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any, TypeVar
+
+import attrs
+import click
+from click.shell_completion import CompletionItem
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from ...client import ClientTls, ConsensusClient
+from ...errors import (
+    ClusterUnreachable,
+    ConsensusError,
+    MembershipRefused,
+    NotLeader,
+    OutcomeUnknown,
+    RequestRefused,
+    WrongCluster,
+)
+from .._exit import CommandFailed
+from .._options import FILE, common_options, output
+
+__all__ = [
+    "Remote",
+    "advice_on",
+    "cluster_command",
+    "cluster_options",
+    "completions",
+    "is_distrusted",
+    "remote_from",
+    "run",
+]
+
+_T = TypeVar("_T")
+_DEFAULT = "127.0.0.1:8001"
+_TOKEN = "ZCONSENSUS_TOKEN"
+_TIMEOUT = 10.0
+_PATIENCE = 300.0
+"""The longest time that a node waits for a change of the cluster."""
+_COMPLETION_TIMEOUT = 1.0
+_FAREWELL = 2.0
+"""Seconds that an interrupted command has to close its connections."""
+
+
+def run(story: Callable[[Any], Awaitable[_T]]) -> _T:
+    """Run a coroutine function in an event loop of its own, and return the result.
+
+    :param story: gets the reactor. Ctrl-C and SIGTERM cancel it, and it can still close what it has opened.
+    :raises KeyboardInterrupt: after a signal.
+    """
+    # Not the global reactor, which runs only once in a process.
+    from twisted.internet.pollreactor import PollReactor
+
+    reactor = PollReactor()
+    results: list[Any] = []
+    interrupted: list[Deferred[None]] = []
+
+    async def tell() -> _T:
+        return await story(reactor)
+
+    def begin() -> None:
+        telling = Deferred.fromCoroutine(tell())
+        reactor.addSystemEventTrigger("before", "shutdown", interrupt, telling)
+        _ = telling.addBoth(end)
+
+    def end(result: Any) -> None:
+        results.append(result)
+        if interrupted:
+            interrupted[0].callback(None)
+        else:
+            reactor.stop()
+
+    def interrupt(telling: Deferred[Any]) -> Deferred[None] | None:
+        if results:
+            return None
+        interrupted.append(Deferred())
+        telling.cancel()
+        return interrupted[0].addTimeout(_FAREWELL, reactor, onTimeoutCancel=lambda *_: None)
+
+    reactor.callWhenRunning(begin)
+    with _signals_lent():
+        reactor.run(installSignalHandlers=threading.current_thread() is threading.main_thread())
+    if interrupted:
+        raise KeyboardInterrupt
+    if isinstance(results[0], Failure):
+        results[0].raiseException()
+    result: _T = results[0]
+    return result
+
+
+@contextmanager
+def _signals_lent() -> Iterator[None]:
+    """Take the signals back from an event loop that has ended. It would ignore them from then on."""
+    handlers = {each: signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        if threading.current_thread() is threading.main_thread():
+            for each, handler in handlers.items():
+                signal.signal(each, handler)
+
+
+@attrs.frozen
+class Remote:
+    """A cluster, as the options of a command describe it.
+
+    :param addresses: client addresses of members.
+    :param doubt: what may be wrong with them, if nobody answers.
+    :param timeout: seconds for each request, if the user has said so.
+    :param discover, cluster_id: see :class:`ConsensusClient`.
+    """
+
+    addresses: tuple[str, ...]
+    tls: ClientTls | None
+    token: str
+    timeout: float | None
+    doubt: str
+    discover: bool = True
+    cluster_id: str = ""
+
+    @property
+    def patience(self) -> float:
+        """The seconds for requests that may take long."""
+        return self.timeout or _PATIENCE
+
+    def ask(self, story: Callable[[ConsensusClient], Awaitable[_T]]) -> _T:
+        """Run a coroutine function with a client, and return the result.
+
+        :raises CommandFailed: if a request fails. The text says what to do next.
+        """
+
+        async def ask(reactor: Any) -> _T:
+            client = self.client(reactor)
+            try:
+                return await story(client)
+            finally:
+                await client.close()
+
+        try:
+            return run(ask)
+        except ConsensusError as error:
+            raise CommandFailed(f"{error}{self._advice(error)}", error.exit_code) from error
+
+    def client(self, reactor: Any) -> ConsensusClient:
+        """Return a new client.
+
+        :raises click.UsageError: if an address is invalid.
+        """
+        try:
+            return ConsensusClient(
+                reactor,
+                self.addresses,
+                discover=self.discover,
+                cluster_id=self.cluster_id,
+                tls=self.tls,
+                token=self.token,
+                timeout=self.timeout or _TIMEOUT,
+            )
+        except ValueError as error:
+            shown = ",".join(each for each in self.addresses if "@" not in each)  # an error shows no password
+            raise click.UsageError(f"--endpoints {shown}: {error}") from None
+
+    def _advice(self, error: ConsensusError) -> str:
+        """Return what the user can do about an error, as the end of a sentence."""
+        if isinstance(error, ClusterUnreachable):
+            reasons = " ".join(error.reasons.values())
+            if "certificate" in reasons:
+                return "\nname the authority of the nodes' certificates in --authority, and your own in --certificate"
+            if self.tls is None and "Connection" in reasons and "refused" not in reasons.lower():
+                return "\nif the nodes use TLS, name the authority of their certificates in --authority"
+            return f"\nare the nodes running? {self.doubt}"
+        if isinstance(error, NotLeader):
+            return "\nno majority of the voters can reach each other: zconsensus status shows who is missing"
+        if isinstance(error, OutcomeUnknown):
+            return "\nlook whether it has happened before you try again"
+        advice = advice_on(error)
+        return f"\n{advice}" if advice else ""
+
+
+_ADVICE = {
+    "unauthorized": "name the file with your token in --token-file, or your certificate in --certificate",
+    "forbidden": "a client's rights are in the table [clients.NAME] of every node's configuration file",
+    "in_progress": "try again in a moment",
+    "not_found": "the cluster runs another application than the key-value store, or this is another server",
+    "not_ready": "try again in a moment",
+    "recovering": "wait until it has read its data; its log shows when",
+    "not_caught_up": "it is a learner now, and zconsensus member promote gives it a vote later",
+    "tombstoned": "start the node with an empty data directory and an id that no member has ever had",
+    "unreachable": "start the node first, with the addresses of members in cluster.join",
+    "quorum_at_risk": "bring another member back first; --force does it all the same",
+    "unknown_member": "zconsensus status shows all members",
+}
+"""What to do, by the reason of a refusal."""
+
+
+def is_distrusted(error: MembershipRefused) -> bool:
+    """Return whether a node cannot be reached because one of the two sides refuses the other's certificate."""
+    return error.reason == "unreachable" and "certificate" in error.detail
+
+
+def advice_on(error: ConsensusError | None) -> str:
+    """Return what to do about a node's refusal, or an empty string."""
+    if isinstance(error, WrongCluster):
+        return "check --endpoints and --cluster-id; restore and recover give a cluster a new id"
+    if isinstance(error, MembershipRefused) and is_distrusted(error):
+        return (
+            "its certificate must come from the cluster's authority: write its files with zconsensus init --join, in "
+            "the directory with the files of the other nodes"
+        )
+    return _ADVICE.get(error.reason, "") if isinstance(error, RequestRefused | MembershipRefused) else ""
+
+
+def cluster_command(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that say where the cluster is, and ``--json`` and ``--color``.
+
+    The command gets a :class:`Remote` and an :class:`~zlayer_consensus.cli._output.Output` as ``remote`` and ``out``.
+    """
+
+    @wraps(command)
+    def with_remote(as_json: bool, color: str, **given: Any) -> Any:
+        remote = remote_from(**{name: given.pop(name) for name in _NAMES})
+        return command(remote=remote, out=output(as_json, color), **given)
+
+    return common_options(cluster_options(with_remote))
+
+
+def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that :func:`remote_from` takes."""
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command
+
+
+def _seconds(_ctx: click.Context, _param: click.Parameter, value: float | None) -> float | None:
+    if value is not None and not 0.1 <= value <= _PATIENCE:  # which is false for nan, too
+        raise click.BadParameter(f"{value} is not from 0.1 to {_PATIENCE:g}")
+    return value
+
+
+def _endpoints(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
+    if value is not None and not value.replace(",", "").strip():  # the default may be another cluster
+        raise click.BadParameter("it is empty")
+    return value
+
+
+def _cluster_id(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
+    if value is not None and not re.fullmatch("[0-9a-f]{32}", value):
+        raise click.BadParameter("it must be the 32 hexadecimal digits that zconsensus status shows")
+    return value
+
+
+_OPTIONS = (
+    click.option(
+        "--endpoints",
+        envvar="ZCONSENSUS_ENDPOINTS",
+        callback=_endpoints,
+        metavar="HOST:PORT,…",
+        help=f"Client addresses of one or more members; by default {_DEFAULT}.",
+    ),
+    click.option(
+        "--only-endpoints",
+        is_flag=True,
+        envvar="ZCONSENSUS_ONLY_ENDPOINTS",
+        help="Do not use the addresses that the members advertise; for proxies and tunnels.",
+    ),
+    click.option(
+        "--cluster-id",
+        envvar="ZCONSENSUS_CLUSTER_ID",
+        callback=_cluster_id,
+        metavar="ID",
+        help="Use only the cluster with this id; by default that of the first endpoint that responds.",
+    ),
+    click.option(
+        "--config",
+        type=FILE,
+        envvar="ZCONSENSUS_CONFIG",
+        help="A node's configuration file, to take addresses, certificates and token from.",
+    ),
+    click.option(
+        "--authority",
+        type=FILE,
+        envvar="ZCONSENSUS_AUTHORITY",
+        help="Certificate of the authority that issued the nodes' certificates.",
+    ),
+    click.option("--crl", type=FILE, envvar="ZCONSENSUS_CRL", help="The revocation list of this authority."),
+    click.option(
+        "--certificate",
+        type=FILE,
+        envvar="ZCONSENSUS_CERTIFICATE",
+        help="Your certificate, if the nodes ask for one; with --key.",
+    ),
+    click.option("--key", "key_file", type=FILE, envvar="ZCONSENSUS_KEY", help="The private key of this certificate."),
+    click.option(
+        "--token-file",
+        type=FILE,
+        envvar="ZCONSENSUS_TOKEN_FILE",
+        help="A file with your token. Or set ZCONSENSUS_TOKEN to the token itself.",
+    ),
+    click.option(
+        "--timeout",
+        type=float,
+        callback=_seconds,
+        metavar="SECONDS",
+        help=f"How long a request may take; by default {_TIMEOUT:g}, or {_PATIENCE:g} for long operations.",
+    ),
+)
+
+
+_NAMES = (
+    "endpoints",
+    "only_endpoints",
+    "cluster_id",
+    "config",
+    "authority",
+    "crl",
+    "certificate",
+    "key_file",
+    "token_file",
+    "timeout",
+)
+
+
+def completions(ctx: click.Context, story: Callable[[ConsensusClient], Awaitable[list[str]]]) -> list[CompletionItem]:
+    """Return what a shell offers for an argument, or nothing if the cluster does not answer at once.
+
+    :param story: asks the cluster for it.
+    """
+    try:
+        remote = attrs.evolve(
+            remote_from(**{name: ctx.params.get(name) for name in _NAMES}), timeout=_COMPLETION_TIMEOUT
+        )
+        return [CompletionItem(each) for each in remote.ask(story)]
+    except (ConsensusError, click.ClickException, OSError):
+        return []
+
+
+def remote_from(
+    endpoints: str | None,
+    only_endpoints: bool | None,
+    cluster_id: str | None,
+    config: str | None,
+    authority: str | None,
+    crl: str | None,
+    certificate: str | None,
+    key_file: str | None,
+    token_file: str | None,
+    timeout: float | None,
+) -> Remote:
+    """Combine the options. What is given by itself takes precedence over the configuration file."""
+    addresses = [each.strip() for each in (endpoints or "").split(",") if each.strip()]
+    doubt = "And is --endpoints right? It takes their addresses for clients"
+    tls = None
+    has_identity = bool(token_file or certificate) or _TOKEN in os.environ
+    if config is not None:
+        from ...daemon.config._parser import load_config  # which takes longer than most requests
+
+        node = load_config(config, with_keys=False)
+        if not addresses:
+            known = (node.client_address, *(each.client_address for each in node.members))
+            addresses = [each for each in dict.fromkeys(known) if each]
+            doubt = f"Their addresses come from {config}, and may be old: name a present one with --endpoints HOST:PORT"
+        if node.client_tls is not None:
+            trusted = node.peer_tls or node.client_tls
+            tls = node.client_tls.for_callers(trusted.authority, trusted.crl)
+        # A token counts for more than a certificate, so the operator's would override any identity of the user's own.
+        if not has_identity and node.clients is not None:
+            token_file = node.clients.operators_token() or None
+    if not addresses:
+        addresses = [_DEFAULT]
+        doubt = "Name their addresses for clients with --endpoints, or a node's configuration file with --config"
+    if authority or crl or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
+        configured = tls.files if tls else ("", "", "", "")
+        own = (certificate or "", key_file or "") if certificate or key_file else configured[1:3]
+        # The configured list need not be that of another authority.
+        tls = ClientTls(authority or configured[0], *own, crl=crl or ("" if authority else configured[3]))
+    return Remote(tuple(addresses), tls, _token(token_file), timeout, doubt, not only_endpoints, cluster_id or "")
+
+
+def _token(path: str | None) -> str:
+    """Return the client's token, or an empty string. It is never an argument, which other users could see.
+
+    :param path: of a file or a pipe with the token; None to look into the environment.
+    """
+    if path is None:
+        source, text = _TOKEN, os.environ.get(_TOKEN, "")
+    else:
+        with open(path, "rb") as file:
+            source, text = path, file.read(4096).decode("latin-1")
+    words = text.split()[:1]  # while tokens are exchanged, the file has two
+    if words and not (words[0].isascii() and words[0].isprintable()):
+        raise click.UsageError(f"{source} has characters that no token can have")
+    return "".join(words)

@@ -1,0 +1,178 @@
+"""``zconsensus status``: all members of a running cluster at a glance."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import click
+from twisted.internet.task import deferLater
+
+from ...client import ConsensusClient
+from ...errors import ConsensusError, ExitCode, RequestRefused, WrongCluster
+from ._doctor_cluster import examine_cluster, works
+from ._finding import show_findings
+from .._output import Output, printable, size
+from ._remote import Remote, cluster_command
+from ._survey import Answer, ask_everybody, best_informed, heard_from_others
+
+__all__ = ["status_command"]
+
+_EVERY: Final = 1.0
+"""Seconds between two looks with ``--watch``."""
+_CLEAR: Final = "\x1b[H\x1b[J"
+_HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", "APP", "VERSION")
+
+
+@click.command("status")
+@click.option("--watch", is_flag=True, help="Refresh every second, until Ctrl-C.")
+@click.option("--wait", is_flag=True, help="First wait until all members are ready, so that you may stop one.")
+@cluster_command
+@click.pass_context
+def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool, wait: bool) -> None:
+    """Show all members of the cluster: who leads, who lags, what is wrong.
+
+    LAG is the number of committed entries that a member has not applied yet. LOG shows its first and last entry, and
+    SNAPSHOT the entry up to which it has saved its state. If this machine does not reach a member, the row shows what
+    the others hear from it, without its version.
+
+    Below are the problems that zconsensus doctor finds in the cluster.
+
+    Exit codes: 0 a leader and a majority of the voters respond, 14 they do not.
+    """
+
+    async def tell(client: ConsensusClient) -> bool:
+        if wait:
+            await _all_ready(client, remote, out)
+        while watch:
+            try:
+                await _look(client, remote, out, clear=out.is_terminal)
+            except ConsensusError as error:
+                out.note(str(error))
+            await deferLater(client.clock, _EVERY)
+        return await _look(client, remote, out)
+
+    try:
+        is_working = remote.ask(tell)
+    except KeyboardInterrupt:
+        if not watch:
+            raise
+        return
+    if not is_working:
+        ctx.exit(ExitCode.UNAVAILABLE)
+
+
+async def _look(client: ConsensusClient, remote: Remote, out: Output, *, clear: bool = False) -> bool:
+    """Ask all members, and show how they are; return whether the cluster works.
+
+    :param clear: whether to clear the terminal first.
+    :raises ConsensusError: if nobody answers.
+    """
+    answers = await ask_everybody(client, remote)
+    best = best_informed(answers)
+    if best is None:
+        raise next(each.error for each in answers if each.error)
+    if clear:
+        out.text(_CLEAR)
+    if best["members"]:  # otherwise the cluster has not begun
+        _show(answers, best, out)
+    show_findings(examine_cluster(answers), out)
+    return works(answers)
+
+
+async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> None:
+    """Wait until all members are ready, and tell the user for whom.
+
+    Each member has to say so itself: the others may not have noticed yet that it was restarted.
+
+    :raises RequestRefused: if a member does not know the client, which waiting does not change.
+    :raises WrongCluster: if all addresses lead to another cluster.
+    """
+    told = ""
+    while True:
+        answers = await ask_everybody(client, remote)
+        for each in answers:
+            if isinstance(each.error, RequestRefused) and each.error.reason == "unauthorized":
+                raise each.error
+        if all(isinstance(each.error, WrongCluster) for each in answers):
+            raise WrongCluster(client.cluster_id)
+        awaited = _awaited(answers)
+        if not awaited:
+            return
+        if awaited != told:
+            out.note(f"waiting for {awaited}")
+        told = awaited
+        await deferLater(client.clock, _EVERY)
+
+
+def _awaited(answers: Sequence[Answer]) -> str:
+    """Return which members are not ready, and why; an empty string if all are."""
+    best = best_informed(answers)
+    if best is None:
+        return f"an answer: {answers[0].error}"
+    if not best["members"]:
+        return f"{best['name']}: {best['not_ready']}"
+    problems = {node_id: status["problem"] for node_id, status in heard_from_others(answers).items()}
+    problems |= {each.status["id"]: each.status["not_ready"] for each in answers if each.status is not None}
+    errors = {each.address: each.error for each in answers}
+    found = {
+        member["name"]: problems.get(member["id"], errors.get(member["client_address"]) or "it does not answer")
+        for member in best["members"]
+    }
+    return "; ".join(f"{name}: {problem}" for name, problem in found.items() if problem)
+
+
+def _show(answers: Sequence[Answer], best: Mapping[str, Any], out: Output) -> None:
+    """Print a table of the members that the best informed one names."""
+    statuses = {node_id: _as_own(status) for node_id, status in heard_from_others(answers).items()}
+    statuses |= {each.status["id"]: each.status for each in answers if each.status is not None}
+    rows = []
+    for member in best["members"]:
+        status = statuses.get(member["id"])
+        if status is not None and status.get("incarnation", member["incarnation"]) != member["incarnation"]:
+            status = {**status, "role": "no data"}  # it calls itself a learner, as any node outside a cluster does
+        out.put("member", {"id": member["id"], "name": member["name"], **(status or {})})
+        rows.append([str(member["id"]), printable(member["name"]), *_cells(status, best["commit"], out)])
+    widths = [max(len(click.unstyle(row[at])) for row in [_HEAD, *rows]) for at in range(len(_HEAD))]
+
+    def line(cells: Sequence[str]) -> str:
+        padding = (" " * (width - len(click.unstyle(cell))) for cell, width in zip(cells, widths, strict=True))
+        return "  ".join(map("".join, zip(cells, padding, strict=True))).rstrip()
+
+    out.text(f"{out.heading('cluster')}  {best['cluster_id']}, application version {best['cluster_version']}")
+    out.text(out.heading(line(_HEAD)))
+    for row in rows:
+        out.text(line(row))
+
+
+def _as_own(status: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what a member tells the others, with the fields that it has in its own status."""
+    return {
+        **{
+            name: status[name]
+            for name in ("role", "term", "commit", "applied", "purged", "full", "application_version")
+        },
+        "last": {"index": status["last"]},
+        "snapshot": {"index": status["snapshot"]} if status["snapshot"] else None,
+        "free_bytes": status["free_bytes"] or None,
+        "version": "?",
+    }
+
+
+def _cells(status: Mapping[str, Any] | None, commit: int, out: Output) -> list[str]:
+    """Return a member's cells after its name."""
+    if status is None:
+        return [out.bad("?"), *[""] * 7]
+    role, lag, snapshot = status["role"], max(0, commit - status["applied"]), status["snapshot"]
+    first, last = status["purged"] + 1, status["last"]["index"]
+    free = "?" if status["free_bytes"] is None else size(status["free_bytes"])
+    return [
+        out.good(role) if role == "leader" else role if role in ("follower", "learner") else out.warning(role),
+        str(status["term"]),
+        str(lag) if lag < 100 else out.warning(f"{lag:,}"),
+        f"{first:,} to {last:,}" if first <= last else "empty",
+        f"{snapshot['index']:,}" if snapshot else "none",
+        out.bad(free) if status["full"] else free,
+        str(status["application_version"]),
+        status["version"],
+    ]

@@ -1,0 +1,242 @@
+"""Read-only access to a data directory, whose node may be running. Nothing is locked or written."""
+
+from __future__ import annotations
+
+import glob
+import os
+import pwd
+import shlex
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TypeVar
+
+import click
+
+from ...errors import ExitCode, NoLog, StorageCorrupt, StorageError, StorageFailed
+from ...offline.inspect_log import ReadOnlyFileSystem, examine_log
+from ...storage import Identity, IFileSystem, RealFileSystem
+from ...storage.log.recovery import Findings, Layout
+from .._exit import CommandFailed
+
+__all__ = ["DataDirectory", "as_owner", "lock_holder", "logs_in", "with_snapshots"]
+
+_T = TypeVar("_T")
+_PAUSE = 0.05
+_PATIENCE = 20
+"""How often data with a wrong checksum is read again while the node is running. No write takes a second."""
+
+
+def lock_holder(path: str, locks: str = "/proc/locks") -> int | None:
+    """Return the id of the process that holds the lock of a file, without trying to take it; 0 if nobody does.
+
+    Locks of processes in other containers are not visible.
+
+    :param locks: the file in which Linux lists the locks.
+    :return: None if it cannot be known.
+    """
+    try:
+        found = os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return 0
+    except OSError:
+        return None
+    try:
+        with open(locks, encoding="ascii") as listing:
+            lines = listing.readlines()
+    except OSError:
+        return None
+    device = f"{os.major(found.st_dev):02x}:{os.minor(found.st_dev):02x}"
+    for line in lines:
+        fields = line.split()
+        if len(fields) < 6 or fields[1:4:2] != ["FLOCK", "WRITE"]:
+            continue
+        where, _, inode = fields[5].rpartition(":")
+        # On some file systems the device differs from that of stat; then compare the process id in the lock file.
+        if inode == str(found.st_ino) and (where == device or fields[4] == _holder(path)):
+            return int(fields[4])
+    return 0
+
+
+def _holder(path: str) -> str:
+    try:
+        with open(path, "rb") as file:
+            return file.read(32).decode("ascii", "replace").strip()
+    except OSError:
+        return ""
+
+
+@contextmanager
+def as_owner(path: str) -> Iterator[None]:
+    """Use files as the user who owns a directory, if root asks and the directory exists.
+
+    The node could not use files of root.
+    """
+    try:
+        owner = pwd.getpwuid(os.stat(path).st_uid)
+    except (OSError, KeyError):
+        owner = None
+    if owner is None or owner.pw_uid == 0 or os.geteuid() != 0:
+        yield
+        return
+    groups, group = os.getgroups(), os.getegid()
+    os.setgroups(os.getgrouplist(owner.pw_name, owner.pw_gid))
+    os.setegid(owner.pw_gid)
+    os.seteuid(owner.pw_uid)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(group)
+        os.setgroups(groups)
+
+
+def logs_in(directory: str) -> list[str]:
+    """Return the data directories that are directly in a directory."""
+    return sorted(os.path.dirname(each) for each in glob.glob(f"{glob.escape(directory)}/*/identity"))
+
+
+class DataDirectory:
+    """The directories of a node's log and snapshots, usually the same one.
+
+    :param path: the log store's directory.
+    :param snapshots: the directory of the snapshots, if it is another.
+    :param sleep: blocks for a number of seconds.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        snapshots: str | None = None,
+        *,
+        files: IFileSystem | None = None,
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        self.path = path.rstrip("/") or "/"
+        self.snapshots = (snapshots or path).rstrip("/") or "/"
+        self.files: IFileSystem = ReadOnlyFileSystem(RealFileSystem() if files is None else files)
+        self.layout = Layout(self.path)
+        self.process = lock_holder(self.layout.lock)
+        self.running = None if self.process is None else self.process != 0
+        self._sleep = sleep
+        self._spot = (-1, 0)
+
+    def command(self, name: str) -> str:
+        """Return the command line of ``zconsensus log NAME`` for this directory, for messages."""
+        elsewhere = [] if self.snapshots == self.path else ["--snapshots", self.snapshots]
+        return shlex.join(["zconsensus", "log", name, self.path, *elsewhere])
+
+    def name(self, path: str) -> str:
+        """Return a path relative to the directory, for messages."""
+        prefix = f"{self.path}/"
+        return path[len(prefix) :] if path.startswith(prefix) else path
+
+    def require(self) -> None:
+        """Check that the directory has a log.
+
+        :raises NoLog: if there are no files of a log.
+        """
+        files = self.files
+        if not files.exists(self.path):
+            raise NoLog(f"{self.path} does not exist")
+        if not os.path.isdir(self.path):
+            raise NoLog(f"{self.path} is not a directory")
+        if not files.exists(f"{self.path}/identity") and not files.exists(self.layout.wal):
+            below = f"; did you mean {' or '.join(found)}?" if (found := logs_in(self.path)) else ""
+            raise NoLog(f"{self.path} holds no log: it has neither identity nor wal{below}")
+        if self.snapshots != self.path and not os.path.isdir(self.snapshots):
+            raise NoLog(f"{self.snapshots}, given with --snapshots, is not a directory")
+
+    def require_stopped(self) -> None:
+        """Check that the directory has a log, and that no node is using it.
+
+        :raises NoLog: if there are no files of a log.
+        :raises CommandFailed: if the node is running.
+        """
+        self.require()
+        if self.process:
+            text = f"{self.path}: the node is running, as process {self.process}; stop it first"
+            raise CommandFailed(text, ExitCode.DATA_DIRECTORY)
+
+    def examine(self) -> tuple[Identity, Findings]:
+        """Return what the log store would find when opening this directory.
+
+        A running node may write while this reads. So after an error the log is read again, for up to a second.
+
+        :raises NoLog: if the log store would create a new log.
+        :raises StorageError: if the log store would refuse to open.
+        """
+        self.require()
+        for last_try in self._tries():
+            try:
+                identity, found = examine_log(self.files, self.path)
+            except StorageError:
+                if last_try:
+                    raise
+            else:
+                if last_try or not found.tail.torn_end:
+                    return identity, found
+            self._sleep(_PAUSE)
+        raise AssertionError("the last try returns or raises")
+
+    def _tries(self) -> Iterator[bool]:
+        # The lock of a node in another container is invisible, so there is always a second try.
+        count = _PATIENCE if self.running else 1
+        for _ in range(count):
+            yield False
+        yield True
+
+    def look_again(self, offset: int) -> bool:
+        """Return whether to read bytes with a wrong checksum again, after waiting a moment for a write to finish."""
+        spot, count = self._spot
+        count = count + 1 if spot == offset else 1
+        self._spot = offset, count
+        if count > (_PATIENCE if self.running else 1):
+            return False
+        self._sleep(_PAUSE)
+        return True
+
+    def is_gone(self, path: str) -> bool:
+        """Return whether a file has disappeared, because a running node has purged it."""
+        return not self.files.exists(path)
+
+    @contextmanager
+    def purging(self, note: Callable[[str], None]) -> Iterator[None]:
+        """Leave the block with a note if a running node purges a file before it is read."""
+        try:
+            yield
+        except StorageFailed as error:
+            if not self.is_gone(error.path):
+                raise
+            note(f"{self.name(error.path)} was purged meanwhile")
+
+    def again(self, attempt: Callable[[], _T], *, contradicts: bool = False) -> _T:
+        """Call a function, again if a running node purges a file before the function reads it; return its result.
+
+        :param contradicts: whether to call it again after it found damage, too. That is for functions that compare
+            files which a running node changes one after the other.
+        :raises StorageError: if it fails each time.
+        """
+        for last_try in self._tries():
+            try:
+                return attempt()
+            except StorageError as error:
+                gone = isinstance(error, StorageFailed) and self.is_gone(error.path)
+                if last_try or not (gone or (contradicts and isinstance(error, StorageCorrupt))):
+                    raise
+            self._sleep(_PAUSE)
+        raise AssertionError("the last try returns or raises")
+
+
+def with_snapshots(directories: Sequence[str], snapshots: Sequence[str]) -> list[DataDirectory]:
+    """Combine data directories with their snapshot directories.
+
+    :raises click.UsageError: if there are snapshot directories, but not one for each data directory.
+    """
+    if not snapshots:
+        return [DataDirectory(each) for each in directories]
+    if len(snapshots) != len(directories):
+        raise click.UsageError(
+            f"--snapshots is given {len(snapshots)} times for {len(directories)} directories; give it once for each"
+        )
+    return [DataDirectory(*each) for each in zip(directories, snapshots, strict=True)]

@@ -1,0 +1,206 @@
+"""``zconsensus log``: inspect and repair the data directory of a node."""
+
+from __future__ import annotations
+
+import click
+
+from ._diff import diff
+from ._directory import DataDirectory, with_snapshots
+from ._dump import TYPES, Selection, dump, first_of_newest
+from .._options import DIRECTORY, SNAPSHOTS, SNAPSHOTS_OF_EACH, common_options, output
+from ._payload import MODES, Payloads
+from ._repair import repair
+from ._stat import stat
+from ._verify import verify
+
+__all__ = ["log_command"]
+
+_DIRECTORY = click.argument("directory", type=DIRECTORY)
+_CLUSTER_ID_BYTES = 16
+_PAYLOAD = click.option(
+    "--payload",
+    type=click.Choice(MODES),
+    help="How to show the content of commands. The default, masked, shows a short digest.",
+)
+_APPLICATION = click.option(
+    "--application",
+    metavar="NAME",
+    help="Decode payloads with the types of this application, named as in the node's configuration: kv, or "
+    "package.module:attribute. By default, --payload decoded tries those of the key-value store.",
+)
+
+
+def _cluster_id(_ctx: click.Context, _param: click.Parameter, value: str | None) -> bytes:
+    if value is None:
+        return b""
+    try:
+        found = bytes.fromhex(value)
+    except ValueError:
+        found = b""
+    if len(found) != _CLUSTER_ID_BYTES:
+        raise click.BadParameter(f"a cluster id has {2 * _CLUSTER_ID_BYTES} hexadecimal digits")
+    return found
+
+
+def _payloads(mode: str | None, application: str | None) -> Payloads:
+    if application is not None and mode not in (None, "decoded"):
+        raise click.UsageError("--application works with --payload decoded only")
+    return Payloads(mode, application)
+
+
+@click.group()
+def log_command() -> None:
+    """Inspect the log and the snapshots of one node.
+
+    DIRECTORY is the node's data directory, or a copy of it. The node may be running, except for repair: the other
+    commands lock and write nothing.
+    """
+
+
+@log_command.command("dump")
+@_DIRECTORY
+@click.option("--from", "first", type=click.IntRange(1), metavar="INDEX", help="Index of the first entry to show.")
+@click.option("--to", "last", type=click.IntRange(1), metavar="INDEX", help="Index of the last entry to show.")
+@click.option("--last", "newest", type=click.IntRange(1), metavar="N", help="Show the N newest entries.")
+@click.option(
+    "--term",
+    "terms",
+    type=click.IntRange(0),
+    multiple=True,
+    metavar="TERM",
+    help="Show entries of this term; may be given more than once.",
+)
+@click.option(
+    "--type",
+    "types",
+    type=click.Choice(TYPES),
+    multiple=True,
+    help="Show items of this type; may be given more than once.",
+)
+@_PAYLOAD
+@_APPLICATION
+@common_options
+@click.pass_context
+def dump_command(
+    ctx: click.Context,
+    directory: str,
+    first: int | None,
+    last: int | None,
+    newest: int | None,
+    terms: tuple[int, ...],
+    types: tuple[str, ...],
+    payload: str | None,
+    application: str | None,
+    as_json: bool,
+    color: str,
+) -> None:
+    """Show every record with its content."""
+
+    if newest is not None and (first is not None or last is not None):
+        raise click.UsageError("--last cannot be combined with --from or --to")
+    if first is not None and last is not None and last < first:
+        raise click.UsageError(f"--to {last} is less than --from {first}")
+    payloads = _payloads(payload, application)
+    found = DataDirectory(directory)
+    if newest is not None:
+        first = first_of_newest(found, newest)
+    selection = Selection(first, last, frozenset(terms), frozenset(types))
+    ctx.exit(dump(found, output(as_json, color), payloads, selection))
+
+
+@log_command.command("verify")
+@_DIRECTORY
+@SNAPSHOTS
+@common_options
+@click.pass_context
+def verify_command(ctx: click.Context, directory: str, snapshots: str | None, as_json: bool, color: str) -> None:
+    """Check every record and every snapshot, and show whether the node would start."""
+
+    ctx.exit(verify(DataDirectory(directory, snapshots), output(as_json, color)))
+
+
+@log_command.command("stat")
+@_DIRECTORY
+@SNAPSHOTS
+@click.option("--full", is_flag=True, help="Read all entries and snapshots, and show totals by type and digests.")
+@click.option("--to", "upto", type=click.IntRange(1), metavar="INDEX", help="With --full, stop at this entry.")
+@common_options
+@click.pass_context
+def stat_command(
+    ctx: click.Context,
+    directory: str,
+    snapshots: str | None,
+    full: bool,
+    upto: int | None,
+    as_json: bool,
+    color: str,
+) -> None:
+    """Show identity, term, vote, segments and snapshots."""
+
+    if upto is not None and not full:
+        raise click.UsageError("--to needs --full")
+    ctx.exit(stat(DataDirectory(directory, snapshots), output(as_json, color), full, upto))
+
+
+@log_command.command("repair")
+@_DIRECTORY
+@SNAPSHOTS
+@click.option(
+    "--cluster",
+    callback=_cluster_id,
+    metavar="ID",
+    help="The cluster's id, if the identity is damaged and no segment has it. GET /v1/status of a member shows it.",
+)
+@click.option("--dry-run", is_flag=True, help="Show the repair, and change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@common_options
+@click.pass_context
+def repair_command(
+    ctx: click.Context,
+    directory: str,
+    snapshots: str | None,
+    cluster: bytes,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
+    color: str,
+) -> None:
+    """Remove damaged data, so that the node can start and get it back from the other members.
+
+    The node must be stopped. The removed data is kept in the quarantine directory. If the node may have acknowledged
+    some of it, the node is marked, and does not vote until its log is complete again. The exit codes show the
+    directory's condition afterwards: 0 intact, 1 intact with a torn tail, which needs no repair, 5 damaged, 4 not
+    repairable.
+    """
+
+    out = output(as_json, color)
+    ctx.exit(repair(DataDirectory(directory, snapshots), out, cluster_id=cluster, dry_run=dry_run, yes=yes))
+
+
+@log_command.command("diff")
+@click.argument("first", metavar="A", type=DIRECTORY)
+@click.argument("second", metavar="B", type=DIRECTORY)
+@SNAPSHOTS_OF_EACH
+@_PAYLOAD
+@_APPLICATION
+@common_options
+@click.pass_context
+def diff_command(
+    ctx: click.Context,
+    first: str,
+    second: str,
+    snapshots: tuple[str, ...],
+    payload: str | None,
+    application: str | None,
+    as_json: bool,
+    color: str,
+) -> None:
+    """Find the first index at which the logs of two nodes differ.
+
+    A and B are data directories. Exit codes: 0 equal over the range that both have, 1 a legal difference, in entries
+    that are not committed on both, 7 the logs diverge, 4 there is nothing to compare.
+    """
+
+    payloads = _payloads(payload, application)
+    a, b = with_snapshots((first, second), snapshots)
+    ctx.exit(diff(a, b, output(as_json, color), payloads))

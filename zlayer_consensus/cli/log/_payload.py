@@ -1,0 +1,203 @@
+"""Shows entries as text and JSON: their kind, configurations, and payloads decoded with the application's types."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from hashlib import sha256
+from typing import Any
+
+from ..._encoding import _cbor
+from ...node.state._sessions import decode_registration
+from ...raft import Entry, EntryKind, Membership, schema_id
+from ...storage import Manifest
+from .._output import amount, plain, printable
+
+__all__ = ["MODES", "Payloads", "describe_membership", "describe_parts", "kind_name", "plain_membership"]
+
+MODES = ("masked", "none", "hex", "text", "decoded")
+_DIGEST_DIGITS = 12
+"""Enough to distinguish payloads."""
+_SHOWN = 160
+"""Most characters of a payload in text output. JSON output has the whole payload."""
+
+
+def kind_name(entry: Entry) -> str:
+    """Return the name of an entry's kind."""
+    return EntryKind(entry.kind).name.lower()
+
+
+def plain_membership(membership: Membership) -> dict[str, Any]:
+    """Return a membership as JSON."""
+    found = membership.to_plain()
+    found["schema"] = schema_id(membership.schema).hex()
+    found["members"] = [
+        {
+            "id": node_id,
+            "name": each.name,
+            "incarnation": each.incarnation.hex(),
+            "peer": each.peer_address,
+            "client": each.client_address,
+            "former": each.former_address,
+            "planned": each.planned,
+        }
+        for node_id, each in sorted(membership.members.items())
+    ]
+    return found
+
+
+def describe_parts(manifest: Manifest) -> str:
+    """Return the number of a snapshot's parts, and how many of them are files, as text."""
+    files = f" ({amount(manifest.files, 'file')} of the state machine among them)" if manifest.files else ""
+    return amount(len(manifest.parts), "part") + files
+
+
+def describe_membership(membership: Membership) -> str:
+    """Return a membership as one line of text."""
+
+    def ids(some: Any) -> str:
+        return ",".join(map(str, sorted(some))) or "none"
+
+    parts = [f"voters {ids(membership.voters)}"]
+    if membership.joint:
+        parts[0] = f"joint, voters {ids(membership.outgoing)} to {ids(membership.voters)}"
+    if membership.learners:
+        parts.append(f"learners {ids(membership.learners)}")
+    if membership.tombstones:
+        parts.append(f"removed {ids(membership.tombstones)}")
+    parts.append(" ".join(f"{node_id}={each.peer_address}" for node_id, each in sorted(membership.members.items())))
+    return printable("; ".join(part for part in parts if part))
+
+
+class Payloads:
+    """Formats payloads in one of five modes.
+
+    :param mode: one of :data:`MODES`. None stands for ``decoded`` if there is an application, and otherwise for
+        ``masked``.
+    :param application: its name, as in a node's configuration. None tries the types of the key-value store.
+    """
+
+    def __init__(self, mode: str | None, application: str | None) -> None:
+        if mode is None:
+            # The types do not show which fields are secret, so all are masked by default.
+            mode = "masked" if application is None else "decoded"
+        self._mode = mode
+        self._reads_own = mode in ("masked", "decoded")
+        self.hidden = mode == "none"
+        """Whether not even a digest of payloads is shown."""
+        self._guess = application is None
+        self._decode = _decoder(application or "kv") if mode == "decoded" else None
+
+    def show(self, entry: Entry) -> tuple[dict[str, Any], str]:
+        """Return an entry's payload as JSON fields and as text."""
+        payload = entry.payload
+        if self._mode == "none":
+            return {}, ""
+        if entry.kind == EntryKind.CONFIG and self._reads_own:
+            return _shown(payload, Membership.decode, plain_membership, describe_membership, "config")
+        if entry.kind == EntryKind.SESSION and self._reads_own:
+            return _shown(payload, _session, dict, _describe_session, "session_settings")
+        if not payload or (entry.kind == EntryKind.NOOP and not any(payload)):  # `doctor` writes such entries
+            return {}, ""
+        if entry.kind == EntryKind.NOOP and self._reads_own:
+            return _shown(payload, _recovery, dict, _describe_recovery, "recovery")
+        if self._mode == "masked":
+            return _masked(payload)
+        if self._mode == "hex":
+            return _hex(payload)
+        if self._mode == "text" or self._decode is None:
+            return _text(payload)
+        if entry.kind != EntryKind.COMMAND:
+            return _hex(payload)
+        fields, text = _shown(payload, self._decode, plain, repr, "payload")
+        if self._guess and "payload_error" in fields:
+            # The application is unknown, and is not the key-value store.
+            return _text(payload) if _is_text(payload) else _hex(payload)
+        return fields, text
+
+
+def _shown(
+    payload: bytes,
+    decode: Callable[[bytes], Any],
+    to_json: Callable[[Any], Any],
+    to_text: Callable[[Any], str],
+    key: str,
+) -> tuple[dict[str, Any], str]:
+    try:
+        value = decode(payload)
+        return {key: to_json(value)}, _cut(to_text(value))
+    except Exception as error:
+        # The application's types may raise any error.
+        fields, text = _hex(payload)
+        reason = f"{type(error).__name__}: {error}"
+        return {**fields, "payload_error": reason}, f"{text} {_cut(f'(cannot be decoded: {reason})')}"
+
+
+def _masked(payload: bytes) -> tuple[dict[str, Any], str]:
+    digest = sha256(payload).hexdigest()[:_DIGEST_DIGITS]
+    return {"payload_digest": digest}, f"SHA-256 {digest}..."
+
+
+def _hex(payload: bytes) -> tuple[dict[str, Any], str]:
+    return {"payload_hex": payload.hex()}, _cut(payload[:_SHOWN].hex())
+
+
+def _text(payload: bytes) -> tuple[dict[str, Any], str]:
+    text = payload.decode("utf-8", "backslashreplace")
+    return {"payload_text": text}, _cut(text)
+
+
+def _is_text(payload: bytes) -> bool:
+    try:
+        return payload.decode().isprintable()
+    except UnicodeDecodeError:
+        return False
+
+
+def _cut(text: str) -> str:
+    text = printable(text[: _SHOWN + 1])
+    return text if len(text) <= _SHOWN else text[: _SHOWN - 3] + "..."
+
+
+def _session(payload: bytes) -> dict[str, int | str]:
+    settings, owner = decode_registration(payload)
+    return dataclasses.asdict(settings) | ({"owner": owner} if owner else {})
+
+
+def _describe_session(settings: Mapping[str, int | str]) -> str:
+    return ", ".join(f"{name} {value!r}" for name, value in settings.items())
+
+
+def _recovery(payload: bytes) -> dict[str, Any]:
+    """Decode the entry that ``zconsensus recover`` appends to the log."""
+    values = _cbor.loads(payload, max_items=_cbor.MANY_ITEMS)
+    if not isinstance(values, dict) or "recovery" not in values:
+        raise ValueError("it is not the entry of a recovery")
+    return {key: _without_bytes(value) for key, value in values.items()}
+
+
+def _without_bytes(value: Any) -> Any:
+    if isinstance(value, bytes):
+        return value.hex()
+    if isinstance(value, list):
+        return [_without_bytes(item) for item in value]
+    return {key: _without_bytes(item) for key, item in value.items()} if isinstance(value, dict) else value
+
+
+def _describe_recovery(values: Mapping[str, Any]) -> str:
+    survivors = ",".join(str(each["id"]) for each in values["survivors"])
+    lost = ",".join(map(str, values["lost"]))
+    return (
+        f"RECOVERY of cluster {values['old_cluster']}: survivors {survivors}, base {values['base']}, lost {lost}; "
+        f"by {values['tool']}"
+    )
+
+
+def _decoder(application: str) -> Callable[[bytes], Any]:
+    if application == "kv":
+        from ...kv import decode
+
+        return decode
+    from ...daemon import application_named
+
+    return application_named(application, "--application").types.decode_request

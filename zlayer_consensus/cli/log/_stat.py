@@ -1,0 +1,432 @@
+"""``zconsensus log stat``: summarise a data directory, from headers and seals unless all entries are to be read."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from hashlib import sha256
+from itertools import pairwise
+from typing import Any
+
+from ...errors import ExitCode, StorageCorrupt, StorageError, StorageFailed, WrongIdentity
+from ...offline.inspect_log import list_segments, scan_records
+from ...offline.inspect_snapshots import SnapshotFile, list_snapshots, verify_parts
+from ...raft import ENTRY_OVERHEAD, Entry, EntryKind, LogId
+from ...storage import Identity
+from ...storage.log.identity import IDENTITY_NAME, read_identity
+from ...storage.log.index import LogIndex
+from ...storage.log.record import SetState, walk_payload
+from ...storage.log.recovery import Findings
+from ...storage.log.scan import walk_entries
+from ...storage.log.segment import FORMAT_VERSION, Segment
+from ._directory import DataDirectory
+from ._dump import segment_fields, segment_text
+from .._exit import CommandFailed
+from .._output import Output, amount, at_time, passed, printable
+from ._payload import describe_membership, describe_parts, kind_name, plain_membership
+from ._reading import Reading, Stretch, read_segments
+from ._verdict import Verdict, fit, judge, refusal, show_verdict
+
+__all__ = ["stat"]
+
+_HARD_STATE_AT = 120
+"""Offset of term, vote and commit in a segment's header."""
+_RUNS_SHOWN = 8
+_REPORT_EVERY = 4096
+
+
+def stat(directory: DataDirectory, out: Output, full: bool, upto: int | None = None) -> ExitCode:
+    """Print the summary; return the exit code for the directory's condition.
+
+    :param full: whether to read every entry and snapshot.
+    :param upto: with ``full``, the last entry to read.
+    :raises NoLog: if there is no log.
+    """
+    directory.require()
+    identity, found, verdict = judge(directory)
+    _identity(directory, out, identity)
+    if found is not None:
+        damage = _contents(directory, out, found, full, upto)
+        if damage is not None:
+            # A start of the node does not read this part.
+            verdict = replace(refusal(directory, damage), opening=verdict.opening)
+    else:
+        _show_bare_segments(directory, out, full)
+    broken = _snapshots(directory, out, full)
+    if broken is not None and verdict.exit_code in (ExitCode.OK, ExitCode.HARMLESS):
+        verdict = broken
+    elif identity is not None and found is not None:
+        try:
+            fit(directory, identity)
+        except (StorageCorrupt, WrongIdentity) as error:
+            verdict = refusal(directory, error)
+    _other_files(directory, out, found)
+    show_verdict(out, verdict)
+    return verdict.exit_code
+
+
+def _contents(
+    directory: DataDirectory, out: Output, found: Findings, full: bool, upto: int | None
+) -> StorageCorrupt | None:
+    """Print the content of a log that can be opened; return the first damage that this finds."""
+    with directory.purging(out.note):
+        _hard_state(directory, out, found.index)
+    damage = _log(directory, out, found.index)
+    readings = _read_found(directory, out, found) if full else {}
+    _show_segments(directory, out, found, readings)
+    damage = damage or next((each.damage for each in readings.values() if each.damage is not None), None)
+    if full:
+        try:
+            # A running node may purge the oldest entries while they are read.
+            directory.again(lambda: _totals(directory, out, directory.examine()[1].index, upto, readings))
+        except StorageCorrupt as error:
+            damage = damage or error
+    return damage
+
+
+def _identity(directory: DataDirectory, out: Output, identity: Identity | None) -> None:
+    state = "bad"
+    if identity is None:
+        try:
+            identity = read_identity(directory.files, directory.path)
+        except StorageFailed:
+            state = "unreadable"
+        except StorageError:
+            pass
+    fields: dict[str, Any] = {"directory": directory.path, "running": directory.running}
+    running = {True: "running", False: "stopped", None: "running or stopped, which cannot be seen"}[directory.running]
+    if identity is None:
+        told = out.bad("BAD" if state == "bad" else "not readable")
+        out.put("identity", {**fields, "identity": state}, f"{out.heading('identity')}  {told}, {running}")
+        return
+    cluster, incarnation = identity.cluster_id.hex(), identity.incarnation.hex()
+    former, mark = [each.hex() for each in identity.former], identity.repair.hex()
+    fields |= {
+        "identity": "ok",
+        "node_id": identity.node_id,
+        "name": identity.name,
+        "incarnation": incarnation,
+        "cluster_id": cluster,
+    }
+    called = f" ({identity.name})" if identity.name else ""
+    lines = [
+        f"{out.heading('identity')}  node {identity.node_id}{called}, {running}",
+        f"  cluster      {cluster or 'none yet'}",
+        *(f"  formerly     {each}, until a recovery" for each in reversed(former)),
+        f"  incarnation  {incarnation}",
+        f"  format       {FORMAT_VERSION}",
+    ]
+    if mark:
+        waits = "it does not vote until its log is complete again"
+        lines.append(f"  repaired     {out.warning(f'repair id {mark}: {waits}')}")
+    out.put(
+        "identity", {**fields, "format": FORMAT_VERSION, "former": former, "repair_id": mark or None}, "\n".join(lines)
+    )
+
+
+def _hard_state(directory: DataDirectory, out: Output, index: LogIndex) -> None:
+    path, offset, origin = _origin(directory, index.active)
+    term, vote, commit = index.state
+    file = directory.name(path)
+    fields = {"term": term, "vote": vote, "commit": commit, "file": file, "offset": offset, "from": origin}
+    out.put(
+        "hard_state",
+        fields,
+        f"{out.heading('hard state')}  term {term}, vote {vote or 'none'}, commit {commit}\n"
+        f"  from {'the segment header' if origin == 'header' else 'the record'} at offset {offset} of {file}",
+    )
+
+
+def _origin(directory: DataDirectory, active: Segment) -> tuple[str, int, str]:
+    """Return the file, the offset and the kind of place at which term, vote and commit were last written."""
+    place = active.path, _HARD_STATE_AT, "header"
+    for record in scan_records(directory.files, active.path, active.header, again=directory.look_again):
+        # A running node may have appended more since the log was examined.
+        if record.offset >= active.end or record.header is None or record.payload is None:
+            break
+        if record.payload and any(isinstance(each, SetState) for each in walk_payload(record.payload)):
+            place = active.path, record.offset, "record"
+    return place
+
+
+def _log(directory: DataDirectory, out: Output, index: LogIndex) -> StorageCorrupt | None:
+    """Print the log's range, terms and times; return damage of its oldest or newest entry."""
+    first, last, runs = index.purged.index + 1, index.last, index.terms()
+    count = last.index - index.purged.index
+    oldest: Entry | None = None
+    newest: Entry | None = None
+    damage: StorageCorrupt | None = None
+    try:
+        with directory.purging(out.note):
+            if count:
+                [oldest] = walk_entries(directory.files, index, first, first)
+                [newest] = walk_entries(directory.files, index, last.index, last.index)
+    except StorageCorrupt as error:
+        damage = error
+    fields = {
+        "first": first if count else None,
+        "last": _position(last),
+        "purged": _position(index.purged),
+        "entries": count,
+        "configs": len(index.configs()),
+        "committed": index.committed,
+        "terms": [list(run) for run in runs],
+        "first_time_ms": oldest.time_ms if oldest else None,
+        "last_time_ms": newest.time_ms if newest else None,
+        "elapsed_ms": newest.elapsed_ms if newest else None,
+    }
+    if out.as_json:
+        out.put("log", fields)
+        return damage
+    held = f"{amount(count, 'entry')}, {first} to {last.index}" if count else f"no entries after {last.index}"
+    out.text(f"{out.heading('log')}  {held}; ends in term {last.term}")
+    out.text(f"  purged     up to {index.purged.index} (term {index.purged.term})")
+    if oldest and newest:
+        out.text(f"  time       {at_time(oldest.time_ms)} to {at_time(newest.time_ms)}")
+        out.text(f"  elapsed    {passed(newest.elapsed_ms)} since the cluster began")
+    shown = ", ".join(f"{term} from {begin}" for begin, term in runs[-_RUNS_SHOWN:])
+    if shown:
+        earlier = f" (and {len(runs) - _RUNS_SHOWN} earlier)" if len(runs) > _RUNS_SHOWN else ""
+        out.text(f"  terms      {shown}{earlier}")
+    out.text(f"  configs    {len(index.configs())}")
+    return damage
+
+
+def _read_found(directory: DataDirectory, out: Output, found: Findings) -> dict[str, Reading]:
+    """Read all segments of a log that can be opened."""
+    stretches = []
+    for each in found.index.segments:
+        is_active = each is found.index.active
+        torn = found.tail.torn_end if is_active else 0
+        if found.unsealed is not None and each is found.unsealed[0]:
+            torn = found.unsealed[1].torn_end
+        # Nothing may follow a seal, so a sealed segment is read to the end of its file.
+        stretches.append(Stretch(each.path, each.header, None if each.sealed else each.end, torn != 0))
+    return read_segments(directory, out, stretches)
+
+
+def _show_segments(directory: DataDirectory, out: Output, found: Findings, readings: Mapping[str, Reading]) -> None:
+    """Print the segments of a log that can be opened, one per line.
+
+    :param readings: the results for segments that were read in full.
+    """
+    segments = found.index.segments
+    gaps = dict(_gaps([each.header.seq for each in segments]))
+    out.text(f"{out.heading('segments')}  {amount(len(segments), 'file')}{'' if gaps else ', no gap between them'}")
+    out.text(f"  {'file':<46} {'first':>9} {'last':>9} {'entries':>9} {'used':>11} {'allocated':>11}")
+    for each in segments:
+        _show_gap(out, gaps.get(each.header.seq))
+        first, last, used = each.first, each.last, each.end + each.seal_bytes
+        count = max(0, last - first + 1)
+        name, reading = directory.name(each.path), readings.get(each.path)
+        fields = {
+            "file": name,
+            "seq": each.header.seq,
+            "first": first if count else None,
+            "last": last if count else None,
+            "entries": count,
+            "used": used,
+            "allocated": each.header.size,
+            "sealed": each.sealed,
+            "chain": f"{each.header.chain:08x}",
+            "chain_end": f"{each.chain:08x}",
+            "crc": reading.crc if reading is not None else None,
+        }
+        shown = (first, last) if count else ("-", "-")
+        sealed = "sealed" if each.sealed else "active" if each is found.index.active else "seal missing"
+        line = f"  {name:<46} {shown[0]:>9} {shown[1]:>9} {count:>9} {used:>11} {each.header.size:>11}  {sealed}"
+        out.put("segment", fields, f"{line}{_crc_text(out, reading)}")
+
+
+def _show_bare_segments(directory: DataDirectory, out: Output, full: bool) -> None:
+    """Print the segments of a log that cannot be opened, from their headers.
+
+    :param full: whether to read them in full.
+    """
+    segments = list_segments(directory.files, directory.path)
+    gaps = dict(_gaps([each.seq for each in segments]))
+    stretches = [Stretch(each.path, each.header) for each in segments if each.header is not None] if full else []
+    readings = read_segments(directory, out, stretches)
+    for each in segments:
+        _show_gap(out, gaps.get(each.seq))
+        name, reading = directory.name(each.path), readings.get(each.path)
+        crc = reading.crc if reading is not None else "bad" if full and each.header is None else None
+        fields = {**segment_fields(each, name), "problem": each.problem, "crc": crc}
+        problem = f"  {out.bad(each.problem)}" if each.problem else ""
+        out.put("segment_file", fields, f"{segment_text(out, each, name)}{_crc_text(out, reading)}{problem}")
+
+
+def _gaps(numbers: Sequence[int]) -> Iterator[tuple[int, tuple[int, int]]]:
+    """Yield each gap as the number after it, and the first and last missing number."""
+    for before, behind in pairwise(numbers):
+        if behind > before + 1:
+            yield behind, (before + 1, behind - 1)
+
+
+def _show_gap(out: Output, gap: tuple[int, int] | None) -> None:
+    if gap is None:
+        return
+    first, last = gap
+    text = f"segment {first} is missing" if first == last else f"segments {first} to {last} are missing"
+    out.put("gap", {"first_seq": first, "last_seq": last}, f"  {out.bad('GAP')}  {text}")
+
+
+def _crc_text(out: Output, reading: Reading | None) -> str:
+    if reading is None:
+        return ""
+    style = {"ok": out.good, "torn": out.warning}.get(reading.crc, out.bad)
+    return f", CRC {style(reading.crc.upper())}"
+
+
+def _position(position: LogId) -> dict[str, int]:
+    return {"term": position.term, "index": position.index}
+
+
+def _totals(
+    directory: DataDirectory, out: Output, index: LogIndex, upto: int | None, readings: Mapping[str, Reading]
+) -> None:
+    first, last = index.purged.index + 1, index.last.index
+    if upto is not None:
+        if not first <= upto <= last:
+            raise CommandFailed(
+                f"entry {upto} is not in the log, which has entries {first} to {last}", ExitCode.CONFIGURATION
+            )
+        last = upto
+    kinds: Counter[str] = Counter()
+    payload_bytes = largest = sessions = 0
+    digest = sha256()
+    with out.progress(max(0, last - first + 1), "reading entries") as advance:
+        entry: Entry
+        for number, entry in enumerate(walk_entries(directory.files, index, first, last), 1):
+            kinds[kind_name(entry)] += 1
+            size = len(entry.raw) - ENTRY_OVERHEAD
+            payload_bytes += size
+            largest = max(largest, size)
+            sessions += entry.session != 0
+            digest.update(len(entry.raw).to_bytes(4, "little") + entry.raw)
+            if number % _REPORT_EVERY == 0:
+                advance(_REPORT_EVERY)
+    removals = {
+        "truncations": sum(each.truncations for each in readings.values()),
+        "resets": sum(each.resets for each in readings.values()),
+    }
+    by_type = {kind.name.lower(): kinds[kind.name.lower()] for kind in EntryKind}
+    fields = {
+        **by_type,
+        "in_sessions": sessions,
+        "payload_bytes": payload_bytes,
+        "largest_payload": largest,
+        **removals,
+        "first": first,
+        "last": last,
+        "sha256": digest.hexdigest(),
+    }
+    listed = ", ".join(f"{count:,} {kind}" for kind, count in by_type.items())
+    out.put(
+        "totals",
+        fields,
+        f"{out.heading('totals')}  {listed}\n  payload    {payload_bytes:,} bytes, the largest {largest:,}; "
+        f"{sessions:,} entries in client sessions\n"
+        f"  removed    {amount(removals['truncations'], 'truncation')}, {amount(removals['resets'], 'reset')}\n"
+        f"  SHA-256    of entries {first} to {last}: {digest.hexdigest()}",
+    )
+
+
+def _snapshots(directory: DataDirectory, out: Output, full: bool) -> Verdict | None:
+    """Print the snapshots; return the verdict for a damaged one, if any."""
+    snapshots, _ = list_snapshots(directory.files, directory.snapshots)
+    out.text(f"{out.heading('snapshots')}  {len(snapshots) or 'none'}")
+    worst: Verdict | None = None
+    for each in snapshots:
+        damage, checked = each.damage, False
+        if full and each.manifest is not None:
+            damage, checked = _verified(directory, out, each), True
+        if damage is not None:
+            worst = refusal(directory, damage)
+        _snapshot(directory, out, each, damage, checked)
+    return worst
+
+
+def _verified(directory: DataDirectory, out: Output, each: SnapshotFile) -> StorageCorrupt | None:
+    assert each.manifest is not None
+    try:
+        with out.progress(each.manifest.size, "reading snapshot") as advance:
+            for size in verify_parts(directory.files, each):
+                advance(size)
+    except StorageCorrupt as error:
+        return None if directory.is_gone(each.path) else error
+    return None
+
+
+def _snapshot(
+    directory: DataDirectory, out: Output, each: SnapshotFile, damage: StorageCorrupt | None, checked: bool
+) -> None:
+    digest = "bad" if damage is not None else "ok" if checked else "unverified"
+    fields: dict[str, Any] = {"directory": directory.name(each.path), "digest": digest}
+    if damage is not None:
+        fields["problem"] = str(damage)
+    if each.position is not None:
+        fields |= {"index": each.position.index, "term": each.position.term}
+    line = f"  {printable(directory.name(each.path))}"
+    if each.manifest is not None:
+        manifest, point = each.manifest, each.manifest.point
+        fields |= {
+            "bytes": manifest.size,
+            "parts": len(manifest.parts),
+            "files": manifest.files,
+            "time_ms": point.time_ms,
+            "elapsed_ms": point.elapsed_ms,
+            "installed": manifest.installed,
+            "membership": plain_membership(point.membership),
+        }
+        line += f"  {manifest.size:,} bytes in {describe_parts(manifest)}, {at_time(point.time_ms)}"
+        line += ", from a leader" if manifest.installed else ""
+    shown = (
+        out.bad(f"BAD: {printable(str(damage))}") if damage is not None else out.good("OK") if checked else "unverified"
+    )
+    line += f"; digest {shown}"
+    if each.manifest is not None:
+        line += f"\n    {describe_membership(each.manifest.point.membership)}"
+    out.put("snapshot", fields, line)
+
+
+def _other_files(directory: DataDirectory, out: Output, found: Findings | None) -> None:
+    files, layout = directory.files, directory.layout
+    reserve = files.size(layout.reserve) if files.exists(layout.reserve) else 0
+    told = (
+        amount(reserve, "byte") if reserve else out.warning("none: the disk is full, or the node has not started yet")
+    )
+    out.put(
+        "reserve",
+        {"bytes": reserve},
+        f"{out.heading('reserve')}  {told}",
+    )
+    for path in _files_below(directory, layout.quarantine):
+        size, name = files.size(path), directory.name(path)
+        out.put("quarantine", {"file": name, "bytes": size}, f"  {printable(name)}  {size:,} bytes")
+    for path in (layout.repaired, layout.replaced):
+        if files.exists(path):
+            text = f"{directory.name(path)}: left by an interrupted repair; finish it: {directory.command('repair')}"
+            out.put("leftover", {"file": directory.name(path)}, out.warning(f"  {printable(text)}"))
+    leftovers = [*(found.leftovers if found is not None else ()), *list_snapshots(files, directory.snapshots)[1]]
+    if files.exists(f"{layout.directory}/{IDENTITY_NAME}.tmp"):
+        leftovers.append(f"{layout.directory}/{IDENTITY_NAME}.tmp")
+    for path in leftovers:
+        name = directory.name(path)
+        out.put("leftover", {"file": name}, out.faint(f"  {printable(name)}: unfinished, or left by a crash"))
+
+
+def _files_below(directory: DataDirectory, path: str) -> Iterator[str]:
+    """Yield a file, or all files below a directory; nothing if the path does not exist."""
+    files = directory.files
+    if not files.exists(path):
+        return
+    try:
+        names = files.list(path)
+    except StorageFailed:
+        if not directory.is_gone(path):
+            yield path
+        return
+    for name in names:
+        yield from _files_below(directory, f"{path}/{name}")

@@ -1,0 +1,94 @@
+"""What only the owner of a process may do around a node: tune the interpreter, set up logging, and exit."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from twisted.application.service import MultiService
+from twisted.logger import ILogObserver, Logger
+from twisted.python.components import Componentized
+
+from ..application import Application
+from .config._parser import NodeConfig
+from .process._descriptors import raise_descriptor_limit
+from .process._exit import ProcessExit, explain, say
+from .process._gc import CollectorStats, collect_periodically, tune_collector
+from .process._log import observer_for, shows_on_stderr
+from ._node_service import NodeService, OwnedProcess
+
+__all__ = ["ProcessService"]
+
+_SWITCH_SECONDS = 0.0002
+"""How long a thread waits for the interpreter until the running one has to pause. With Python's 5 ms, a write to the
+log waits for milliseconds while the event loop is busy, and so does the loop for a thread that reads a snapshot."""
+
+_log = Logger("zlayer_consensus.daemon")
+
+
+class ProcessService(MultiService):
+    """Runs a :class:`NodeService` in a process that does nothing else. The process ends when the node stops.
+
+    :param reactor: the process's reactor, its clock already monotonic.
+    :param process: receives the exit code.
+    :param twistd: the options of ``twistd`` itself, or None if twistd does not run the service.
+    :raises ConsensusError: if the configuration does not fit the data directory.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        application: Application,
+        reactor: Any,
+        process: ProcessExit,
+        twistd: Mapping[str, Any] | None = None,
+    ) -> None:
+        super().__init__()
+        self.setName("zconsensus")
+        self._config = config
+        self._reactor = reactor
+        self._process = process
+        self._twistd = twistd
+        self._owned = OwnedProcess(raise_descriptor_limit(reactor), CollectorStats())
+        self._service = NodeService(config, application, reactor, self._owned)
+        self._service.setServiceParent(self)
+        _ = self._service.when_stopped().addCallback(self._exit)
+
+    def setServiceParent(self, parent: Any) -> None:
+        """Attach to the application, and install the log observer."""
+        if isinstance(parent, Componentized):
+            observer = observer_for(self._twistd, self._config.log, self._reactor)
+            if observer is not None:
+                parent.setComponent(ILogObserver, observer)
+        super().setServiceParent(parent)
+
+    def privilegedStartService(self) -> None:
+        """Bind the ports, before the process drops its privileges."""
+        super().privilegedStartService()
+        error = self._service.error
+        if error is not None and self._twistd is not None and not self._twistd.get("nodaemon"):
+            # The parent of the daemonised process waits for this method, and ends with 1 only if it raises.
+            self._exit(error)
+            raise error
+
+    def startService(self) -> None:
+        """Tune the interpreter, and start the node."""
+        if self._service.error is None:
+            node = self._service.node
+            tune_collector(self._owned.collector_stats)
+            sys.setswitchinterval(_SWITCH_SECONDS)
+            collect_periodically(node.repeat)
+            # The recovered state lives as long as the node, so full collections need not visit it.
+            recovered = node.wait(lambda metrics: bool(metrics.incarnation))
+            _ = recovered.addCallbacks(lambda _: gc.freeze(), lambda _stopped: None)
+        super().startService()
+
+    def _exit(self, error: BaseException | None) -> None:
+        if error is not None:
+            self._process.code, line = explain(error)
+            _log.critical("{line} (exit code {code})", line=line, code=int(self._process.code))
+            if not shows_on_stderr(self._twistd):
+                say(line)
+        self._reactor.callWhenRunning(self._reactor.stop)  # harmless if it is stopping; see stop_on_signals

@@ -1,0 +1,1 @@
+"""A node's configuration: its model, its sources, and their validation."""

@@ -1,0 +1,103 @@
+"""How the process ends: one line, and an exit code that a supervisor can act on.
+
+``twistd`` ends with 0 when a service fails after the reactor has started, and with 1 and a traceback before that
+(``app.run``); neither tells a supervisor whether a restart is worth while. So the code is handed to the
+interpreter's own exit, after twistd has tidied up.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from twisted.internet.error import CannotListenError, ReactorNotRunning
+
+from ...errors import ConsensusError, ExitCode, NodeStopped, exit_code_for
+from ._log_writer import BackgroundWriter
+
+__all__ = ["ProcessExit", "exit_on_error", "explain", "say", "stop_on_signals"]
+
+
+def explain(error: BaseException) -> tuple[ExitCode, str]:
+    """Return the exit code for an error that ends the node, and one line that says what happened and what to do."""
+    while isinstance(error, NodeStopped) and error.cause is not None:
+        error = error.cause
+    if not isinstance(error, ConsensusError):
+        code = ExitCode.ADDRESS_IN_USE if isinstance(error, CannotListenError) else exit_code_for(error)
+        text = f"{type(error).__name__}: {error}"
+    else:
+        code = error.exit_code
+        text = f"{error}; {error.advice}" if error.advice else str(error)
+    return code, " ".join(text.split())
+
+
+def say(line: str) -> None:
+    """Write one line to the real standard error, which twistd's logging has replaced by then.
+
+    It takes a second at most, also if standard error is a pipe that nobody reads.
+    """
+    if sys.__stderr__ is not None:
+        writer = BackgroundWriter(sys.__stderr__)
+        writer.write(f"zconsensus: {line}\n")
+        writer.drain()
+
+
+@contextmanager
+def exit_on_error() -> Iterator[None]:
+    """Turn an error of this package into one line and its exit code, before there is a log."""
+    try:
+        yield
+    except ConsensusError as error:
+        code, line = explain(error)
+        say(line)
+        raise SystemExit(int(code)) from None
+
+
+def stop_on_signals(reactor: Any, daemonised: bool = False) -> None:
+    """Stop in order on SIGHUP too, and ignore further signals during the stop.
+
+    SIGHUP says that the terminal was closed; Twisted leaves it to end the process at once.
+    A daemonised process has no terminal. There the signal comes from what rotates logs, or wants settings to be read
+    again, and must not cost a node: it is ignored. ``nohup`` stays in force, too.
+    """
+    stop = reactor.stop
+
+    def stop_once() -> None:
+        with suppress(ReactorNotRunning):
+            stop()
+
+    reactor.stop = stop_once  # which Twisted's signal handlers call
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        return
+    # What Twisted does on SIGTERM: at the end the signal that came ends the process.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN if daemonised else reactor.sigTerm)
+
+
+class ProcessExit:
+    """The exit code of a process whose exit belongs to twistd.
+
+    Make it before anything else registers with :mod:`atexit`: handlers run in reverse order, so this one comes last.
+    A forked child inherits it, which is what daemonising needs.
+    """
+
+    def __init__(self) -> None:
+        self.code: ExitCode | None = None
+
+    def install(self) -> None:
+        """Make the interpreter end with ``code``, if there is one by then."""
+        atexit.register(self._leave)
+
+    def _leave(self) -> None:
+        if self.code is None:
+            return
+        for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
+            if stream is not None:
+                with suppress(OSError):  # the terminal is closed
+                    stream.flush()
+        # The exit code of sys.exit() in here would be ignored.
+        os._exit(self.code)

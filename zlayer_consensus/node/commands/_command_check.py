@@ -1,0 +1,40 @@
+"""The application's check of a command before it gets into the log, such as a quota."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ...admission import RefusalLog
+from ...errors import ConsensusError, QuotaExceeded
+from ...raft import RaftCore, Role
+from ..state._applied import AppliedState
+from .._context import NodeContext, Part
+
+__all__ = ["CommandCheck"]
+
+
+class CommandCheck(Part):
+    """Runs ``check_command`` at the leader. A follower's state may be far behind, or empty while it is replaced."""
+
+    def __init__(self, node: NodeContext, core: RaftCore, applied: AppliedState) -> None:
+        super().__init__(node)
+        self._check = node.check_command
+        self._core = core
+        self._applied = applied
+        self._refusals = RefusalLog(node.log, node.clock.seconds)
+
+    def check(self, command: Any, session: int, sequence: int) -> None:
+        """Check a command before it is proposed. A repetition always passes, since it only fetches the first reply.
+
+        :raises ConsensusError: if the command is refused.
+        """
+        if self._check is None or self._core.role is not Role.LEADER:
+            return
+        try:
+            self._check(command)
+        except ConsensusError as error:
+            if self._applied.sessions.has_applied(session, sequence):
+                return
+            if isinstance(error, QuotaExceeded):
+                self._refusals.tell("node {node} refuses writes: {error}", node=self._me.node_id, error=str(error))
+            raise

@@ -1,0 +1,335 @@
+"""Forwards requests to the leader: in order, over one hop at most, and never executed twice (J-42, H-88).
+
+A proposal that certainly did nothing waits for a leader until its deadline, unless a later one has been sent. A request
+that was sent and got no reply has an unknown outcome.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import attrs
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
+
+from ..._encoding import _cbor
+from ...errors import (
+    ConsensusError,
+    InvalidMessage,
+    NodeStopped,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    PeerUnreachable,
+    ResultUnavailable,
+    TransferInProgress,
+)
+from ...network import (
+    MAX_FORWARDED,
+    MAX_TIMEOUT_MS,
+    ForwardedOutcome,
+    ForwardedProposal,
+    OperateReply,
+    OperateRequest,
+    Progress,
+    ProposeReply,
+    ProposeRequest,
+    RpcReply,
+    decode_forwarded_error,
+)
+from ...raft import EntryKind, RaftCore
+from ...types import RaftTypes
+from ..members._address_book import AddressBook
+from .._context import NodeContext, Part
+from ..members._peers import Peers
+from ._proposal import Proposal
+from .._replies import describe
+
+__all__ = ["ForwardClient"]
+
+_LARGE_BYTES = 64 << 10
+"""On a slow link, a transport may see no progress of a larger batch for seconds."""
+
+
+@attrs.define(eq=False)
+class _Sent:
+    """A batch of proposals that was sent to a leader.
+
+    :param moved_at: when it was sent, or when more of its bytes last arrived.
+    """
+
+    leader_id: int
+    term: int
+    proposals: list[Proposal]
+    moved_at: float
+
+
+class ForwardClient(Part):
+    """Forwards proposals and administrative operations to the leader, where ``ForwardServer`` carries them out.
+
+    Proposals are sent in batches, one batch at a time for each leader and term. New proposals gather for the next
+    batch. So they stay in order, and the leader handles one request of this node at a time, whatever the load. A batch
+    that may be lost holds up the next one for an election timeout, or a large one for ``rpc_timeout``; the leader never
+    appends it after a later one.
+
+    :param has_become_leader: called while proposals wait here that this node could append; see :meth:`take_back`.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        types: RaftTypes,
+        book: AddressBook,
+        peers: Peers,
+        *,
+        has_become_leader: Callable[[], object],
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._types = types
+        self._book = book
+        self._peers = peers
+        self._has_become_leader = has_become_leader
+        self._number = 0
+        """Number of the last request."""
+        self._awaited: dict[int, None] = {}
+        """The numbers of the requests that have no reply yet, oldest first."""
+        self._waiting: deque[Proposal] = deque()
+        self._under_way: set[_Sent] = set()
+        self._latest: _Sent | None = None
+        """The batch in progress after which nothing was sent or appended. The next one to its leader waits for it."""
+        self._timer: IDelayedCall | None = None
+        self._retry_interval = node.config.heartbeat_interval / 4
+        self._not_before = -math.inf
+        """When the leader is tried again, after it has refused a batch."""
+        self._wait_until = self._clock.seconds() + 2 * node.config.election_timeout_max
+        """From then on, proposals do not wait for a leader. Infinite while there is one."""
+        self._is_member = bool(core.membership.members)
+
+    def add(self, batch: Sequence[Proposal]) -> None:
+        """Queue proposals for the leader, and send what can be sent. Refuse those that may not wait."""
+        may_wait = self._refusal() is None or self._clock.seconds() < self._wait_until
+        refused: list[Proposal] = []
+        for proposal in batch:
+            proposal.refusal = self._refusal()
+            (self._waiting if may_wait and proposal.forward else refused).append(proposal)
+        for proposal in refused:
+            proposal.fail(proposal.refusal or self._book.not_leader())
+        self._send_next()
+
+    @property
+    def queued(self) -> int:
+        """The number of proposals that wait to be sent."""
+        return len(self._waiting)
+
+    def take_back(self) -> deque[Proposal]:
+        """Remove and return the queued proposals, because this node is about to append them, or later ones."""
+        waiting, self._waiting, self._latest = self._waiting, deque(), None
+        return waiting
+
+    def _refusal(self) -> ConsensusError | None:
+        """Return why there is no other node to send proposals to, or None if there is one."""
+        if (target := self._core.transferring) is not None:
+            return TransferInProgress(target)
+        leader = self._book.leader()
+        return self._book.not_leader() if leader is None or leader.node_id == self._me.node_id else None
+
+    def leader_changed(self) -> None:
+        """Send the queued proposals to a new leader, without waiting for the batch sent to the old one."""
+        was_member, self._is_member = self._is_member, bool(self._core.membership.members)
+        if self._core.leader_id is not None:
+            self._wait_until = math.inf
+        elif self._wait_until == math.inf or not was_member:
+            self._wait_until = self._clock.seconds() + 2 * self._config.election_timeout_max
+        self._not_before = -math.inf
+        self._send_in(0)
+
+    def _send_in(self, seconds: float) -> None:
+        """Try to send the queued proposals after ``seconds``, instead of at any other scheduled time."""
+        self._cancel_timer()
+        if self._waiting:
+            self._timer = self._clock.callLater(seconds, self._send_next)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+
+    def _send_next(self) -> None:
+        core, now = self._core, self._clock.seconds()
+        while self._waiting and (self._waiting[0].called or (self._life.leaving and core.leader_id is None)):
+            self._waiting.popleft().fail(NodeStopped())
+        if not self._waiting or not self._life.running:
+            return
+        if core.takes_proposals:
+            self._has_become_leader()
+        elif self._refusal() is None and now >= self._not_before and not self._awaits_reply(now):
+            assert core.leader_id is not None
+            self._send(_Sent(core.leader_id, core.term, self._next_batch(), now))
+        self._send_in(self._retry_interval)
+
+    def _awaits_reply(self, now: float) -> bool:
+        """Return whether the next batch has to wait for the one before."""
+        latest = self._latest
+        if latest is None or (latest.leader_id, latest.term) != (self._core.leader_id, self._core.term):
+            return False
+        silence = now - latest.moved_at
+        return silence < self._config.election_timeout_min or (
+            silence < self._config.bulk_timeout
+            and sum(len(each.entry.payload) for each in latest.proposals) > _LARGE_BYTES
+        )
+
+    def _next_batch(self) -> list[Proposal]:
+        """Take as many proposals from the front of the queue as fit into one request."""
+        batch: list[Proposal] = []
+        size, limit = 0, self._config.max_payload_bytes
+        while self._waiting and len(batch) < MAX_FORWARDED:
+            proposal = self._waiting[0]
+            if proposal.called:  # expired or cancelled, and never sent
+                self._waiting.popleft().release()
+                continue
+            size += len(proposal.entry.payload)
+            if batch and size > limit:
+                break
+            batch.append(self._waiting.popleft())
+        return batch
+
+    def _send(self, sent: _Sent) -> None:
+        self._under_way.add(sent)
+        self._latest = sent
+        now = sent.moved_at
+        forwarded = []
+        longest = 0.001
+        for proposal in sent.proposals:
+            payload, kind, session, sequence, frees = proposal.entry
+            remaining = proposal.deadline - now
+            longest = max(longest, remaining)
+            proposal.sent, proposal.refusal = True, None
+            forwarded.append(ForwardedProposal(payload, int(kind), session, sequence, _milliseconds(remaining), frees))
+        request = ProposeRequest(sent.term, *self._next_numbers(), tuple(forwarded))
+
+        def moved(_size: int) -> None:
+            sent.moved_at = self._clock.seconds()
+
+        _ = self._call(sent.leader_id, request, longest, moved).addCallbacks(
+            self._replied, self._failed, callbackArgs=(sent,), errbackArgs=(sent,)
+        )
+
+    def _end(self, sent: _Sent, outcomes: Sequence[ForwardedOutcome | ConsensusError]) -> None:
+        """Settle the proposals of a batch, and let the next one go. Those that may wait for a leader do so."""
+        if sent not in self._under_way:
+            return
+        self._under_way.discard(sent)
+        newest = self._latest is sent
+        if newest:
+            self._latest = None
+        ended = list(zip(sent.proposals, outcomes, strict=True))
+        # Only from the end of the newest batch, so that none is sent again after a later one.
+        while newest and ended and isinstance(refusal := ended[-1][1], NotLeader | TransferInProgress):
+            proposal = ended.pop()[0]
+            proposal.sent, proposal.refusal = False, refusal
+            self._waiting.appendleft(proposal)
+            self._not_before = self._clock.seconds() + self._retry_interval
+        for proposal, outcome in ended:
+            if isinstance(outcome, ForwardedOutcome):
+                self._settle(proposal, outcome)
+            else:
+                proposal.fail(self._book.not_leader() if isinstance(outcome, TransferInProgress) else outcome)
+        self._send_in(0)
+
+    def _replied(self, reply: RpcReply, sent: _Sent) -> None:
+        if not isinstance(reply, ProposeReply) or len(reply.outcomes) != len(sent.proposals):
+            self._failed(Failure(OutcomeUnknown("the leader answered with the wrong message")), sent)
+        else:
+            self._end(sent, [self._error_of(each) if each.error else each for each in reply.outcomes])
+
+    def _settle(self, proposal: Proposal, outcome: ForwardedOutcome) -> None:
+        value: Any = outcome.index
+        try:
+            if proposal.entry.kind == EntryKind.COMMAND:
+                value = self._types.decode_response(outcome.payload)
+        except Exception as error:  # an error in the application's conversion concerns this proposal only
+            proposal.fail(ResultUnavailable(outcome.index, describe(error)))
+        else:
+            proposal.succeed(outcome.index, value)
+
+    def _failed(self, failure: Failure, sent: _Sent) -> None:
+        self._end(sent, [self._meaning(failure)] * len(sent.proposals))
+
+    async def operation(self, name: str, arguments: Mapping[str, Any], timeout: float) -> Any:
+        """Have the leader carry out an administrative operation; return its result as plain data."""
+        leader = self._book.leader()
+        if leader is None:
+            raise self._book.not_leader()
+        request = OperateRequest(
+            self._core.term, *self._next_numbers(), name, _cbor.dumps(dict(arguments)), _milliseconds(timeout)
+        )
+        try:
+            # The network's timeout starts anew while earlier requests are arriving; the caller's must not.
+            limit = timeout + 2 * self._config.control_timeout
+            reply = await self._call(leader.node_id, request, timeout).addTimeout(limit, self._clock)
+        except CancelledError:
+            if self._life.running:
+                raise
+            raise OutcomeUnknown("the node stopped after it had forwarded the request") from None
+        except Exception as error:
+            raise self._meaning(Failure()) from error
+        if not isinstance(reply, OperateReply):
+            raise OutcomeUnknown("the leader answered with the wrong message")
+        if reply.error:
+            raise self._error_of(reply)
+        try:
+            return _cbor.loads(reply.payload, max_items=_cbor.MANY_ITEMS)
+        except _cbor.CborError as error:
+            raise OutcomeUnknown(f"the operation was done, but the leader's reply cannot be read ({error})") from error
+
+    def _next_numbers(self) -> tuple[int, int]:
+        """Return the number of the oldest request that waits for its reply, and the number of a new one."""
+        self._number += 1
+        self._awaited[self._number] = None
+        return next(iter(self._awaited)), self._number
+
+    def _call(
+        self, leader_id: int, request: ProposeRequest | OperateRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
+        # Wait a little longer than the leader itself does, so that its reply can still arrive.
+        limit = min(timeout, MAX_TIMEOUT_MS / 1000) + self._config.control_timeout
+        return self._peers.call(leader_id, request, limit, progress).addBoth(self._answered, request.number)
+
+    def _answered(self, result: Any, number: int) -> Any:
+        del self._awaited[number]
+        return result
+
+    def _meaning(self, failure: Failure) -> ConsensusError:
+        """Return the error for the caller of a forwarded request that got no reply."""
+        error = failure.value
+        if isinstance(error, PeerUnreachable) and not error.sent:
+            return self._book.not_leader()  # nothing has happened; the caller can ask the leader itself
+        if isinstance(error, Overloaded | NotLeader | OutcomeUnknown | InvalidMessage):
+            return error  # refused before anything happened, or already unknown
+        # Other refusals depend on the moment: on who runs at the leader's address, and on what it knows of this node.
+        # Another copy of the request may arrive at a better one.
+        return OutcomeUnknown(f"the request was forwarded to the leader, and then: {error}")
+
+    def _error_of(self, reply: ForwardedOutcome | OperateReply) -> ConsensusError:
+        """Decode an error. Take the leader's id from it, but its addresses from our configuration only (A-30)."""
+        error = decode_forwarded_error(reply.error, reply.payload)
+        return self._book.not_leader(error.leader_id) if isinstance(error, NotLeader) else error
+
+    def stop(self) -> None:
+        """Fail all proposals: those that were sent have an unknown outcome, the others have done nothing."""
+        under_way, self._under_way = self._under_way, set()
+        waiting = self.take_back()
+        self._cancel_timer()
+        for proposal in [each for sent in under_way for each in sent.proposals]:
+            proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
+        for proposal in waiting:
+            proposal.fail(NodeStopped(self._life.cause))
+
+
+def _milliseconds(seconds: float) -> int:
+    return int(min(max(1.0, seconds * 1000), MAX_TIMEOUT_MS))

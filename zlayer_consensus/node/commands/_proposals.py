@@ -1,0 +1,137 @@
+"""The queue of new proposals. They leave it in batches: for the log at the leader, and for the leader elsewhere."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from ...errors import InvariantBroken, NodeStopped, Overloaded, ProposalTooLarge
+from ...raft import NewEntry, RaftCore
+from ._appended import AppendedProposals
+from ..state._applied import AppliedState
+from ._batch_timer import BatchTimer
+from .._context import NodeContext, Part
+from .._deadlines import Deadlines
+from .._driver import Driver
+from ._forward_client import ForwardClient
+from ._proposal import Proposal, ProposalCounts
+from ..state._space import Space
+
+__all__ = ["Proposals"]
+
+_SPACE_RETRY_SECONDS = 0.01
+"""How long proposals wait at a time while the log has almost no space (S-10)."""
+
+
+class Proposals(Part):
+    """Accepts proposals within the node's limits, and passes them on in order.
+
+    :param appended: takes the proposals that this node appends.
+    :param forwards: takes those that it cannot append.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        state: AppliedState,
+        deadlines: Deadlines,
+        space: Space,
+        appended: AppendedProposals,
+        forwards: ForwardClient,
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._driver = driver
+        self._state = state
+        self._deadlines = deadlines
+        self._space = space
+        self._appended = appended
+        self._forwards = forwards
+        self._queue: deque[Proposal] = deque()
+        self._timer = BatchTimer(node.clock, self._flush)
+        self._newest: Proposal | None = None
+        """The last proposal of the latest batch."""
+        self.counts = ProposalCounts()
+
+    def submit(self, entry: NewEntry, timeout: float | None) -> Proposal:
+        """Queue a proposal. The caller has checked the timeout, and may still set the proposal's attributes.
+
+        :raises ConsensusError: if the proposal is refused at once.
+        """
+        config, counts, size = self._config, self.counts, len(entry.payload)
+        if size > config.max_proposal_bytes:
+            raise ProposalTooLarge(size, config.max_proposal_bytes)
+        if counts.pending >= config.max_pending_proposals:
+            raise Overloaded("proposals", config.max_pending_proposals)
+        if counts.pending_bytes + size > self._space.most_pending:
+            raise Overloaded("proposal bytes", self._space.most_pending)
+        if self._state.applying:
+            raise InvariantBroken("apply proposed a command")
+        proposal = Proposal(entry, timeout or config.effective_proposal_timeout, self._clock.seconds(), counts)
+        self._deadlines.add(proposal, timeout is None)
+        self._queue.append(proposal)
+        self._timer.queued(len(self._queue) + self._forwards.queued, counts.pending)
+        return proposal
+
+    def flush_soon(self) -> None:
+        """Pass the next batch on in the next reactor turn, without waiting for more proposals."""
+        self._timer.flush_within(0)
+
+    def _flush(self) -> None:
+        """Append or forward the next batch; further ones follow in later turns."""
+        if not self._life.running:
+            return
+        if self._core.takes_proposals:
+            self._queue.extendleft(reversed(self._forwards.take_back()))
+        # Callers may do anything when they see a refusal, so they see it only after the batch has left.
+        refusal = self._space.refusal()
+        refused = [] if refusal is None else self._take_all_but_freeing()
+        if self._queue and self._space.holds_proposals_back:
+            self._timer.flush_within(_SPACE_RETRY_SECONDS)
+        elif batch := self._take_batch():
+            self._pass_on(batch)
+        if refusal is not None:
+            for proposal in refused:
+                proposal.fail(refusal)
+
+    def _take_all_but_freeing(self) -> list[Proposal]:
+        """Leave only the proposals in the queue that free space, and that a caller waits for; return the others."""
+        queued, self._queue, taken = self._queue, deque(), list[Proposal]()
+        for proposal in queued:
+            (self._queue if proposal.entry.frees and not proposal.called else taken).append(proposal)
+        return taken
+
+    def _take_batch(self) -> list[Proposal]:
+        batch: list[Proposal] = []
+        size, limits = 0, self._node.pieces
+        while self._queue and len(batch) < limits.batch_entries and size < limits.batch_bytes:
+            proposal = self._queue.popleft()
+            if proposal.called:  # expired or cancelled
+                proposal.release()
+            else:
+                batch.append(proposal)
+                size += len(proposal.entry.payload)
+        if self._queue:
+            self.flush_soon()
+        return batch
+
+    def _pass_on(self, batch: list[Proposal]) -> None:
+        if self._newest is not None:
+            self._newest.on_release = None
+        self._newest = batch[-1]
+        self._newest.on_release = self._timer.batch_ended
+        self._timer.batch_started(self.counts.pending)
+        core = self._core
+        if core.takes_proposals:
+            # First, because a single node with a store in memory applies the entries during the call.
+            self._appended.add(batch, core.last.index + 1, core.term)
+            self._driver.propose([each.entry for each in batch])
+        else:
+            self._forwards.add(batch)
+
+    def stop(self) -> None:
+        """Fail the queued proposals, which have done nothing."""
+        self._timer.cancel()
+        while self._queue:
+            self._queue.popleft().fail(NodeStopped(self._life.cause))

@@ -1,0 +1,120 @@
+"""The leader's part of the application's timers: it appends the entries at which every replica runs them."""
+
+from __future__ import annotations
+
+from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
+
+from ...raft import EntryKind, NewEntry, RaftCore
+from ...storage.interfaces import IStateTimers
+from ..state._applied import AppliedState
+from .._context import NodeContext, Part
+from .._driver import Driver
+from .._upgrades import shapes_in
+
+__all__ = ["Timers"]
+
+_SPACING_SECONDS = 0.01
+"""How long the leader waits after an applied entry before it asks for the next timer. This limits the rate of timer
+entries, and the calls of ``next_timer`` in a busy cluster."""
+_RECORD_MS = 3000
+"""While a timer is pending, the log records the cluster time this often. Unrecorded time is lost in an election."""
+_STUCK_AFTER = 500
+"""So many timer entries in a row that leave something due are reported. A few are normal: ``on_timer`` may do a large
+job in parts."""
+_TASK = "running timers"
+
+
+class Timers(Part):
+    """Appends a ``TIMER`` entry when the machine's next timer is due, or when the cluster time has to be recorded.
+
+    It only decides when replicas look at their timers. What is due at an entry follows from the state; see ``Applier``.
+
+    :param applied: the state; its machine provides :class:`~zlayer_consensus.storage.IStateTimers`.
+    """
+
+    def __init__(self, node: NodeContext, core: RaftCore, driver: Driver, applied: AppliedState) -> None:
+        super().__init__(node)
+        self._core = core
+        self._driver = driver
+        self._applied = applied
+        self._machine: IStateTimers = applied.machine
+        self._tasks = node.life.background_tasks
+        self._call: IDelayedCall | None = None
+        self._call_at = 0.0
+        self._term = 0
+        """The term in which this node has applied all earlier entries as the leader; 0 if it does not lead."""
+        self._index = 0
+        """The index of the newest timer entry of this term."""
+        self._elapsed_ms = -1
+        """The cluster time of that entry."""
+        self._still_due = 0
+        """How many timer entries in a row have left something due."""
+
+    def update(self) -> None:
+        """Schedule a check, or end the checks. Call this after entries were applied, and after a change of the role."""
+        core = self._core
+        term = core.term if core.leads and self._applied.term == core.term else 0
+        if term != self._term:
+            self.stop()
+            self._term, self._index, self._elapsed_ms, self._still_due = term, 0, -1, 0
+            self._tasks.forget(_TASK)
+        if term and self._applied.index >= self._index:
+            self._check_in(_SPACING_SECONDS)
+
+    def _check_in(self, seconds: float) -> None:
+        """Check after ``seconds``, unless an earlier check is scheduled."""
+        at = self._clock.seconds() + seconds
+        if self._life.running and (self._call is None or at < self._call_at):
+            self.stop()
+            self._call, self._call_at = self._clock.callLater(seconds, self._check), at
+
+    def _check(self) -> None:
+        self._call = None
+        core = self._core
+        schema = core.settled_membership.schema
+        if not self._life.running or (schema and not shapes_in(schema)["timers"]):
+            return  # members of an earlier version without timers would stop at the entry
+        try:
+            due_ms = self._machine.next_timer()
+            still_due = due_ms is not None and due_ms <= self._elapsed_ms
+        except Exception:  # nothing is in the log yet, so the node can go on; the next change may end the failure
+            self._tasks.failed(_TASK, Failure())
+            return
+        if not still_due:
+            self._still_due = 0
+        if self._still_due < _STUCK_AFTER:
+            self._tasks.succeeded(_TASK)
+        if due_ms is None:
+            return
+        if not core.takes_proposals or core.full_members:
+            self._check_in(self._config.heartbeat_interval)
+            return
+        wait_ms = min(core.elapsed_ms + _RECORD_MS, due_ms) - core.advance_time(self._clock.seconds())
+        if wait_ms > 0:
+            self._check_in(max(wait_ms / 1000, _SPACING_SECONDS))
+            return
+        self._still_due += still_due
+        if self._still_due == _STUCK_AFTER:
+            self._report_stuck(due_ms)
+        self._index = core.last.index + 1
+        self._driver.propose([NewEntry(b"", EntryKind.TIMER)])
+        self._elapsed_ms = core.elapsed_ms
+
+    def _report_stuck(self, due_ms: int) -> None:
+        problem = (
+            f"next_timer is still due ({due_ms} ms) after {_STUCK_AFTER} calls of on_timer in a row; "
+            "on_timer must remove or postpone what is due"
+        )
+        self._tasks.report(_TASK, problem)
+        self._log.error(
+            "node {node} keeps writing timer entries, because the application's {problem}",
+            node=self._me.node_id,
+            problem=problem,
+        )
+
+    def stop(self) -> None:
+        """Cancel the scheduled check."""
+        if self._call is not None:
+            self._call.cancel()
+            self._call = None

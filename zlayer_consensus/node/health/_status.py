@@ -1,0 +1,65 @@
+"""How this node is, and how the other members are, for people who watch the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from twisted.internet.defer import Deferred, succeed
+
+from ...network import MAX_FOLLOWERS, FollowerStatus, StatusReply, StatusRequest
+from .._context import NodeContext, Part
+from .._events import one_line
+from .._metrics import Metrics
+from ..members._peers import Peers
+
+__all__ = ["StatusReports"]
+
+_PATIENCE: Final = 2.0
+"""Seconds after which a member counts as silent for people who watch."""
+
+
+class StatusReports(Part):
+    """Says how this node is, and asks other members.
+
+    :param metrics: returns the node's metrics.
+    """
+
+    def __init__(self, node: NodeContext, peers: Peers, metrics: Callable[[], Metrics]) -> None:
+        super().__init__(node)
+        self._peers = peers
+        self._metrics = metrics
+
+    def ask(self, node_id: int, since_ms: int) -> Deferred[StatusReply]:
+        """Ask a member, which may be this node; see :meth:`ConsensusNode.ask_status`."""
+        request = StatusRequest(since_ms)
+        if node_id == self._me.node_id:
+            return succeed(self.answer(request))
+        return self._peers.call(node_id, request, _PATIENCE)  # type: ignore[return-value]  # the codec checks the type
+
+    def answer(self, request: StatusRequest) -> StatusReply:
+        """Say how this node is."""
+        now = self._metrics()
+        followers = sorted(now.replication.items())[:MAX_FOLLOWERS]
+        failing = "; ".join(f"{name} fails: {problem}" for name, problem in now.failing_tasks.items())
+        alarm = now.digest.alarm if now.digest else ""
+        return StatusReply(
+            role=now.role,
+            term=now.term,
+            leader_id=now.leader_id or 0,
+            purged=now.purged,
+            snapshot=now.snapshot.index if now.snapshot else 0,
+            applied=now.applied,
+            commit=now.commit,
+            last=now.last.index,
+            problem=one_line(now.not_ready or alarm or now.snapshot_problem or failing),
+            full=now.full,
+            free_bytes=now.free_bytes or 0,
+            needed_bytes=now.needed_bytes,
+            writes=now.writes,
+            write_us=round(now.write_seconds * 1_000_000),
+            stall_ms=round(now.loop.longest_recent * 1000) if now.loop else 0,
+            followers=tuple(FollowerStatus(peer, each.match, each.state) for peer, each in followers),
+            events=self._node.events.since(request.since_ms),
+            application_version=now.understands.application,
+        )

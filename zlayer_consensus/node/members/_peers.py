@@ -1,0 +1,331 @@
+"""Calls to other members: envelopes, failures, and members that do not answer."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+from typing import cast
+
+from twisted.internet.defer import CancelledError, Deferred, fail
+from twisted.python.failure import Failure
+
+from ...errors import (
+    ConsensusError,
+    DirectoryOutdated,
+    IncarnationMismatch,
+    NodeRemoved,
+    NodeStopped,
+    Overloaded,
+    PeerRefused,
+    PeerUnreachable,
+    SenderUnconfirmed,
+    TargetMismatch,
+)
+from ...network import Envelope, IdentifyRequest, INetwork, Progress, ProposeRequest, RpcReply, RpcRequest, SnapshotChunk
+from ...raft import (
+    AppendReply,
+    AppendRequest,
+    HeartbeatReply,
+    HeartbeatRequest,
+    Member,
+    RaftCore,
+    ReadIndexReply,
+    ReadIndexRequest,
+    Reply,
+    Send,
+    TimeoutNowReply,
+    TimeoutNowRequest,
+    VoteReply,
+    VoteRequest,
+)
+from ._address_book import AddressBook
+from .._context import NodeContext, Part
+from .._driver import Driver
+from ._run_ids import Lives
+from .._metrics import CallMetrics
+from .._log_limit import Patience
+
+__all__ = ["Peers"]
+
+_REPLIES: dict[type, type] = {
+    VoteRequest: VoteReply,
+    HeartbeatRequest: HeartbeatReply,
+    AppendRequest: AppendReply,
+    TimeoutNowRequest: TimeoutNowReply,
+    ReadIndexRequest: ReadIndexReply,
+}
+_BULK: dict[type, str] = {
+    AppendRequest: "sending entries",
+    SnapshotChunk: "sending a snapshot",
+    ProposeRequest: "forwarding writes",
+}
+"""The requests that have connections of their own, and so can fail while heartbeats are answered."""
+_SLOW_ROUND_TRIPS = 20
+"""So many slow round trips in a row are due to the link, and not to a busy moment. A new TLS connection needs three."""
+_GREET_FROM = 1.0
+_GREET_TO = 60.0
+
+
+class _Silence:
+    """A peer that has accepted no message since ``patience`` began."""
+
+    __slots__ = ("last", "patience", "reason")
+
+    def __init__(self, now: float, seconds: float) -> None:
+        self.last = now
+        self.reason = ""
+        self.patience = Patience(now, seconds)
+
+
+class Peers(Part):
+    """Calls other members, and sends the core's messages.
+
+    :param lost_data: called with the id of a member at whose address another one answers, or the same with another
+        data directory.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        network: INetwork,
+        book: AddressBook,
+        lives: Lives,
+        *,
+        lost_data: Callable[[int], object],
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._driver = driver
+        self._network = network
+        self._book = book
+        self._lives = lives
+        self._lost_data = lost_data
+        self._greeted: set[bytes] = set()
+        self._refusals: dict[int, str] = {}
+        """By node id: what is wrong with the peer's last answer."""
+        self._silent: dict[int, _Silence] = {}
+        self._failing: dict[tuple[int, str], _Silence] = {}
+        """By node id and kind of request: those of ``_BULK`` whose last one got no reply."""
+        self._failing_lasts = 6 * node.config.bulk_timeout
+        """Seconds after which a failure is forgotten. Forwarded writes are tried only when a client writes."""
+        self._slow_round_trips: defaultdict[int, int] = defaultdict(int)
+        """By node id: how many heartbeats in a row have taken more than a third of their timeout."""
+        self.calls: defaultdict[int, CallMetrics] = defaultdict(CallMetrics)
+        """By node id."""
+
+    def members_changed(self) -> None:
+        """Forget the calls to former members, and greet new ones."""
+        for node_id in self.calls.keys() - self._core.membership.members:
+            del self.calls[node_id]
+        if self._life.running:
+            self.greet()
+
+    def envelope(self, member: Member) -> Envelope:
+        """Return the envelope for messages to ``member``."""
+        mine = self._me.identity
+        ends = mine.node_id, mine.incarnation, member.node_id, member.incarnation
+        return Envelope(mine.cluster_id, *ends, *self._lives.ends(member.incarnation), member.name)
+
+    def call(
+        self, node_id: int, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
+        """Send one RPC to a member.
+
+        :raises PeerUnreachable: also if its address is not known, or another node answers there.
+        """
+        member = self._book.member(node_id)
+        if member is None:
+            return fail(PeerUnreachable(f"node {node_id}", "its address is not known", sent=False))
+        address = self._book.address(member)
+        try:
+            result = self._network.call(address, self.envelope(member), request, timeout, progress)
+        except Exception as error:
+            self._log.failure("The network raised an exception")
+            return fail(PeerUnreachable(address, f"{type(error).__name__}: {error}", sent=True))
+        _ = result.addErrback(self._look_at_failure, node_id, address)
+        if (what := _BULK.get(type(request))) is not None:
+            _ = result.addBoth(self._bulk_ended, node_id, what)
+        return result
+
+    def _bulk_ended(self, result: RpcReply | Failure, node_id: int, what: str) -> RpcReply | Failure:
+        """Log requests that keep failing although the peer answers others."""
+        now = self._clock.seconds()
+        if not isinstance(result, Failure):
+            failing = self._failing.pop((node_id, what), None)
+            if failing is not None and failing.patience.told:
+                self._log.info("{what} to node {peer} works again", what=what, peer=node_id)
+        elif isinstance(result.value, PeerUnreachable) and node_id not in self._silent:
+            failing = self._failing.get((node_id, what))
+            if failing is None or now - failing.last > self._failing_lasts:
+                failing = self._failing[node_id, what] = _Silence(now, self._config.election_timeout_max)
+            failing.last, failing.reason = now, result.value.reason
+            if failing.patience.is_over(now, failing.reason):
+                self._log.error(
+                    "{what} to node {peer} keeps failing, although it answers other requests: {reason}. "
+                    "Check whether the link drops large packets (MTU)",
+                    what=what,
+                    peer=node_id,
+                    reason=failing.reason,
+                )
+        return result
+
+    def problems(self) -> dict[str, str]:
+        """Return what keeps failing although the peer answers, and the links that are too slow, with the reasons."""
+        leader, since = self._core.leader_id, self._clock.seconds() - self._failing_lasts
+        found = {
+            f"{what} to node {node_id}": failing.reason
+            for (node_id, what), failing in self._failing.items()
+            if failing.patience.told
+            and failing.last >= since
+            and node_id not in self._silent
+            and leader == (node_id if what == _BULK[ProposeRequest] else self._me.node_id)
+        }
+        for node_id, count in self._slow_round_trips.items():
+            if count >= _SLOW_ROUND_TRIPS and leader == self._me.node_id and node_id in self._core.membership.members:
+                found[f"reaching node {node_id} quickly enough"] = self._too_slow()
+        return found
+
+    def transport(self, node_id: int) -> str:
+        """Return how requests get to a member; see :meth:`INetwork.transport`."""
+        member = self._book.member(node_id)
+        return "" if member is None else self._network.transport(self._book.address(member))
+
+    def _look_at_failure(self, failure: Failure, node_id: int, address: str) -> Failure:
+        """Act on a failure: look for a member that has moved, stop if this node was removed, or log a refusal."""
+        error = failure.value
+        mine = self._me.node_id
+        if isinstance(error, TargetMismatch | IncarnationMismatch) and node_id != mine:
+            self._lost_data(node_id)
+        if isinstance(error, TargetMismatch):
+            reason = f"node {error.expected} answers there, not node {node_id}"
+            failure = Failure(PeerUnreachable(address, reason, sent=True))
+            error = failure.value
+        if isinstance(error, PeerUnreachable | PeerRefused):
+            self._book.unreachable(node_id)
+        if isinstance(error, NodeRemoved) and error.node_id == mine:
+            self._life.fail(error)
+        elif isinstance(error, DirectoryOutdated) and error.node_id == mine:
+            self._lives.refused(error)
+        elif isinstance(error, IncarnationMismatch) and error.node_id == node_id != mine:
+            self._complain(node_id, "runs without its data: its log says what to do")
+        elif not isinstance(error, PeerUnreachable | SenderUnconfirmed | NodeStopped | Overloaded | CancelledError):
+            self._complain(node_id, f"refuses this node's messages: {str(error)!r}")
+        return failure
+
+    def _complain(self, node_id: int, text: str) -> None:
+        """Log what is wrong with a peer: once, not at every heartbeat."""
+        if self._refusals.get(node_id) != text:
+            self._refusals[node_id] = text
+            self._log.error("Node {peer} {text}", peer=node_id, text=text)
+
+    def send(self, send: Send) -> None:
+        """Send a message of the core. The reply, or its absence, becomes an input of the core."""
+        peer, message = send.peer, send.message
+        if isinstance(message, AppendRequest):
+            after = message.prev.index
+            call = self.call(
+                peer, message, self._config.bulk_timeout, lambda size: self._driver.progressed(peer, (after, size))
+            )
+        else:
+            call = self.call(peer, message, self._config.control_timeout)
+        begun = self._clock.seconds() if type(message) is HeartbeatRequest else None
+        _ = call.addCallbacks(self._replied, self._unanswered, callbackArgs=(send, begun), errbackArgs=(send,))
+
+    def _replied(self, reply: RpcReply, send: Send, begun: float | None) -> None:
+        answer = cast(Reply, reply)
+        if begun is not None:
+            self._round_trip(send.peer, self._clock.seconds() - begun)
+        if not isinstance(reply, _REPLIES[type(send.message)]):
+            self._log.error("Node {peer} answered with the wrong message", peer=send.peer)
+            self._driver.unanswered(send.peer, send.message)
+        elif not self._core.believes(send.peer, answer.term):
+            what = f"answers in the impossible term {answer.term}"
+            self._complain(send.peer, f"{what}: remove it, and add a node with an empty data directory instead")
+            self._driver.unanswered(send.peer, send.message)
+        else:
+            self._refusals.pop(send.peer, None)
+            if self._silent:
+                self._heard_of(send.peer)
+            self._driver.replied(send.peer, send.message, answer)
+
+    def _round_trip(self, node_id: int, seconds: float) -> None:
+        """Count a heartbeat's round trip, and log if they are too long for the timeouts."""
+        self.calls[node_id].round_trips.add(seconds)
+        slow = self._slow_round_trips
+        slow[node_id] = slow[node_id] + 1 if seconds > self._config.control_timeout / 3 else 0
+        if slow[node_id] == _SLOW_ROUND_TRIPS:
+            self._log.warn("The link to node {peer} is slow: {problem}", peer=node_id, problem=self._too_slow())
+
+    def _too_slow(self) -> str:
+        limit_ms = self._config.control_timeout * 1000
+        return (
+            f"round trips take more than {limit_ms / 3:.0f} ms, and heartbeats and votes time out "
+            f'after {limit_ms:.0f} ms, so elections may fail: set profile = "wan", or longer election timeouts'
+        )
+
+    def _unanswered(self, failure: Failure, send: Send) -> None:
+        self.calls[send.peer].unanswered += 1
+        error = failure.value
+        if isinstance(error, SenderUnconfirmed):
+            self._not_heard_of(send.peer, "has refused this node's messages for", error.detail)
+        elif isinstance(error, PeerUnreachable) and self._book.member(send.peer) is not None:
+            # A new node does not know its leader's address yet.
+            self._not_heard_of(send.peer, f"at {error.address} has not answered for", error.reason)
+        self._driver.unanswered(send.peer, send.message)
+
+    def _not_heard_of(self, node_id: int, what: str, reason: str) -> None:
+        """Log that a peer does not answer, or refuses this node for the moment.
+
+        The first line comes after the longest election timeout, others at growing intervals.
+        """
+        now = self._clock.seconds()
+        limit = self._config.election_timeout_max
+        silence = self._silent.get(node_id)
+        if silence is None or (now - silence.last > limit and not silence.patience.told):
+            silence = self._silent[node_id] = _Silence(now, limit)
+        silence.last = now
+        if silence.patience.is_over(now, reason):
+            self._log.warn(
+                "node {peer} {what} {seconds:.0f} s: {reason}",
+                peer=node_id,
+                what=what,
+                seconds=now - silence.patience.since,
+                reason=reason,
+            )
+
+    def missing(self) -> set[int]:
+        """Return the peers that have recently left the last message unanswered, or refused it."""
+        since = self._clock.seconds() - 2 * self._config.election_timeout_max
+        return {node_id for node_id, silence in self._silent.items() if silence.last >= since} | set(self._refusals)
+
+    def _heard_of(self, node_id: int) -> None:
+        silence = self._silent.pop(node_id, None)
+        if silence is not None and silence.patience.told:
+            seconds = self._clock.seconds() - silence.patience.since
+            self._log.info("node {peer} answers again, after {seconds:.0f} s", peer=node_id, seconds=seconds)
+
+    # Greeting.
+
+    def greet(self) -> None:
+        """Tell each other member once which life this node's data directory is in; retry if a member does not answer.
+
+        Members that know this life refuse a node that is later started on a copy of the directory.
+        """
+        for member in self._core.membership.members.values():
+            if member.node_id != self._me.node_id and member.incarnation not in self._greeted:
+                self._greeted.add(member.incarnation)
+                _ = self._life.background(partial(self._greet, member), "greeting a member")
+
+    async def _greet(self, member: Member) -> None:
+        delay = _GREET_FROM
+        while member.node_id in self._core.membership.members:
+            try:
+                await self.call(member.node_id, IdentifyRequest(b""), self._config.control_timeout)
+            except ConsensusError:
+                await self._life.sleep(delay)
+                delay = min(2 * delay, _GREET_TO)
+            else:
+                return

@@ -1,0 +1,72 @@
+"""Checks that this node can be reached at its advertised address."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from twisted.internet.defer import Deferred
+
+from ...errors import MembershipRefused
+from ._address_book import AddressBook
+from .._context import NodeContext, Part
+
+__all__ = ["Reach", "until_right"]
+
+_RETRY_FROM = 1.0
+_RETRY_TO = 60.0
+
+
+async def until_right(
+    sleep: Callable[[float], Deferred[None]], look: Callable[[], Awaitable[str]], tell: Callable[[str], object]
+) -> None:
+    """Repeat a check, at growing intervals, until it finds no problem.
+
+    :param look: returns the problem, or an empty string if there is none.
+    :param tell: called with each new problem, and with an empty string when the last one is over.
+    """
+    told, delay = "", _RETRY_FROM
+    while True:
+        await sleep(delay)
+        wrong = await look()
+        if wrong != told:
+            tell(wrong)
+        if not wrong:
+            return
+        told, delay = wrong, min(2 * delay, _RETRY_TO)
+
+
+class Reach(Part):
+    """Calls this node at its own advertised address, and logs a warning if that fails.
+
+    It is only a warning, because some networks do not let a machine call its own public address.
+    """
+
+    def __init__(self, node: NodeContext, book: AddressBook) -> None:
+        super().__init__(node)
+        self._book = book
+
+    def start(self) -> None:
+        """Begin the check a little later, because an embedding application may listen only after the start."""
+        _ = self._life.background(lambda: until_right(self._life.sleep, self._look, self._tell), "checking its address")
+
+    async def _look(self) -> str:
+        try:
+            await self._book.verify(self._me.node_id, self._me.address, self._me.identity.incarnation, self._me.name)
+        except MembershipRefused as error:
+            return error.detail
+        return ""
+
+    def _tell(self, wrong: str) -> None:
+        if wrong:
+            self._log.warn(
+                "node {node} cannot reach itself at {address}, its advertised address: {wrong}. "
+                "Compare the address with the node's listener: port, interface, and IPv4 or IPv6. If the other members "
+                "reach the node there, all is well",
+                node=self._me.node_id,
+                address=self._me.address,
+                wrong=wrong,
+            )
+        else:
+            self._log.info(
+                "node {node} reaches itself at {address} now", node=self._me.node_id, address=self._me.address
+            )

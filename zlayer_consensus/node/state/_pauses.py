@@ -1,0 +1,69 @@
+"""Work for which the state has to stand still: applying pauses, while heartbeats and replication go on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from twisted.internet.defer import CancelledError
+
+from ._applied import SLICE_SECONDS, AppliedState
+from .._context import NodeContext, Part
+
+__all__ = ["Pauses"]
+
+_LONG_SECONDS = 1.0
+"""A longer pause is logged."""
+
+
+class Pauses(Part):
+    """Encodes the state of a ``FunctionStateMachine`` in slices, for a snapshot or a digest.
+
+    :param resume: has the applier go on in a later turn.
+    """
+
+    def __init__(self, node: NodeContext, applied: AppliedState, resume: Callable[[], object]) -> None:
+        super().__init__(node)
+        self._applied = applied
+        self._resume = resume
+        self._log_from = _LONG_SECONDS
+
+    async def run(self, purpose: str, steps: Iterator[bytes]) -> tuple[list[bytes], float]:
+        """Take all steps before another entry is applied; return their output, and how many seconds that took.
+
+        Work that fits into one slice is done without waiting.
+
+        :param purpose: for the log, such as ``a snapshot``.
+        :raises CancelledError: if a leader's snapshot has replaced the state meanwhile.
+        """
+        clock, index, delay = self._clock, self._applied.index, self._node.pieces.encode_step_seconds
+        began = clock.seconds()
+        end = began + SLICE_SECONDS
+        output = []
+        waited = False
+        self._applied.holds += 1
+        try:
+            for data in steps:
+                if data:
+                    output.append(data)
+                if delay or clock.seconds() >= end:
+                    waited = True
+                    await self._life.sleep(delay)  # without the rest that other background work takes: callers wait
+                    if self._applied.index != index:
+                        raise CancelledError
+                    end = clock.seconds() + SLICE_SECONDS
+        finally:
+            self._applied.holds -= 1
+            if waited:
+                self._resume()
+        seconds = clock.seconds() - began
+        if seconds >= self._log_from:
+            self._log_from = 2 * seconds
+            self._log.warn(
+                "node {node} applied no commands for {seconds:.1f} s, while it encoded the state for {purpose}. For a "
+                "state of this size, implement IStateMachine, which can take snapshots and keep a digest while it "
+                "applies commands",
+                node=self._me.node_id,
+                seconds=seconds,
+                purpose=purpose,
+            )
+        return output, seconds

@@ -1,0 +1,377 @@
+"""Snapshots of the local state: when they are due, and how they are built while entries are applied."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.python.failure import Failure
+
+from ...errors import (
+    ConsensusError,
+    ConversionError,
+    InvariantBroken,
+    NodeStopped,
+    SnapshotFailed,
+    StorageError,
+    StorageFull,
+)
+from ...raft import RaftCore, SnapshotPoint
+from ...storage import FunctionStateMachine
+from ...storage.interfaces import ISnapshotWriter, IStateMachineFiles, IStateMachineStore, Manifest, StateFile
+from ._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
+from .._context import NodeContext, Part
+from .._driver import Driver
+from ._pauses import Pauses
+from .._replies import describe
+from ._space import Space
+
+__all__ = ["SnapshotBuilder"]
+
+_REST_FACTOR = 20
+"""After a snapshot has paused applying, the number of entries triggers none for this many times as long."""
+
+
+class SnapshotBuilder(Part):
+    """Builds one snapshot at a time, by policy or on request.
+
+    The session table comes first, then the application's pieces (H-82). A snapshot is published only when the log is
+    durable up to the snapshot's position, because a crash could otherwise leave a log that ends before it (S-17). The
+    machine's files, if it has any, are sealed by then. If the disk is full, or the application cannot produce its
+    state, the snapshot fails and the node continues. Otherwise all members would stop at the same entry.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        store: IStateMachineStore,
+        applied: AppliedState,
+        space: Space,
+        pauses: Pauses,
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._driver = driver
+        self._store = store
+        self._applied = applied
+        self._space = space
+        self._pauses = pauses
+        self._rest_until = 0.0
+        self._pieces = node.pieces
+        self.count_anew()
+        self._task: Deferred[int | None] | None = None
+        self._waiters: list[Deferred[None]] = []
+        self._aborting: Deferred[None] | None = None
+        self._stopped = False
+        self._publishing = False
+        """Whether the snapshot is being published. It cannot be cancelled then; even a closing store finishes it."""
+        self.problem = ""
+        """Why the last snapshot failed; empty after a success."""
+        self._back_off = 1
+        """The policy's limits are multiplied by this, so that a failing snapshot is tried ever more rarely."""
+
+    def count_anew(self) -> None:
+        """Count towards the next snapshot from the present applied index on."""
+        self._begun_at, self._begun_at_bytes = self._applied.index, self._applied.bytes
+
+    def consider(self) -> None:
+        """Begin a snapshot if the policy says so."""
+        config, applied = self._config, self._applied
+        if config.snapshot_policy == "never" or self._task is not None or self._stopped:
+            return
+        # The limit in bytes always holds, because it protects the disk.
+        if applied.bytes - self._begun_at_bytes >= self._back_off * self._space.log_due or (
+            applied.index - self._begun_at >= self._back_off * config.snapshot_logs_since_last
+            and self._clock.seconds() >= self._rest_until
+        ):
+            self._back_off *= 2  # until one succeeds; requested snapshots do not count
+            self._begin()
+
+    @property
+    def busy(self) -> bool:
+        """Whether a snapshot is under way."""
+        return self._task is not None
+
+    def begin(self) -> None:
+        """Begin a snapshot, unless one is under way.
+
+        If nothing was applied since the newest snapshot, and the machine has files, that snapshot is taken again: it
+        may hold files that the machine no longer needs. It is replaced only by a smaller one.
+        """
+        if self._task is None and not self._stopped:
+            self._begin(again=self._applied.files is not None)
+
+    async def request(self) -> None:
+        """Take a snapshot; return once one is published that has at least all entries applied before the call."""
+        wanted = self._applied.index
+        while self._published() < wanted:
+            if self._stopped or not self._life.running:
+                raise NodeStopped(self._life.cause)
+            waiter: Deferred[None] = Deferred()
+            self._waiters.append(waiter)  # first, because the snapshot may end at once
+            if self._task is None:
+                self._begin()
+            if self._task is None and not waiter.called:
+                self._waiters.remove(waiter)
+            else:  # the one under way may be older; then another one follows
+                await waiter
+
+    def _published(self) -> int:
+        newest = self._store.newest()
+        return newest.point.last.index if newest is not None else 0
+
+    def _begin(self, again: bool = False) -> None:
+        applied = self._applied
+        if applied.index < self._published() + (0 if again else 1):
+            return
+        newest = self._store.newest()
+        former = newest if newest is not None and newest.point.last.index == applied.index else None
+        point = SnapshotPoint(
+            applied.last, self._core.membership_at(applied.index), applied.time_ms, applied.elapsed_ms
+        )
+        self.count_anew()
+        # The state is captured here: in one step, or while nothing is applied. It is read later, in slices.
+        machine, sessions = applied.machine, applied.sessions.snapshot(self._pieces.session_bytes)
+        try:
+            with _saving(applied.index):
+                pieces = _Joined(sessions, self._capture(machine), applied.index)
+                files = _sealed(machine)
+        except ConsensusError:
+            self._ended(Failure())
+            return
+        task = self._task = Deferred.fromCoroutine(self._build(point, pieces, files, former))
+        _ = task.addBoth(self._ended)
+
+    def _capture(self, machine: Any) -> Iterator[Any]:
+        """Return the pieces of the present state, as ``IStateMachine.snapshot`` does."""
+        if getattr(machine.snapshot, "__func__", None) is not FunctionStateMachine.snapshot:
+            pieces: Iterator[Any] = machine.snapshot(self._applied.version)
+            return pieces
+        return _Encoded(Deferred.fromCoroutine(self._encode(machine)))
+
+    async def _encode(self, machine: FunctionStateMachine) -> list[bytes]:
+        """Encode the state into memory, so that applying does not have to wait for the disk."""
+        chunks, seconds = await self._pauses.run("a snapshot", machine.snapshot_steps())
+        self._rest_until = self._clock.seconds() + _REST_FACTOR * seconds
+        return chunks
+
+    async def _build(
+        self,
+        point: SnapshotPoint,
+        pieces: _Joined,
+        files: Deferred[Sequence[StateFile]],
+        former: Manifest | None,
+    ) -> int | None:
+        """Write and publish a snapshot; return how many of the applied bytes it covers, or None if it was not needed.
+
+        :param former: the newest snapshot, if it has the same position and is to be replaced.
+        """
+        covered = self._applied.bytes
+        writer: ISnapshotWriter | None = None
+        try:
+            sealed: Sequence[StateFile] | None = None
+            if former is not None:
+                sealed = await files
+                if not _is_smaller(sealed, former):
+                    return None
+            if self._aborting is not None:  # there is one writer at a time
+                await _end_of(self._aborting)
+                self._aborting = None
+            writer = self._store.writer(point)
+            await self._drain(writer, pieces)
+            if sealed is None:
+                sealed = await files
+            await self._driver.until_durable(point.last.index)
+            if point.last.index <= self._published() and self._store.newest() is not former:
+                await writer.abort()  # a newer one was received from a leader
+                return None
+            self._publishing = True
+            await writer.publish(sealed)
+            writer = None
+            # Only now may the log be purged, and may files be removed to which the snapshot has its own links.
+            if former is None:
+                self._driver.snapshot_taken(point)
+            return covered
+        finally:
+            _ = files.addErrback(lambda _: None)  # nobody may have waited for them
+            pieces.close()
+            if writer is not None:
+                self._aborting = writer.abort()
+                _ = self._aborting.addErrback(lambda failure: self._log.failure("A snapshot was not removed", failure))
+
+    async def _drain(self, writer: ISnapshotWriter, pieces: _Joined) -> None:
+        """Write the snapshot, as long as enough space is left for the log, without which the node would stop (S-10)."""
+        clock, space = self._clock, self._space
+        end = clock.seconds() + SLICE_SECONDS
+        kept, looks = space.reserved_for_log(), space.looks
+        room = space.room_for_snapshot(kept)
+        for piece in pieces:
+            if isinstance(piece, Deferred):
+                with pieces.saving():
+                    await piece
+                continue
+            if looks != space.looks:  # the log has grown, too
+                looks, room = space.looks, space.room_for_snapshot(kept)
+            room -= len(piece)
+            if room < 0:
+                await space.measure()
+                looks, room = space.looks, space.room_for_snapshot(kept) - len(piece)
+                if room < 0:
+                    raise StorageFull("writing", "the snapshot", f"{kept} of {space.free} free bytes are for the log")
+            await writer.write(piece)
+            if clock.seconds() >= end:
+                await self._life.sleep(REST_SECONDS)
+                end = clock.seconds() + SLICE_SECONDS
+
+    def _ended(self, result: Any) -> None:
+        self._task = None
+        self._publishing = False
+        waiters, self._waiters = self._waiters, []
+        covered, error = (None, result.value) if isinstance(result, Failure) else (result, None)
+        if isinstance(error, CancelledError):
+            # Cancelled because a leader's snapshot has more, or because the node stops.
+            error = NodeStopped(self._life.cause) if self._stopped else None
+        elif isinstance(error, StorageFull | SnapshotFailed):
+            # The older snapshots and the log are unchanged; the policy will try again (S-11).
+            self._postpone(error)
+        elif error is not None:
+            if self._life.running:
+                self._log.failure("A snapshot could not be taken", result)
+            if not isinstance(error, ConsensusError):
+                error = InvariantBroken(f"writing a snapshot failed: {type(error).__name__}: {error}")
+            self._life.fail(error)
+        if error is None:
+            self.problem, self._back_off = "", 1
+        self._space.snapshot_ended(covered, failed=isinstance(error, StorageFull | SnapshotFailed))
+        for waiter in waiters:
+            if waiter.called:
+                continue
+            if error is None:
+                waiter.callback(None)
+            else:
+                waiter.errback(error)
+
+    def _postpone(self, error: StorageFull | SnapshotFailed) -> None:
+        """Log that the snapshot failed, and try again later."""
+        self.problem = str(error)
+        if isinstance(error, StorageFull):
+            self._back_off = 1
+            self._log.critical("A snapshot could not be taken: {error}", error=error)
+            return
+        if not isinstance(error.__cause__, ConversionError):  # its text is enough
+            self._log.failure("The application's snapshot failed", Failure(error.__cause__))
+        self._log.error(
+            "node {node} has no new snapshot: {error}; the node continues, but its log grows, and it tries "
+            "again after {entries} more entries",
+            node=self._me.node_id,
+            error=error,
+            entries=self._back_off * self._config.snapshot_logs_since_last,
+        )
+
+    def abandon(self) -> None:
+        """Cancel the snapshot under way, unless it is being published already."""
+        if self._task is not None and not self._publishing:
+            self._task.cancel()
+
+    def stop(self) -> None:
+        """Cancel the snapshot under way, and begin no other."""
+        self._stopped = True
+        self.abandon()
+
+
+def _end_of(removal: Deferred[None]) -> Deferred[None]:
+    """Return a Deferred that fires when the removal has ended. Cancelling it does not cancel the removal."""
+    end: Deferred[None] = Deferred()
+
+    def ended(_: object) -> None:
+        if not end.called:
+            end.callback(None)
+
+    _ = removal.addBoth(ended)
+    return end
+
+
+def _sealed(machine: Any) -> Deferred[Sequence[StateFile]]:
+    """Return the files of the snapshot that the machine has just begun; fires when they are sealed."""
+    if not IStateMachineFiles.providedBy(machine):
+        return succeed(())
+    files: Deferred[Sequence[StateFile]] = machine.sealed()
+    return files
+
+
+def _is_smaller(files: Sequence[StateFile], former: Manifest) -> bool:
+    """Return whether files are smaller than those of a former snapshot."""
+    return sum(file.size for file in files) < former.size - former.stream_size
+
+
+@contextmanager
+def _saving(index: int) -> Iterator[None]:
+    """Convert exceptions of the application while it produces its state.
+
+    :param index: the entry after which the state is taken.
+    :raises SnapshotFailed: for any exception but a storage error, a broken invariant or a cancellation, which are
+        raised as they are.
+    """
+    try:
+        yield
+    except (StorageError, InvariantBroken, CancelledError):
+        raise
+    except Exception as error:
+        raise SnapshotFailed(index, describe(error)) from error
+
+
+class _Encoded(Iterator[Any]):
+    """The pieces of a state that is being encoded: a Deferred that fires when that is done, and then the chunks."""
+
+    def __init__(self, encoding: Deferred[list[bytes]]) -> None:
+        self._encoding = encoding
+        self._pieces: deque[Any] = deque([encoding])
+        _ = encoding.addCallback(self._pieces.extend)
+
+    def __next__(self) -> Any:
+        if not self._pieces:
+            raise StopIteration
+        return self._pieces.popleft()
+
+    def close(self) -> None:
+        _ = self._encoding.addErrback(lambda _: None)  # the snapshot has ended, with this error or another
+        self._encoding.cancel()
+
+
+class _Joined(Iterator[Any]):
+    """The session table, followed by the application's pieces, and the Deferreds that it waits for between them.
+
+    It is not a generator, because closing one that has not begun would not close the application's iterator.
+
+    :param index: the entry after which the state is taken.
+    """
+
+    def __init__(self, sessions: Iterator[bytes], pieces: Iterable[Any], index: int) -> None:
+        self._sessions = sessions
+        self._pieces = iter(pieces)
+        self._index = index
+
+    def saving(self) -> AbstractContextManager[None]:
+        """Convert exceptions of the application; see :func:`_saving`."""
+        return _saving(self._index)
+
+    def __next__(self) -> Any:
+        piece: Any = next(self._sessions, None)
+        if piece is None:
+            with self.saving():
+                piece = next(self._pieces, None)
+                if piece is not None and not isinstance(piece, bytes | Deferred):
+                    raise TypeError(f"a piece is of type {type(piece).__qualname__}, not bytes")
+        if piece is None:
+            raise StopIteration
+        return piece
+
+    def close(self) -> None:
+        close = getattr(self._pieces, "close", None)
+        if close is not None:
+            close()

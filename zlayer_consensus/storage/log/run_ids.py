@@ -1,0 +1,171 @@
+"""The file that counts the lives (starts) of a data directory, and keeps the newest known lives of other nodes.
+
+It has two slots, written in turn, in space that was allocated when the directory was created. So an interrupted write
+leaves the other slot intact, and a node can start on a full disk.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+from zlib import crc32
+
+from ..._encoding._cbor import CborError, dumps, loads
+from ...errors import StorageCorrupt
+from ...raft import LIFE_ID_BYTES, NO_LIFE, Life
+from ..files import IFile, IFileSystem
+
+__all__ = ["LIVES_NAME", "LivesFile", "LivesRecord", "forget_lives", "make_lives", "mend_lives", "read_lives"]
+
+LIVES_NAME = "lives"
+
+_MAGIC = b"ZLLIVES1"
+_VERSION = 1
+_HEAD = struct.Struct("<8sHHII")
+_PLACE = 8 << 10
+"""The size of each of the two slots in bytes."""
+_BEYOND_ALL = 1 << 31
+_MOST_HEARD = 80
+"""Maximum number of other nodes whose lives are kept, limited by the size of a slot."""
+
+
+@dataclass(frozen=True, slots=True)
+class LivesRecord:
+    """The file's content.
+
+    :param number: the number of writes to the file so far.
+    :param life: the newest life of the directory.
+    :param heard: the newest known life of each other node, by incarnation.
+    :param whole: whether both slots are readable. If not, the unreadable one may have held a later life.
+    """
+
+    number: int = 0
+    life: Life = NO_LIFE
+    heard: Mapping[bytes, Life] = field(default_factory=dict)
+    whole: bool = True
+
+    def next_life(self, random_bytes: Callable[[int], bytes]) -> LivesRecord:
+        """Return the file's content for the next life.
+
+        If one slot is unreadable, the count skips the life that it may have held, whose id is unknown.
+        """
+        life = self.life.next(random_bytes(LIFE_ID_BYTES), skipped=0 if self.whole else 1)
+        return replace(self, number=self.number + 1, life=life, whole=True)
+
+
+def make_lives(file_system: IFileSystem, directory: str, count: int = 0) -> None:
+    """Create or replace the file durably, with all space allocated that it will ever need.
+
+    :param count: the number of lives so far.
+    """
+    path = f"{directory}/{LIVES_NAME}"
+    temporary = f"{path}.tmp"
+    if file_system.exists(temporary):
+        file_system.remove(temporary)
+    file = file_system.create(temporary)
+    try:
+        file.zero(0, 2 * _PLACE)
+        for number in range(2):
+            _write(file, LivesRecord(number, Life(count, b"")))
+        file.sync()
+    finally:
+        file.close()
+    file_system.rename(temporary, path)
+    file_system.sync_dir(directory)
+
+
+def read_lives(file_system: IFileSystem, directory: str) -> LivesRecord:
+    """Read the newer of the file's two slots, or the only readable one.
+
+    :raises StorageCorrupt: if neither slot is readable, or the file is missing.
+    """
+    path = f"{directory}/{LIVES_NAME}"
+    if not file_system.exists(path):
+        raise StorageCorrupt(path, 0, "the file that counts the lives of this data directory is missing")
+    data = file_system.read(path, 0, 2 * _PLACE)
+    found = [record for at in (0, _PLACE) if (record := _decode(data[at : at + _PLACE])) is not None]
+    if not found:
+        raise StorageCorrupt(path, 0, "both copies of the count of lives are damaged")
+    return replace(max(found, key=lambda record: record.number), whole=len(found) == 2)
+
+
+def mend_lives(file_system: IFileSystem, directory: str, random_bytes: Callable[[int], bytes]) -> None:
+    """Replace an unreadable file, with a count that is higher than any number of starts.
+
+    The number of lives is lost, and other nodes refuse a life that is not later than the ones they know.
+    """
+    try:
+        read_lives(file_system, directory)
+    except StorageCorrupt:
+        make_lives(file_system, directory, _BEYOND_ALL + int.from_bytes(random_bytes(4), "little") % _BEYOND_ALL)
+
+
+def forget_lives(file_system: IFileSystem, directory: str) -> None:
+    """Delete the lives of other nodes: the directory moves to another cluster, where they mean nothing."""
+    file = LivesFile(file_system, directory)
+    try:
+        file.remember({})
+    finally:
+        file.close()
+
+
+class LivesFile:
+    """The file, open for writing.
+
+    :raises StorageCorrupt: see :func:`read_lives`.
+    """
+
+    def __init__(self, file_system: IFileSystem, directory: str) -> None:
+        self.record = read_lives(file_system, directory)
+        # The file stays open, so that ``remember`` cannot fail for lack of a file descriptor.
+        self._file = file_system.open(f"{directory}/{LIVES_NAME}")
+
+    def begin(self, random_bytes: Callable[[int], bytes]) -> None:
+        """Start a new life durably."""
+        self._replace(self.record.next_life(random_bytes))
+
+    def remember(self, heard: Mapping[bytes, Life]) -> None:
+        """Save the lives of other nodes durably. If there is no room for all, the last ones are kept."""
+        kept = dict(list(heard.items())[-_MOST_HEARD:])
+        self._replace(replace(self.record, number=self.record.number + 1, heard=kept))
+
+    def _replace(self, record: LivesRecord) -> None:
+        _write(self._file, record)
+        self._file.sync()
+        self.record = record
+
+    def close(self) -> None:
+        """Close the file. Idempotent."""
+        self._file.close()
+
+
+def _write(file: IFile, record: LivesRecord) -> None:
+    body = dumps(
+        {
+            "number": record.number,
+            "count": record.life.count,
+            "ids": record.life.ids,
+            "heard": [[incarnation, *life] for incarnation, life in record.heard.items()],
+        }
+    )
+    head = _HEAD.pack(_MAGIC, _VERSION, 0, len(body), crc32(body, _VERSION))
+    assert len(head) + len(body) <= _PLACE
+    file.write(record.number % 2 * _PLACE, head + body)
+
+
+def _decode(place: bytes) -> LivesRecord | None:
+    """Return the content of a slot, or None if it cannot be read."""
+    if len(place) < _HEAD.size:
+        return None
+    magic, version, reserved, length, check = _HEAD.unpack_from(place)
+    body = place[_HEAD.size : _HEAD.size + length]
+    if (magic, version, reserved) != (_MAGIC, _VERSION, 0) or crc32(body, version) != check:
+        return None
+    try:
+        fields: Any = loads(body)
+        heard = {incarnation: Life(count, ids) for incarnation, count, ids in fields["heard"]}
+        return LivesRecord(fields["number"], Life(fields["count"], fields["ids"]), heard)
+    except (CborError, TypeError, ValueError, LookupError):
+        return None

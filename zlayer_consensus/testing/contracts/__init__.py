@@ -1,0 +1,1 @@
+"""Test suites that any implementation of a replaceable part can run."""

@@ -1,0 +1,311 @@
+"""The contract of an application's state machine, as tests that any application can run."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+from twisted.trial.unittest import SkipTest
+from zope.interface.verify import verifyObject
+
+from ...errors import DomainError, StorageCorrupt
+from ...node._replies import refusal_for
+from ...storage import ApplyContext, IStateDigest, IStateMachine, IStateMachineFiles, IStateTimers, StateFile
+from ._log_store import Base
+
+__all__ = ["StateMachineContract", "apply_as_nodes_do", "restore_snapshot"]
+
+_PIECE = 1 << 20
+"""The most that a state machine should yield at once."""
+
+
+def apply_as_nodes_do(machine: Any, command: Any, context: ApplyContext) -> Any:
+    """Apply a command. Exceptions become domain errors if the machine declares ``exceptions_are_results``."""
+    around = sys.exception()
+    try:
+        return machine.apply(command, context)
+    except DomainError:
+        raise
+    except Exception as error:
+        refusal = refusal_for(error, around) if getattr(machine, "exceptions_are_results", False) else None
+        if refusal is None:
+            raise
+        raise refusal from error
+
+
+def restore_snapshot(
+    machine: IStateMachine, chunks: Iterable[bytes] | AsyncIterator[bytes], files: Sequence[StateFile] = ()
+) -> Deferred[None]:
+    """Restore a snapshot as a node does.
+
+    :param chunks: what the machine's ``snapshot`` yielded.
+    :param files: what its ``sealed`` returned, if the machine has files.
+    :raises ValueError: as a failure, if the machine does not read the snapshot to its end.
+    """
+
+    async def restore() -> None:
+        left = chunks if isinstance(chunks, AsyncIterator) else _each(chunks)
+        if IStateMachineFiles.providedBy(machine):
+            with_files: Any = machine
+            await with_files.restore(left, files)
+        else:
+            await machine.restore(left)
+        async for _ in left:
+            raise ValueError("the state machine did not read the snapshot to its end")
+
+    return Deferred.fromCoroutine(restore())
+
+
+async def _each(chunks: Iterable[bytes]) -> AsyncIterator[bytes]:
+    for chunk in chunks:
+        yield chunk
+
+
+class StateMachineContract(Base):
+    """Tests for every :class:`~zlayer_consensus.storage.IStateMachine`.
+
+    Mix the class into a test case, and define the machine and its commands::
+
+        class MyMachineTests(StateMachineContract, twisted.trial.unittest.SynchronousTestCase):
+            def make_machine(self):
+                return MyMachine()
+
+            def commands(self):
+                return [Put("a", 1), Put("b", 2), Delete("a")]
+    """
+
+    version = 1
+    """The version of the application that ``apply`` and ``snapshot`` are given."""
+
+    def make_machine(self) -> IStateMachine:
+        """Return a machine in the initial state of every replica."""
+        raise NotImplementedError
+
+    def commands(self) -> list[Any]:
+        """Return at least four commands, each of which leads to a new state.
+
+        If the machine declares ``exceptions_are_results``, add some commands that make ``apply`` raise.
+        """
+        raise NotImplementedError
+
+    def state_of(self, machine: IStateMachine) -> Any:
+        """Return a value that is equal for machines in equal states; by default the bytes of a snapshot."""
+        return b"".join(machine.snapshot(self.version))
+
+    # Helpers
+
+    def run_commands(self, machine: IStateMachine, commands: Iterable[Any], first: int = 1) -> list[Any]:
+        """Apply commands as a node does, from log index ``first`` on, and return the results."""
+        results: list[Any] = []
+        for index, command in enumerate(commands, first):
+            try:
+                results.append(
+                    apply_as_nodes_do(
+                        machine, command, ApplyContext(index, 1_000_000 + index, 10 * index, self.version)
+                    )
+                )
+            except DomainError as error:
+                results.append((type(error), error.reason, error.message, error.details))
+        return results
+
+    def begin_snapshot(self, machine: IStateMachine) -> tuple[Iterator[bytes], Sequence[StateFile]]:
+        """Begin a snapshot as a node does; return its pieces, and its files if it has any."""
+        return machine.snapshot(self.version), ()
+
+    def restore_into(self, machine: IStateMachine, chunks: Iterable[bytes], files: Sequence[StateFile] = ()) -> None:
+        """Restore a snapshot as a node does."""
+        self.result_of(restore_snapshot(machine, chunks, files))
+
+    def result_of(self, waiting: Deferred[Any]) -> Any:
+        """Return the result of a Deferred that has fired, or raise its error."""
+        results: list[Any] = []
+        _ = waiting.addBoth(results.append)
+        self.assertEqual(len(results), 1, "the machine's calls must complete at once here")
+        if isinstance(results[0], Failure):
+            results[0].raiseException()
+        return results[0]
+
+    def halves(self) -> tuple[list[Any], list[Any]]:
+        """Return the commands in two halves."""
+        commands = self.commands()
+        self.assertGreaterEqual(len(commands), 4, "give at least four commands")
+        return commands[: len(commands) // 2], commands[len(commands) // 2 :]
+
+    # Tests
+
+    def test_provides_the_interface(self) -> None:
+        """The machine has the methods of the interface, with their arguments."""
+        self.assertTrue(verifyObject(IStateMachine, self.make_machine()))
+
+    def test_replay_is_deterministic(self) -> None:
+        """The same commands give the same results and the same state on every replica (H-80, J-92)."""
+        first, second = self.make_machine(), self.make_machine()
+        self.assertEqual(self.run_commands(first, self.commands()), self.run_commands(second, self.commands()))
+        self.assertEqual(self.state_of(first), self.state_of(second))
+
+    def test_refused_commands_change_nothing(self) -> None:
+        """If the machine declares ``exceptions_are_results``, a command that raises does not change the state."""
+        machine = self.make_machine()
+        if not getattr(machine, "exceptions_are_results", False):
+            raise SkipTest("this machine does not promise it")
+        refused = 0
+        for index, command in enumerate(self.commands(), 1):
+            before = self.state_of(machine)
+            try:
+                apply_as_nodes_do(machine, command, ApplyContext(index, 1_000_000 + index, 10 * index, self.version))
+            except DomainError as error:
+                refused += 1
+                self.assertEqual(self.state_of(machine), before, f"{command!r}: {error}")
+        self.assertTrue(refused, "give a command that makes the machine raise")
+
+    def test_machines_share_nothing(self) -> None:
+        """Commands for one replica do not change another replica in the same process."""
+        first, second = self.make_machine(), self.make_machine()
+        fresh = self.state_of(second)
+        self.run_commands(first, self.commands())
+        self.assertNotEqual(self.state_of(first), fresh, "the commands change nothing")
+        self.assertEqual(self.state_of(second), fresh)
+
+    def test_pieces_are_small(self) -> None:
+        """The pieces of a snapshot are bytes of at most 1 MiB each, so that none blocks the reactor for long."""
+        machine = self.make_machine()
+        self.run_commands(machine, self.commands())
+        for chunk in machine.snapshot(self.version):
+            self.assertIs(type(chunk), bytes)
+            self.assertLessEqual(len(chunk), _PIECE)
+
+    def test_snapshot_is_of_its_moment(self) -> None:
+        """A snapshot shows no command that was applied after its beginning, though its pieces are read later (J-83)."""
+        before, after = self.halves()
+        machine, expected = self.make_machine(), self.make_machine()
+        self.run_commands(machine, before)
+        self.run_commands(expected, before)
+        pieces, files = self.begin_snapshot(machine)
+        chunks = []
+        for index, command in enumerate(after, len(before) + 1):
+            self.run_commands(machine, [command], index)
+            chunks += [chunk for chunk in (next(pieces, None),) if chunk is not None]
+        chunks += pieces
+        restored = self.make_machine()
+        self.restore_into(restored, chunks, files)
+        self.assertEqual(self.state_of(restored), self.state_of(expected))
+
+    def test_timers_are_in_the_snapshot(self) -> None:
+        """If the machine has timers, a restored one has the same next timer as the one that took the snapshot."""
+        if not IStateTimers.providedBy(self.make_machine()):
+            raise SkipTest("this machine has no timers")
+        machine: Any = self.make_machine()
+        timers = set()
+        for index, command in enumerate(self.commands(), 1):
+            self.run_commands(machine, [command], index)
+            restored: Any = self.make_machine()
+            self.restore_into(restored, *self.begin_snapshot(machine))
+            self.assertEqual(restored.next_timer(), machine.next_timer(), f"after {command!r}")
+            timers.add(machine.next_timer())
+        self.assertTrue(timers - {None}, "give a command that sets a timer")
+
+    def test_snapshot_given_up(self) -> None:
+        """A snapshot that is closed halfway does not change the machine, and the next one is complete."""
+        before, after = self.halves()
+        machine, expected = self.make_machine(), self.make_machine()
+        self.run_commands(expected, self.commands())
+        self.run_commands(machine, before)
+        pieces, _ = self.begin_snapshot(machine)
+        next(pieces, None)
+        close = getattr(pieces, "close", None)
+        if close is not None:
+            close()
+        self.run_commands(machine, after, len(before) + 1)
+        self.assertEqual(self.state_of(machine), self.state_of(expected))
+
+    def test_restored_machine_goes_on_alike(self) -> None:
+        """A restored replica has the same state, and the same results for further commands (J-80, H-80)."""
+        before, after = self.halves()
+        machine, restored = self.make_machine(), self.make_machine()
+        self.run_commands(machine, before)
+        pieces, files = self.begin_snapshot(machine)
+        self.restore_into(restored, list(pieces), files)
+        self.assertEqual(self.state_of(restored), self.state_of(machine))
+        first = len(before) + 1
+        self.assertEqual(self.run_commands(restored, after, first), self.run_commands(machine, after, first))
+        self.assertEqual(self.state_of(restored), self.state_of(machine))
+
+    def test_restore_replaces(self) -> None:
+        """Restoring a snapshot removes the whole old state, and can be repeated (J-87)."""
+        before, _ = self.halves()
+        machine, other = self.make_machine(), self.make_machine()
+        self.run_commands(machine, before)
+        pieces, files = self.begin_snapshot(machine)
+        chunks = list(pieces)
+        self.run_commands(other, self.commands())
+        for _ in range(2):
+            self.restore_into(other, chunks, files)
+            self.assertEqual(self.state_of(other), self.state_of(machine))
+
+    def test_unfinished_restore_changes_nothing(self) -> None:
+        """The machine keeps its old state until it has read the last chunk, also if reading fails (H-66)."""
+        before, after = self.halves()
+        machine, other = self.make_machine(), self.make_machine()
+        if getattr(machine, "restores_in_place", False):
+            raise SkipTest("this machine drops the old state first")
+        self.run_commands(other, self.commands())
+        self.run_commands(machine, before)
+        expected = self.state_of(machine)
+        pieces, files = self.begin_snapshot(other)
+        rest: Deferred[None] = Deferred()
+
+        async def unfinished() -> AsyncIterator[bytes]:
+            for chunk in pieces:
+                yield chunk
+            await rest
+
+        restoring = restore_snapshot(machine, unfinished(), files)
+        self.assertEqual(self.state_of(machine), expected)
+        rest.errback(StorageCorrupt("snapshot", 0, "its end is missing"))
+        self.assertRaises(StorageCorrupt, self.result_of, restoring)
+        self.run_commands(machine, after, len(before) + 1)
+        self.assertEqual(self.state_of(machine), self.state_of(other))
+
+    def test_damaged_snapshot_is_refused(self) -> None:
+        """Bytes that are no snapshot are refused, and the machine keeps its old state (J-89).
+
+        The machine may raise any exception. If it restores in place, its state is not used afterwards.
+        """
+        machine = self.make_machine()
+        self.run_commands(machine, self.commands())
+        expected = self.state_of(machine)
+        for garbage in ([b"\xff\x00 this is not a snapshot"], []):
+            try:
+                self.restore_into(machine, garbage)
+            except Exception:
+                if not getattr(machine, "restores_in_place", False):
+                    self.assertEqual(self.state_of(machine), expected)
+            else:
+                self.fail(f"{garbage!r} was taken for a snapshot")
+
+    def test_digest_is_of_the_state(self) -> None:
+        """If the machine has a digest, it is equal for equal states, also restored ones, and else different (J-92)."""
+        machine, replica = self.make_machine(), self.make_machine()
+        if not IStateDigest.providedBy(machine):
+            raise SkipTest("this machine has no digest")
+        self.assertTrue(verifyObject(IStateDigest, machine))
+        states: dict[bytes, Any] = {}
+        for index, command in enumerate(self.commands(), 1):
+            for each in (machine, replica):
+                self.run_commands(each, [command], index)
+            digest, state = _digest(machine), self.state_of(machine)
+            self.assertTrue(1 <= len(digest) <= 64, digest)
+            self.assertEqual(digest, _digest(replica))
+            self.assertEqual(states.setdefault(digest, state), state, "two states have one digest")
+            restored = self.make_machine()
+            pieces, files = self.begin_snapshot(machine)
+            self.restore_into(restored, list(pieces), files)
+            self.assertEqual(_digest(restored), digest)
+
+
+def _digest(machine: Any) -> bytes:
+    digest: bytes = machine.state_digest()
+    return digest

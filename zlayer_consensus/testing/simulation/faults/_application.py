@@ -1,0 +1,105 @@
+"""Faults around the application: rolling upgrades, an ``apply`` that raises, and clients that overload the nodes."""
+
+from __future__ import annotations
+
+from random import Random
+
+from .._cluster import Cluster
+from .._context import Context
+from .._host import Host
+from .._scenario import Scenario
+from .._working_time import WorkingTime
+from .._workload import Workload
+
+__all__ = ["ApplicationFaults"]
+
+
+class ApplicationFaults:
+    """Faults of the application and its clients, and restarts with a newer or an older release.
+
+    :param scenario: has the versions of the application.
+    :param workload: has the clients.
+    :param working: is told of time that is not simulated.
+    """
+
+    def __init__(
+        self, context: Context, cluster: Cluster, scenario: Scenario, workload: Workload, working: WorkingTime
+    ) -> None:
+        self._context = context
+        self._cluster = cluster
+        self._scenario = scenario
+        self._workload = workload
+        self._working = working
+
+    def failing_apply(self, random: Random) -> None:
+        """Let ``apply`` raise once at one node. The node must stop, and apply the same entry after a restart (H-81)."""
+        host = self._cluster.victim(random)
+        if host is not None and host.process is not None:
+            self._context.harm("failing apply")
+            self._context.trace("failing apply", f"node {host.node_id}")
+            host.expects.add("apply_failed")
+            host.process.replica.will_raise = True
+
+    def overload(self, random: Random) -> None:
+        """Let all clients send many more requests for a while."""
+        self._context.harm("overload")
+        self._context.trace("overload")
+        self._workload.hurry(random.choice((5, 20)))
+        self._context.later(0.5 * self._context.span(random), self._workload.hurry, 1)
+
+    def idle(self, random: Random) -> None:
+        """Let the clients pause. Sometimes the pause stands for hours or years, which the leader counts at once."""
+        context = self._context
+        seconds, skipped = context.config.election_timeout_min * random.uniform(1, 4), random.choice((0, 0, 1e4, 1e8))
+        context.count("idle period")
+        context.trace("idle", f"for {seconds:.3f} s, and {skipped:g} s more")
+        self._workload.idle_until = context.timeline.now + seconds
+        for host in self._cluster.leaders()[:1]:
+            assert host.process is not None
+            self._working.skip(skipped)
+            host.process.inside.age(skipped)
+
+    def upgrade(self, random: Random) -> None:
+        """Upgrade the nodes one after the other. Some may be told to hold back, or return to the old release."""
+        if not self._workload.written:
+            # Members with different versions refuse to begin a cluster, and its first leader records the initial state.
+            self._context.later(self._context.config.election_timeout_min / 2, self.upgrade, random)
+        elif self._scenario.upgrades(self._context.plan):
+            self._context.upgrading = True
+            undone = random.choice((0.0, 0.0, 0.3))
+            self._step(random, random.randint(1, 8), undone)
+
+    def _step(self, random: Random, further: int, undone: float) -> None:
+        """Restart a node.
+
+        :param further: how many more restarts follow once all nodes are upgraded.
+        :param undone: how often a node holds back, or returns to the old release.
+        """
+        hosts = [
+            host
+            for host in self._cluster.hosts.values()
+            if host.process is not None and host.attic is None and host.when_down is None and not host.gone
+        ]
+        old = [host for host in hosts if not host.upgraded]
+        if hosts:
+            back = random.random() < undone
+            self._install(random, random.choice(hosts if back or not old else old), not back, random.random() < undone)
+        if old or further:
+            self._context.later(0.3 * self._context.span(random), self._step, random, further - (not old), undone)
+
+    def _install(self, random: Random, host: Host, upgraded: bool, holds_back: bool) -> None:
+        """Restart a node with another release, after an orderly shutdown or not."""
+        what = f"{'upgrade' if upgraded else 'downgrade'}{' that holds back' if holds_back else ''}"
+        self._context.count(what)
+        self._context.trace("release", f"node {host.node_id}: {what}")
+
+        def install(_orderly: bool) -> None:
+            host.upgraded, host.holds_back = upgraded, holds_back
+            host.restart(self._context.span(random))
+
+        if random.random() < 0.7:
+            host.when_down = install
+            self._cluster.shut_down(host)
+        else:
+            host.kill()
+            install(False)

@@ -1,0 +1,103 @@
+"""All kinds of faults, by name.
+
+A new kind is a method of one of the classes below, an entry here, and a share of the runs in ``_plan.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+
+from ._application import ApplicationFaults
+from ._changes import ChangeFaults
+from ._copies import CopyFaults
+from ._disk import DiskFaults
+from ._members import MemberFaults
+from ._network import NetworkFaults
+from ._process import ProcessFaults
+from ._non_members import StrangerFaults
+from .._plan import Fault
+
+__all__ = ["Faults"]
+
+
+class Faults:
+    """Every kind of fault that a plan can have. How often each is drawn stands in ``_plan.py``."""
+
+    def __init__(
+        self,
+        processes: ProcessFaults,
+        links: NetworkFaults,
+        disks: DiskFaults,
+        copies: CopyFaults,
+        members: MemberFaults,
+        changes: ChangeFaults,
+        strangers: StrangerFaults,
+        application: ApplicationFaults,
+    ) -> None:
+        self.kinds: dict[str, Callable[[Random], None]] = {
+            "crash": processes.crash,
+            "crash at message": processes.crash_at_message,
+            "crash after message": processes.crash_after_message,
+            "crash at operation": processes.crash_at_operation,
+            "crash while starting": processes.crash_while_starting,
+            "power loss": processes.power_loss,
+            "power loss of all": processes.power_all,
+            "torn write": processes.torn_write,
+            "pause": processes.pause,
+            "restart": processes.restart,
+            "suspend": processes.suspend,
+            "clock rate": processes.clock_rate,
+            "wall clock": processes.wall_clock,
+            "partition": links.partition,
+            "isolate": links.isolate,
+            "deposed leader": links.depose,
+            "one-way cut": links.one_way,
+            "bridge": links.bridge,
+            "ring": links.ring,
+            "clog": links.clog,
+            "bad links": links.degrade,
+            "slow disk": disks.slow,
+            "stalled disk": disks.stall,
+            "disk full": disks.disk_full,
+            "disks full": disks.disks_full,
+            "disk error": disks.failure,
+            "bit rot": disks.rot,
+            "bit rot while running": disks.rot_while_running,
+            "lost tail": disks.lost_tail,
+            "lost commit": disks.lost_commit,
+            "wipe": disks.wipe,
+            "lost disk": disks.lost_disk,
+            "copied disk": copies.copied_disk,
+            "outdated disk": copies.outdated_disk,
+            "add voter": members.add_voter,
+            "add learner": members.add_learner,
+            "remove voter": members.remove_voter,
+            "interrupted change": changes.interrupt,
+            "interrupted transfer": changes.interrupt_transfer,
+            "overtaken leader": changes.overtake,
+            "remove learner": members.remove_learner,
+            "change voters": members.change_voters,
+            "replace": members.replace,
+            "move": members.move,
+            "new addresses": members.move_all,
+            "stranger": strangers.stranger,
+            "rude stranger": strangers.rude_stranger,
+            "last terms": strangers.last_terms,
+            "replay": strangers.replay,
+            "transfer": members.transfer,
+            "elect": members.trigger_election,
+            "snapshot": members.snapshot,
+            "purge": members.purge,
+            "upgrade": application.upgrade,
+            "failing apply": application.failing_apply,
+            "overload": application.overload,
+            "idle": application.idle,
+            "hanging name": links.hanging_name,
+            "taken address": links.taken_address,
+            "streams": links.streams,
+        }
+
+    def happen(self, fault: Fault) -> None:
+        """Carry out a fault."""
+        self.kinds[fault.kind](Random(fault.seed))

@@ -1,0 +1,163 @@
+"""Faults of messages that nobody should have sent: from nodes that are no members, or long after their time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+from ....errors import ConsensusError
+from ....network import DigestRequest, Envelope, OperateRequest, ProposeRequest, RpcRequest
+from ....raft import (
+    MAX_TERM,
+    NO_LOG,
+    AppendRequest,
+    HeartbeatRequest,
+    Life,
+    LogId,
+    RaftCore,
+    Role,
+    TimeoutNowRequest,
+    VoteRequest,
+)
+from ..._memory_network import MemoryNetwork
+from .._checker import Checker
+from .._cluster import Cluster
+from .._context import Context
+from .._host import Process
+
+__all__ = ["StrangerFaults"]
+
+_STRANGER = 1000
+"""The id of the stranger. No run has so many nodes."""
+_LEFT = 100_000
+"""How many terms are left after ``last_terms``. No run needs more."""
+
+
+class StrangerFaults:
+    """Sends messages to running nodes, around the network. Nobody gets the replies."""
+
+    def __init__(self, context: Context, cluster: Cluster, network: MemoryNetwork, checker: Checker) -> None:
+        self._context = context
+        self._cluster = cluster
+        self._network = network
+        self._checker = checker
+
+    def stranger(self, random: Random) -> None:
+        """A node that is no member asks for votes or claims to lead, like a new leader that some do not know yet."""
+        self._context.harm("stranger")
+        for process in self._processes():
+            if random.random() < 0.7:
+                self._context.later(self._context.span(random), process.clock.enter, self._ask, process, random)
+            for _ in range(20):
+                self._context.later(
+                    self._context.long_span(random), process.clock.enter, self._pretend, process, random
+                )
+
+    def _ask(self, process: Process, random: Random) -> None:
+        core = process.inside.core
+        if core is None or not core.membership.members:
+            return
+        term = core.term + random.choice((1, 1, 2, 5))
+        requests = VoteRequest(term, core.last, 1, pre_vote=random.random() < 0.2), HeartbeatRequest(term, 0, 1)
+        self._send(process, self._envelope(process, random), random.choice(requests))
+
+    def _pretend(self, process: Process, random: Random) -> None:
+        """Claim a term whose leader is not elected yet, or not known here."""
+        core = process.inside.core
+        if core is not None and core.term and core.membership.members and core.leader_id is None:
+            self._send(process, self._envelope(process, random), HeartbeatRequest(core.term, 0, 1))
+
+    def rude_stranger(self, random: Random) -> None:
+        """A node that is no member sends messages that must not have any effect."""
+        self._context.harm("rude stranger")
+        for process in self._processes():
+            for _ in range(10):
+                self._context.later(self._context.long_span(random), process.clock.enter, self._offend, process, random)
+
+    def _offend(self, process: Process, random: Random) -> None:
+        core = process.inside.core
+        if core is None or not core.membership.members or not process.inside.running:
+            return
+        envelope = self._envelope(process, random)
+        changes, request = random.choice(list(_offences(process, core, random)))
+        before = _state(core)
+        self._send(process, replace(envelope, **changes), request)
+        if _state(core) != before:
+            text = f"node {process.host.node_id} went from {before} to {_state(core)} after {request}"
+            raise self._checker.violated("strangers", text)
+
+    def last_terms(self, random: Random) -> None:
+        """A member names a term near the highest one. All follow it, and the cluster goes on from there."""
+        processes = self._processes()
+        # A founder without a configuration rightly refuses to vote in such a term.
+        if len(processes) < 2 or not self._cluster.founded:
+            return
+        self._context.harm("last terms")
+        request = VoteRequest(MAX_TERM - _LEFT, NO_LOG, 1, transfer=True)
+        for target, sender in zip(processes, processes[1:] + processes[:1], strict=True):
+            identity = sender.log_store.identity
+            envelope = replace(
+                self._envelope(target, random),
+                sender_id=identity.node_id,
+                sender_incarnation=identity.incarnation,
+                sender_life=sender.log_store.life,
+            )
+            target.clock.enter(self._send, target, envelope, request)
+
+    def replay(self, random: Random) -> None:
+        """The network delivers forwarded requests again, long after they have been answered."""
+        self._context.harm("replay")
+        kept: list[tuple[str, Envelope, RpcRequest]] = []
+
+        def tap(target: str, envelope: Envelope, request: RpcRequest) -> None:
+            if isinstance(request, ProposeRequest | OperateRequest):
+                kept.append((target, envelope, request))
+
+        def again() -> None:
+            self._network.tap = None
+            by_address = {process.host.address: process for process in self._processes()}
+            random.shuffle(kept)
+            for target, envelope, request in kept:
+                if target in by_address:
+                    by_address[target].clock.enter(self._send, by_address[target], envelope, request)
+
+        self._network.tap = tap
+        self._context.later(self._context.long_span(random), again)
+
+    def _processes(self) -> list[Process]:
+        """Return the nodes that run as members on their own disks."""
+        processes = [host.process for host in self._cluster.hosts.values() if host.attic is None]
+        return [process for process in processes if process is not None and process.ready and process.inside.core]
+
+    def _envelope(self, process: Process, random: Random) -> Envelope:
+        mine, life = process.log_store.identity, Life(1, random.randbytes(8))
+        return Envelope(mine.cluster_id, _STRANGER, random.randbytes(16), mine.node_id, mine.incarnation, life)
+
+    def _send(self, process: Process, envelope: Envelope, request: RpcRequest) -> None:
+        _ = process.node.handle(envelope, request).addErrback(lambda failure: failure.trap(ConsensusError))
+
+
+def _state(core: RaftCore) -> tuple[object, ...]:
+    return core.term, core.voted_for, core.leader_id, core.role, core.last, core.commit, core.elapsed_ms
+
+
+def _offences(process: Process, core: RaftCore, random: Random) -> Iterator[tuple[dict[str, Any], RpcRequest]]:
+    """Yield messages of a stranger that must change nothing, each with the changes of its envelope."""
+    far = random.choice((MAX_TERM, core.term + (1 << 32) + random.randint(1, 1000)))
+    newest = LogId(min(far, core.term + 1), core.last.index + 9)
+    if core.term + (1 << 32) < far <= MAX_TERM:
+        yield {}, VoteRequest(far, newest, 1, transfer=random.random() < 0.5)
+        yield {}, HeartbeatRequest(far, 0, 1)
+        yield {}, AppendRequest(far, 1, 0, core.last, (), 0)
+        yield {}, TimeoutNowRequest(far)
+    if core.role is Role.LEADER:
+        yield {}, VoteRequest(core.term + 1, newest, 1, transfer=True)
+    if core.leader_id in core.membership.members:
+        yield {}, HeartbeatRequest(core.term, 0, 1)
+    if core.term_at(core.commit):
+        yield {}, AppendRequest(core.term + 1, 1, 0, LogId(core.term + 1, core.commit), (), 0)
+    yield {"target_life": process.log_store.life.next(b"stranger")}, HeartbeatRequest(core.term + 1, 0, 1)
+    if process.inside.applied and (digests := process.node.metrics().digest) is not None:
+        yield {}, DigestRequest(digests.kind, process.inside.applied, b"false")
