@@ -20,7 +20,7 @@ from twisted.trial.unittest import SynchronousTestCase
 import zlayer_consensus as zc
 from tests.daemon.test_node_service import COUNTER, FAST, members
 from zlayer_consensus.client import ClientTls, ConsensusClient
-from zlayer_consensus.tls import Authority
+from zlayer_consensus.tls import CertificateAuthority
 
 from . import DOCS
 
@@ -57,7 +57,7 @@ class AsyncioTests(SynchronousTestCase):
     def test_nothing_needs_the_global_reactor(self) -> None:
         """With TLS at both listeners, a backup, and a client."""
         cluster = members(2)
-        folders = Authority(f"{self.directory}/ca").issue({"node-1": ["127.0.0.1"], "node-2": ["127.0.0.1"]})
+        folders = CertificateAuthority(f"{self.directory}/ca").issue({"node-1": ["127.0.0.1"], "node-2": ["127.0.0.1"]})
         for name in ("callLater", "callFromThread", "addReader", "getThreadPool"):
             self.patch(global_reactor, name, None)
             self.addCleanup(delattr, global_reactor, name)

@@ -14,9 +14,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.cli._files import write_new_file
 from zlayer_consensus.cli._init import SYSTEMD_UNIT
-from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.daemon.config._effective import effective_config
-from zlayer_consensus.tls import Authority
+from zlayer_consensus.daemon.config._parser import load_config
+from zlayer_consensus.tls import CertificateAuthority
 
 from . import DOCS
 
@@ -52,7 +52,7 @@ class DeployTests(SynchronousTestCase):
             kubernetes_validate.validate(each, kubernetes_validate.latest_version(), strict=True)
 
         root, pod = Path(self.mktemp()).resolve(), "zconsensus-1"
-        Authority(str(root)).issue({pod: [f"{pod}.members"]})
+        CertificateAuthority(str(root)).issue({pod: [f"{pod}.members"]})
         text = objects["ConfigMap"]["data"]["node.toml"].replace('"/tls/', f'"{root}/{pod}/')
         for client in ("operator", "prometheus"):
             write_new_file(str(root / client), client.encode() * 8)

@@ -24,7 +24,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests import DOCS
 from tests.kits.processes import PATIENCE, ProcessesTestCase
 from zlayer_consensus.demo._local_cluster import free_ports
-from zlayer_consensus.tls import Authority
+from zlayer_consensus.tls import CertificateAuthority
 
 DEPLOY: Final = DOCS / "deploy"
 MISSING: Final = "" if shutil.which("prometheus") else "Prometheus is not installed; on Debian: apt install prometheus"
@@ -160,7 +160,7 @@ class PrometheusTests(ProcessesTestCase):
         directory = Path(self.cluster.directory)
         self.cluster.prepare(3)
         certificates = Path(self.cluster.certificates)
-        Authority(str(certificates)).issue({"clients": ["127.0.0.1"]})
+        CertificateAuthority(str(certificates)).issue({"clients": ["127.0.0.1"]})
         own = certificates / "clients"
         token = directory / "token"
         token.touch(0o600)

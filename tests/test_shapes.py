@@ -15,8 +15,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.test_types import KINDS_AND_VALUES, Delete, Put
 from zlayer_consensus._encoding import _cbor
-from zlayer_consensus._encoding.typed import Codec, codec_for
 from zlayer_consensus._encoding._shapes import Change, changes
+from zlayer_consensus._encoding.typed import Codec, codec_for
 from zlayer_consensus.errors import ConversionError
 from zlayer_consensus.storage import FunctionStateMachine
 

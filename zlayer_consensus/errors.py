@@ -954,22 +954,22 @@ class IncarnationMismatch(PeerRefused):
 class DirectoryOutdated(PeerRefused):
     """The data directory of a node is a copy or an old backup: another member knows of a later start of the node.
 
-    :param count, life_id: number and random id of this start; the id has 16 hexadecimal digits.
+    :param count, nonce: number and random id of this start; the id has 16 hexadecimal digits.
     :param known_count, known_id: those of the start that the other member knows.
     """
 
     code = "directory_outdated"
     exit_code = ExitCode.DATA_DIRECTORY
 
-    def __init__(self, node_id: int, count: int, life_id: str, known_count: int, known_id: str) -> None:
+    def __init__(self, node_id: int, count: int, nonce: str, known_count: int, known_id: str) -> None:
         super().__init__(
             f"the data directory of node {node_id} is a copy, or was brought back from an earlier time: this is its "
-            f"start {count} ({life_id}), and other members know of start {known_count} ({known_id}). It may lack votes "
+            f"start {count} ({nonce}), and other members know of start {known_count} ({known_id}). It may lack votes "
             "and entries that they count on. Unless the right one is in use elsewhere, empty this one, start the node "
             f"again, and replace node {node_id} at another member"
         )
         self.node_id = node_id
-        self.count, self.life_id, self.known_count, self.known_id = count, life_id, known_count, known_id
+        self.count, self.nonce, self.known_count, self.known_id = count, nonce, known_count, known_id
 
 
 class SenderUnconfirmed(PeerRefused):

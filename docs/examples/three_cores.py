@@ -19,7 +19,7 @@ states = {node: [] for node in cores}  # the state machine: a list of commands
 inputs = deque()  # (node, method of its core, arguments): what will happen next
 
 
-def carry_out(node, effects):
+def execute(node, effects):
     """Do what a core wants done. Whatever follows from that becomes an input of its own."""
     core = cores[node]
     if effects.fatal:
@@ -39,20 +39,20 @@ def carry_out(node, effects):
 
 
 for node, core in cores.items():
-    carry_out(node, core.bootstrap(Membership.initial(seats), now))
+    execute(node, core.bootstrap(Membership.initial(seats), now))
 
 proposed = False
 while not all(b"hello" in state for state in states.values()):
     if inputs:
         node, method, arguments = inputs.popleft()
-        carry_out(node, method(*arguments, now))
+        execute(node, method(*arguments, now))
     else:  # nothing to do: let time pass until a core wants to be woken
         node = min(cores, key=lambda node: cores[node].next_wake)
         now = cores[node].next_wake
-        carry_out(node, cores[node].tick(now))
+        execute(node, cores[node].tick(now))
     if cores[node].leads and not proposed:
         proposed = True
-        carry_out(node, cores[node].propose([NewEntry(b"hello")], int(now * 1000), now))
+        execute(node, cores[node].propose([NewEntry(b"hello")], int(now * 1000), now))
         print(f"node {node} leads in term {cores[node].term}")
 
 for node, state in states.items():

@@ -12,8 +12,8 @@ from zlayer_consensus import ConsensusError, PeerUnreachable
 from zlayer_consensus.network import (
     MAX_BODY_BYTES,
     INetwork,
-    decode_answer,
     decode_request,
+    decode_response,
     encode_error,
     encode_reply,
     encode_request,
@@ -101,7 +101,7 @@ class TcpNetwork:
         finally:
             if connection.transport:
                 connection.transport.abortConnection()
-        return decode_answer(name, int(status), body, address=address, envelope=envelope)
+        return decode_response(name, int(status), body, address=address, envelope=envelope)
 
     def explain(self, failure, connection, address):
         if failure.check(ConsensusError):

@@ -71,14 +71,14 @@ class Image:
         for line in containerfile.read_text(encoding="utf-8").replace("\\\n", "").splitlines():
             if line and not line.startswith("#"):
                 print(line, flush=True)
-                self._carry_out(*line.split(" ", 1))
+                self._execute(*line.split(" ", 1))
 
     def run(self, command: str) -> None:
         """Run a shell command as root, with the network of this machine."""
         variables = [f"{name}={value}" for name, value in {**self.environment, "PIP_CERT": "/authorities.pem"}.items()]
         subprocess.run(["chroot", self.root, "/usr/bin/env", "-i", *variables, "sh", "-c", command], check=True)
 
-    def _carry_out(self, instruction: str, rest: str) -> None:
+    def _execute(self, instruction: str, rest: str) -> None:
         match instruction:
             case "FROM":
                 suite = rest.removeprefix("debian:").removesuffix("-slim")

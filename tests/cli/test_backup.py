@@ -21,7 +21,7 @@ from tests.kits.cli import CliTestCase
 from tests.offline.test_backup import Parts, real_snapshot
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.storage.snapshots.format import frame
-from zlayer_consensus.tls import Authority
+from zlayer_consensus.tls import CertificateAuthority
 
 
 class Answer(BaseHTTPRequestHandler):
@@ -157,7 +157,7 @@ class BackupCommandTests(CliTestCase):
     def test_tls(self) -> None:
         """The node needs a certificate that the client trusts, and perhaps the client one, too."""
         issued = self.mktemp()
-        Authority(issued).issue({"node-1": []}, ["alice"])
+        CertificateAuthority(issued).issue({"node-1": []}, ["alice"])
         node, alice, authority = f"{issued}/node-1", f"{issued}/alice", f"{issued}/alice/authority.pem"
         tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority)
         tls.load_cert_chain(f"{node}/certificate.pem", f"{node}/key.pem")

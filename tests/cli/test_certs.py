@@ -1,4 +1,4 @@
-"""``zconsensus certs``: what the command line adds to ``zlayer_consensus.tls.Authority``."""
+"""``zconsensus certs``: what the command line adds to ``zlayer_consensus.tls.CertificateAuthority``."""
 
 from __future__ import annotations
 

@@ -43,10 +43,10 @@ from zlayer_consensus.raft import (
     Entry,
     EntryKind,
     HeartbeatRequest,
-    Life,
     LogId,
     Member,
     Membership,
+    RunId,
     SnapshotPoint,
     TimeoutNowRequest,
     VoteRequest,
@@ -54,7 +54,7 @@ from zlayer_consensus.raft import (
 from zlayer_consensus.storage import Manifest, encode_manifest
 from zlayer_consensus.storage.snapshots.format import MAX_FILE_BYTES
 from zlayer_consensus.testing.contracts._network import REQUESTS
-from zlayer_consensus.tls import Authority
+from zlayer_consensus.tls import CertificateAuthority
 
 PATIENCE = 60.0
 """Seconds for what takes a few on an idle machine."""
@@ -123,7 +123,7 @@ class AbuseTests(SynchronousTestCase):
         cls.cluster.prepare(1)
         cls.contexts.clear()
         cls.certificates = cls.cluster.certificates
-        Authority(cls.certificates).issue({"node-77": []}, ["alice"])
+        CertificateAuthority(cls.certificates).issue({"node-77": []}, ["alice"])
         own = Path(cls.certificates, "node-1")
         with Path(cls.cluster.nodes[1].directory, "node.toml").open("a") as config:
             config.write(f'[tls.client]\ncertificate = "{own}/certificate.pem"\nkey = "{own}/key.pem"\n')
@@ -204,9 +204,9 @@ class AbuseTests(SynchronousTestCase):
         self.before = self.state()
         status = json.loads(self.get("/v1/status").body)
         self.term = status["term"]
-        life = Life(1, b"stranger")
+        run_id = RunId(1, b"stranger")
         self.envelope = Envelope(
-            bytes.fromhex(status["cluster_id"]), 77, b"s" * 16, 1, bytes.fromhex(status["incarnation"]), life
+            bytes.fromhex(status["cluster_id"]), 77, b"s" * 16, 1, bytes.fromhex(status["incarnation"]), run_id
         )
 
     def state(self) -> dict[str, Any]:
@@ -273,7 +273,7 @@ class AbuseTests(SynchronousTestCase):
         """A-02, A-03: with none, with a client's, with one of another authority, and without TLS."""
         other = Path(self.certificates, "other")
         if not other.exists():
-            Authority(str(other)).issue({"node-1": []})
+            CertificateAuthority(str(other)).issue({"node-1": []})
         for name in ("", "alice", "other/node-1"):
             with self.assertRaises(OSError):
                 self.send("peer", self.message(REQUESTS["vote"]), name)

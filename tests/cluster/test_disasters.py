@@ -21,7 +21,7 @@ from zlayer_consensus.cli import program
 from zlayer_consensus.demo._local_cluster import ClusterFailed, LocalCluster, free_ports
 from zlayer_consensus.errors import ClusterMismatch
 from zlayer_consensus.network import Envelope, HttpNetwork
-from zlayer_consensus.raft import Life, LogId, VoteRequest
+from zlayer_consensus.raft import LogId, RunId, VoteRequest
 
 
 class DisasterTestCase(ProcessesTestCase):
@@ -253,8 +253,8 @@ class ForgottenWritesTests(DisasterTestCase):
         await self.put(cluster, leader, keys)
         await self.agree(cluster, cluster.nodes)
         cluster.kill(restored)
-        [lives] = data.rglob("lives")
-        shutil.copy(lives, data.with_name("copy") / lives.relative_to(data))
+        [run_ids] = data.rglob("run_ids")
+        shutil.copy(run_ids, data.with_name("copy") / run_ids.relative_to(data))
         shutil.rmtree(data)
         data.with_name("copy").rename(data)
         cluster.restart(restored)
@@ -440,7 +440,7 @@ class BackupTests(DisasterTestCase):
             bytes.fromhex(was["incarnation"]),
             1,
             bytes.fromhex(target["incarnation"]),
-            Life(1, b"stranger"),
+            RunId(1, b"stranger"),
         )
         request = VoteRequest(target["term"] + 100, LogId(target["term"] + 99, 10**6), 1, False, True)
         with self.assertRaises(ClusterMismatch):

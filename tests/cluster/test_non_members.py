@@ -15,7 +15,7 @@ from zlayer_consensus.errors import ClusterMismatch, InvalidMessage
 from zlayer_consensus.network import Envelope, HttpNetwork, raft_site
 from zlayer_consensus.network.http._headers import identity_headers
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.raft import MAX_TERM, NO_LOG, HeartbeatRequest, Life, LogId, VoteRequest
+from zlayer_consensus.raft import MAX_TERM, NO_LOG, HeartbeatRequest, LogId, RunId, VoteRequest
 from zlayer_consensus.storage import MemLogStore, MemStateMachine
 
 reactor: Any = _reactor
@@ -48,7 +48,7 @@ class RealStrangerTests(TestCase):
         await self.node.bootstrap()
         self.assertEqual(1, await self.node.propose(1))
         mine = self.node.metrics()
-        self.envelope = Envelope(mine.cluster_id, 9, b"9" * 16, 1, mine.incarnation, Life(1, b"s" * 8))
+        self.envelope = Envelope(mine.cluster_id, 9, b"9" * 16, 1, mine.incarnation, RunId(1, b"s" * 8))
 
     def state(self) -> tuple[object, ...]:
         mine = self.node.metrics()
@@ -77,7 +77,7 @@ class RealStrangerTests(TestCase):
         await self.begin()
         url = f"http://{self.address}/raft/append"
         body = b"\x9a\x01\x00\x00\x00" + b"\x80" * (1 << 24)
-        other = Envelope(b"o" * 16, 9, b"9" * 16, 1, self.envelope.target_incarnation, self.envelope.sender_life)
+        other = Envelope(b"o" * 16, 9, b"9" * 16, 1, self.envelope.target_incarnation, self.envelope.sender_run_id)
         with self.assertRaises(ClusterMismatch):
             await self.network.call(self.address, other, VoteRequest(1, NO_LOG, 1), 30.0)
         for envelope, status in ((other, 412), (self.envelope, 400)):

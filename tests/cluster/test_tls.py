@@ -10,8 +10,8 @@ from tests.kits.processes import PATIENCE, ProcessesTestCase
 from zlayer_consensus.demo._local_cluster import LocalCluster
 from zlayer_consensus.errors import PeerUnreachable, WrongCertificate
 from zlayer_consensus.network import Envelope, HttpNetwork, StatusRequest, StreamNetwork
-from zlayer_consensus.raft import Life, LogId, VoteRequest
-from zlayer_consensus.tls import Authority
+from zlayer_consensus.raft import LogId, RunId, VoteRequest
+from zlayer_consensus.tls import CertificateAuthority
 
 
 class TlsTests(ProcessesTestCase):
@@ -32,7 +32,7 @@ class TlsTests(ProcessesTestCase):
         self.addCleanup(plain.stop)
         one, three = (bytes.fromhex(status[node_id - 1]["incarnation"]) for node_id in (1, 3))
         cluster_id = bytes.fromhex(status[0]["cluster_id"])
-        envelope = Envelope(cluster_id, 3, three, 1, one, Life(1, b"x" * 8), target_name="node-1")
+        envelope = Envelope(cluster_id, 3, three, 1, one, RunId(1, b"x" * 8), target_name="node-1")
         vote: Any = VoteRequest(status[0]["term"] + 100, LogId(100, 1000), 0, False, True)
         address = cluster.nodes[1].peer_address
         await self.assertFailure(stolen.call(address, envelope, vote, PATIENCE), WrongCertificate)
@@ -47,12 +47,12 @@ class TlsTests(ProcessesTestCase):
 
         cluster = self.new_cluster()
         cluster.start(1)
-        authority = Authority(cluster.certificates)
+        authority = CertificateAuthority(cluster.certificates)
         authority.issue({"node-2": []})
         await cluster.wait_ready(timeout=PATIENCE)
         status, address = await cluster.status(1), cluster.nodes[1].peer_address
         cluster_id, incarnation = (bytes.fromhex(status[name]) for name in ("cluster_id", "incarnation"))
-        envelope = Envelope(cluster_id, 99, b"9" * 16, 1, incarnation, Life(1, b"x" * 8), target_name="node-1")
+        envelope = Envelope(cluster_id, 99, b"9" * 16, 1, incarnation, RunId(1, b"x" * 8), target_name="node-1")
         removed = StreamNetwork(reactor, tls=cluster.peer_tls(2))
         self.addCleanup(removed.stop)
         await removed.call(address, envelope, StatusRequest(0), PATIENCE)

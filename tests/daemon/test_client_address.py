@@ -15,8 +15,8 @@ from twisted.web.resource import Resource
 
 from tests.kits.fake_node import FakeNode
 from zlayer_consensus.daemon._client_address import _who_serves
-from zlayer_consensus.daemon.config._clients import Client, Clients
 from zlayer_consensus.daemon.api._resource import client_resource
+from zlayer_consensus.daemon.config._clients import Client, Clients
 
 
 class _Answers(Resource):
@@ -48,10 +48,10 @@ class WhoServesTests(SynchronousTestCase):
         clients.add(Client("somebody", {}), certificate="somebody")
         token = clients.issue_token(Client("this node", {}))
         incarnation = node.metrics().incarnation.hex()
-        for life, problem in ((incarnation, ""), ("bb", "node 1 answers there")):
+        for run_id, problem in ((incarnation, ""), ("bb", "node 1 answers there")):
             agent: Any = RequestTraversalAgent(client_resource(node, node.machine, Clock(), clients=clients))
             with capturedLogs() as logs:
-                asked = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", life, Clock(), token))
+                asked = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", run_id, Clock(), token))
                 agent.flush()
             self.assertEqual((self.successResultOf(asked), logs), (problem, []))
 

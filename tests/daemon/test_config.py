@@ -14,21 +14,15 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.config import ConsensusConfig
+from zlayer_consensus.daemon._assembly import initial_members
 from zlayer_consensus.daemon.config._advertised import loopback_warning
 from zlayer_consensus.daemon.config._arguments import config_from_arguments
-from zlayer_consensus.daemon._assembly import initial_members
-from zlayer_consensus.daemon.config._parser import (
-    ConfigFileError,
-    NodeConfig,
-    Sources,
-    StorageConfig,
-    load_config,
-    parse_config,
-    sample_config,
-)
 from zlayer_consensus.daemon.config._effective import effective_config
+from zlayer_consensus.daemon.config._model import ConfigFileError, NodeConfig, Sources, StorageConfig
+from zlayer_consensus.daemon.config._parser import load_config, parse_config
+from zlayer_consensus.daemon.config._sample import sample_config
 from zlayer_consensus.node import InitialMember
-from zlayer_consensus.tls import Authority
+from zlayer_consensus.tls import CertificateAuthority
 
 from .. import DOCS
 
@@ -93,7 +87,7 @@ def certificates(case: SynchronousTestCase, *members: str) -> str:
     """Makes certificates; returns their directory, which the test removes at its end."""
     temporary = tempfile.TemporaryDirectory()
     case.addCleanup(temporary.cleanup)
-    Authority(temporary.name).issue({name: [] for name in members})
+    CertificateAuthority(temporary.name).issue({name: [] for name in members})
     return temporary.name
 
 

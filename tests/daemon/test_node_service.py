@@ -38,7 +38,7 @@ from zlayer_consensus.daemon import _node_service
 from zlayer_consensus.demo._local_cluster import free_ports
 from zlayer_consensus.storage import Identity, RealFileSystem, ThreadExecutor
 from zlayer_consensus.storage.log.identity import write_identity
-from zlayer_consensus.tls import Authority
+from zlayer_consensus.tls import CertificateAuthority
 
 reactor: Any = _reactor
 
@@ -154,7 +154,9 @@ class ClusterTests(Case):
 
     async def test_tls_tokens_and_backups(self) -> None:
         cluster = members(2)
-        folders = Authority(str(self.directory / "ca")).issue({"node-1": ["127.0.0.1"], "node-2": ["127.0.0.1"]})
+        folders = CertificateAuthority(str(self.directory / "ca")).issue(
+            {"node-1": ["127.0.0.1"], "node-2": ["127.0.0.1"]}
+        )
         services = []
         for member, folder in zip(cluster, folders, strict=True):
             own = {name: f"{folder}/{name}.pem" for name in ("certificate", "key")}
@@ -470,7 +472,7 @@ class MountTests(Case):
 
     async def test_certificates_identify_nobody(self) -> None:
         """The host's site may accept certificates that anybody can make."""
-        [folder] = Authority(str(self.directory / "ca")).issue({"node-1": ["127.0.0.1"]})
+        [folder] = CertificateAuthority(str(self.directory / "ca")).issue({"node-1": ["127.0.0.1"]})
         tls = {"client": {name: f"{folder}/{name}.pem" for name in ("certificate", "key", "authority")}}
         service = self.service(members(1), tls=tls, clients={"admin": {"certificate": "admin", "administer": True}})
         base = self.mount(service)

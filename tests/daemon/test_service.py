@@ -31,11 +31,11 @@ from zlayer_consensus._clock import monotonic_source
 from zlayer_consensus.application import Application
 from zlayer_consensus.daemon._application import application_resource
 from zlayer_consensus.daemon._assembly import Recovering
+from zlayer_consensus.daemon.api._errors import ErrorResponses
+from zlayer_consensus.daemon.config._model import ConfigFileError
 from zlayer_consensus.daemon.process._clock import install_monotonic_clock
-from zlayer_consensus.daemon.config._parser import ConfigFileError
 from zlayer_consensus.daemon.process._exit import explain
 from zlayer_consensus.daemon.process._gc import CollectorStats, collect_periodically, tune_collector
-from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.service import Options
 from zlayer_consensus.node._background import BackgroundTasks
 

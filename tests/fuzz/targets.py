@@ -42,8 +42,9 @@ from tests.offline.test_backup import real_snapshot
 from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon.config._parser import ConfigFileError, load_config
 from zlayer_consensus.daemon.api._resource import client_resource
+from zlayer_consensus.daemon.config._model import ConfigFileError
+from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.errors import (
     ConsensusError,
     ConversionError,
@@ -67,7 +68,7 @@ from zlayer_consensus.kv import (
 )
 from zlayer_consensus.kv.disk._files import scan
 from zlayer_consensus.network import Envelope, IRaftService, RpcReply, RpcRequest, raft_service_resource, request_limits
-from zlayer_consensus.network._codec import decode_answer, decode_request, encode_reply, encode_request
+from zlayer_consensus.network._codec import decode_request, decode_response, encode_reply, encode_request
 from zlayer_consensus.network._errors import decode_forwarded_error, encode_error, encode_forwarded_error
 from zlayer_consensus.network._schema import ENDPOINT_OF
 from zlayer_consensus.network.http._headers import CBOR, PROTOCOL_HEADER, identity_headers
@@ -80,7 +81,6 @@ from zlayer_consensus.offline.backup import BackupDamage, BackupFile
 from zlayer_consensus.raft import HardState, LogId, Membership
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, Identity, Manifest
 from zlayer_consensus.storage.log.identity import IDENTITY_NAME, read_identity, write_identity
-from zlayer_consensus.storage.log.run_ids import LIVES_NAME, make_lives, read_lives
 from zlayer_consensus.storage.log.record import (
     BadRecord,
     Purge,
@@ -93,6 +93,7 @@ from zlayer_consensus.storage.log.record import (
     encode_operation,
     walk_payload,
 )
+from zlayer_consensus.storage.log.run_ids import RUN_IDS_NAME, make_run_ids, read_run_ids
 from zlayer_consensus.storage.snapshots.format import (
     FrameReader,
     ManifestDamage,
@@ -151,7 +152,7 @@ def _answer(data: bytes) -> None:
     rpc, status, body = data[:1] or b"\0", data[1:2] or b"\0", data[2:]
     with suppress(ConsensusError):
         name, code = _RPCS[rpc[0] % len(_RPCS)], _STATUSES[status[0] % len(_STATUSES)]
-        decode_answer(name, code, body, address="a:1", envelope=ENVELOPE, rpc=1)
+        decode_response(name, code, body, address="a:1", envelope=ENVELOPE, rpc=1)
 
 
 def _answers() -> list[bytes]:
@@ -162,7 +163,7 @@ def _answers() -> list[bytes]:
 
 def _stream(data: bytes) -> None:
     """Both ends of a stream take anything, and a frame is the same in any pieces."""
-    for limits in (stream.request_frame_limits(request_limits()), stream.answer_limits()):
+    for limits in (stream.request_frame_limits(request_limits()), stream.reply_limits()):
         whole, pieces = stream.FrameReader(limits, lambda *_: True), stream.FrameReader(limits, lambda *_: True)
         assert _frames(whole, [data]) == _frames(pieces, [data[at : at + 7] for at in range(0, len(data), 7)])
     client = ClientStream(
@@ -353,10 +354,10 @@ def _identities() -> list[bytes]:
     return [disk.read(f"/{IDENTITY_NAME}", 0, 1 << 20)]
 
 
-def _lives() -> list[bytes]:
+def _run_ids() -> list[bytes]:
     disk = SimulatedFileSystem()
-    make_lives(disk, "", 7)
-    return [disk.read(f"/{LIVES_NAME}", 8192, 8192).rstrip(b"\0")]
+    make_run_ids(disk, "", 7)
+    return [disk.read(f"/{RUN_IDS_NAME}", 8192, 8192).rstrip(b"\0")]
 
 
 # Snapshots and backups
@@ -568,7 +569,7 @@ TARGETS = {
     "forwarded-error": Target(_forwarded_error, _forwarded_errors),
     "function-state": Target(_function_state, _function_states),
     "identity": Target(lambda data: _small_file(IDENTITY_NAME, read_identity, data), _identities, _SMALL_FILE.size),
-    "lives": Target(lambda data: _small_file(LIVES_NAME, read_lives, data), _lives, _SMALL_FILE.size),
+    "run_ids": Target(lambda data: _small_file(RUN_IDS_NAME, read_run_ids, data), _run_ids, _SMALL_FILE.size),
     "log": Target(open_log, segment_seeds, runs=1000),
     "manifest": Target(_manifest, _manifests, 0),
     "members": Target(_members, lambda: [encode_members("c", [InitialMember(n, f"a:{n}") for n in (1, 2)])], 0),

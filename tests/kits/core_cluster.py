@@ -129,7 +129,7 @@ class Node:
     def input(self, name: str, *args: Any, **options: Any) -> Any:
         """Call a method of the core with ``now``, and carry out its effects, which are returned."""
         effects = getattr(self.core, name)(*args, self.cluster.now, **options)
-        self._carry_out(effects)
+        self._execute(effects)
         return effects
 
     def propose(self, *payloads: bytes, time_ms: int = 0) -> raft.Proposed | None:
@@ -200,7 +200,7 @@ class Node:
 
     # -- effects
 
-    def _carry_out(self, effects: Effects) -> None:
+    def _execute(self, effects: Effects) -> None:
         if effects.fatal is not None:
             raise effects.fatal
         cluster = self.cluster
@@ -247,7 +247,7 @@ class Node:
     def take_snapshot(self, source: int, transfer: Transfer, term: int) -> str:
         """Take a leader's snapshot in, whole."""
         verdict, effects = self.core.snapshot_offered(source, term, transfer.point.last, self.cluster.now)
-        self._carry_out(effects)
+        self._execute(effects)
         if verdict == "accept":
             self.disk.publish(transfer.point, transfer.data, installed=True)
             news = self.core.needs_install(transfer.point)
@@ -255,7 +255,7 @@ class Node:
             if news:
                 self.machine = list(transfer.data)
                 self.commit = max(self.commit, len(self.machine))
-            self._carry_out(effects)
+            self._execute(effects)
         return str(verdict)
 
 

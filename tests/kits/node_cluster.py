@@ -175,7 +175,7 @@ class NodeCluster:
     def emptied(self, node_id: int, **changes: Any) -> MemLogStore:
         """Return a member's log without an entry, for its next start, and with these changes of its identity."""
         old, new = self.logs[node_id], MemLogStore(node_id)
-        new.identity, new.life = replace(old.identity, **changes), old.life.next(self.random.randbytes(8))
+        new.identity, new.run_id = replace(old.identity, **changes), old.run_id.next(self.random.randbytes(8))
         return new
 
     def crash(self, node_id: int) -> None:

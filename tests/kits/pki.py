@@ -1,4 +1,4 @@
-"""Certificates and revocation lists of kinds that ``Authority`` does not make."""
+"""Certificates and revocation lists of kinds that ``CertificateAuthority`` does not make."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ from zlayer_consensus.errors import StorageCorrupt, StorageError
 from zlayer_consensus.node.state._recovery import recover
 from zlayer_consensus.offline.inspect_log import examine_log
 from zlayer_consensus.offline.inspect_snapshots import list_snapshots, verify_parts
-from zlayer_consensus.offline.repair import RepairOutcome, carry_out, finish_interrupted, locked
+from zlayer_consensus.offline.repair import RepairOutcome, execute, finish_interrupted, locked
 from zlayer_consensus.offline.repair_plan import RepairPlan, plan_repair
 from zlayer_consensus.raft import (
     Entry,
@@ -177,7 +177,7 @@ def mend(disk: SimulatedFileSystem, seed: object = 0, cluster: bytes = b"") -> t
         plan = plan_repair(disk, DIRECTORY, DIRECTORY, cluster)
         if not plan.needed:
             return plan, None
-        return plan, carry_out(disk, DIRECTORY, DIRECTORY, plan, random.Random(f"repair {seed}").randbytes)
+        return plan, execute(disk, DIRECTORY, DIRECTORY, plan, random.Random(f"repair {seed}").randbytes)
 
 
 def damage_of(disk: SimulatedFileSystem) -> list[str]:

@@ -15,7 +15,7 @@ from zope.interface import implementer
 from tests.kits.core_disk import recovered_state
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.errors import LogCompacted
-from zlayer_consensus.raft import NO_LIFE, NO_LOG, Entry, HardState, Life, LogId, LogWrite, RecoveredState
+from zlayer_consensus.raft import NO_LOG, NO_RUN_ID, Entry, HardState, LogId, LogWrite, RecoveredState, RunId
 from zlayer_consensus.storage import DiskSpace, Identity, IExecutor, IFileSystem, ILogStore, ScrubStep
 
 __all__ = ["RewritingLogStore"]
@@ -36,8 +36,8 @@ class RewritingLogStore:
 
     def __init__(self, files: IFileSystem, executor: IExecutor, without: str = "") -> None:
         self.identity = Identity(1, b"i" * 16)
-        self.life = NO_LIFE
-        self.heard: Mapping[bytes, Life] = {}
+        self.run_id = NO_RUN_ID
+        self.heard: Mapping[bytes, RunId] = {}
         self._files = files
         self._executor = executor
         self._without = without
@@ -59,10 +59,10 @@ class RewritingLogStore:
             self._entries = {entry.index: entry for entry in map(Entry.decode, plain["entries"])}
             self._state, self._purged = HardState(*plain["state"]), LogId(*plain["purged"])
             self.identity = Identity(1, b"i" * 16, plain["cluster"], plain["origin"])
-            self.life = Life(*plain["life"])
-            self.heard = {incarnation: Life(*life) for incarnation, life in plain["heard"].items()}
+            self.run_id = RunId(*plain["run_id"])
+            self.heard = {incarnation: RunId(*run_id) for incarnation, run_id in plain["heard"].items()}
         # In earnest, the id is random.
-        self.life = self.life.next((self.life.count + 1).to_bytes(8, "big"))
+        self.run_id = self.run_id.next((self.run_id.count + 1).to_bytes(8, "big"))
         # What is there may be in the cache alone.
         self._save()
         return recovered_state(self._state, list(self._entries.values()), purged=self._purged)
@@ -84,8 +84,8 @@ class RewritingLogStore:
             "purged": list(self._purged),
             "cluster": self.identity.cluster_id,
             "origin": self.identity.origin,
-            "life": list(self.life),
-            "heard": {incarnation: list(life) for incarnation, life in self.heard.items()},
+            "run_id": list(self.run_id),
+            "heard": {incarnation: list(run_id) for incarnation, run_id in self.heard.items()},
         }
         if self._without == "replace" and files.exists(_FILE):
             file = files.open(_FILE)
@@ -121,7 +121,7 @@ class RewritingLogStore:
 
         return self._run(change)
 
-    def remember(self, heard: Mapping[bytes, Life]) -> Deferred[None]:
+    def remember(self, heard: Mapping[bytes, RunId]) -> Deferred[None]:
         """See ILogStore."""
         self.heard = dict(heard)
         return self._executor.run(self._save)

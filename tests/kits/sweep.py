@@ -12,8 +12,8 @@ from unittest import mock
 
 from tests.kits.crashes import make_log, make_machine_store
 from tests.kits.log_store import SILENT
-from zlayer_consensus.cli.log._directory import DataDirectory
 from zlayer_consensus.cli._output import Output
+from zlayer_consensus.cli.log._directory import DataDirectory
 from zlayer_consensus.cli.log._verify import verify
 from zlayer_consensus.errors import ExitCode, StorageCorrupt
 from zlayer_consensus.storage import FileLogStore, IExecutor, IFileSystem
@@ -101,7 +101,7 @@ class Sweep:
         start = files.crash("all")
         names: dict[Content, str] = {}
         for path, _ in files.files():
-            if kind_of(path) != "lives":  # it says everything twice; test_lives_file.py damages it
+            if kind_of(path) != "run_ids":  # it says everything twice; test_lives_file.py damages it
                 names.setdefault(start._file("names", path), path)
         self._sizes = {path: files.size(path) for path in names.values()}
         self._read = {path: bytearray(size) for path, size in self._sizes.items()}
@@ -185,7 +185,7 @@ class Verifier:
     def places(self) -> Iterator[tuple[str, int, int]]:
         """Yield path, offset and value of each byte that it claims to check."""
         for path, size in self._files.files():
-            if kind_of(path) not in ("LOCK", "reserve", "lives") and not path.endswith((".tmp", ".values")):
+            if kind_of(path) not in ("LOCK", "reserve", "run_ids") and not path.endswith((".tmp", ".values")):
                 for offset, value in enumerate(self._files.read(path, 0, size)):
                     yield path, offset, value
 

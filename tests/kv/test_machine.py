@@ -62,7 +62,7 @@ class MachineTestCase(SynchronousTestCase):
     def make(self) -> Any:
         return KeyValueMachine()
 
-    def begin_snapshot(self) -> tuple[Iterator[bytes], Any]:
+    def start_snapshot(self) -> tuple[Iterator[bytes], Any]:
         """A snapshot's pieces, and what else is needed to restore it."""
         return self.machine.snapshot(), None
 
@@ -70,7 +70,7 @@ class MachineTestCase(SynchronousTestCase):
         return restored_into(self.make(), pieces)
 
     def snapshot_size(self) -> int:
-        pieces, files = self.begin_snapshot()
+        pieces, files = self.start_snapshot()
         size: int = sum(map(len, pieces)) + sum(file.size for file in files or ())
         if files is not None:
             pieces.close()  # type: ignore[attr-defined]
@@ -150,7 +150,7 @@ class CommandTests(MachineTestCase):
         self.assertLess(self.snapshot_size(), before - 49_000)
         self.assertEqual("compacted", self.refused(Compact(51)))
         self.assertEqual("future_revision", self.refused(Compact(53)))
-        pieces, files = self.begin_snapshot()
+        pieces, files = self.start_snapshot()
         self.assertEqual(52, self.restored(list(pieces), files).compacted_revision)
 
     def test_what_frees_space(self) -> None:
@@ -248,7 +248,7 @@ class TxnTests(MachineTestCase):
         for number in range(MAX_DELETED_KEYS + 1):
             self.apply(Put(b"many/%05d" % number, b"x"))
         digest = self.machine.digest()
-        snapshot, files = self.begin_snapshot()
+        snapshot, files = self.start_snapshot()
         pieces = [next(snapshot), next(snapshot)]
         everything = Delete(b"many/", prefix_end(b"many/"))
         changes = (Delete(b"many/01999"), Put(b"other", b"changed"), Put(b"a", b""), Put(b"z", b""), everything)
@@ -431,14 +431,14 @@ class RestoreTests(MachineTestCase):
         self.assertRaises(DomainError, self.apply, Txn(success=(Put(b"c", b""), Range(b"b"), Range(b"b"))))
         self.apply(Put(b"a", b"y" * 1000))
         self.apply(Delete(b"b"))
-        pieces, files = self.begin_snapshot()
+        pieces, files = self.start_snapshot()
         self.assertEqual([self.machine.memory_bytes, self.restored(list(pieces), files).memory_bytes], [one, one])
         self.apply(Delete(b"a"))
         self.assertEqual(self.machine.memory_bytes, 0)
 
     def test_index_is_in_the_snapshot(self) -> None:
         self.machine.apply(encode(Put(b"a", b"")), ApplyContext(41, 0, 0))
-        pieces, files = self.begin_snapshot()
+        pieces, files = self.start_snapshot()
         copy = self.restored(list(pieces), files)
         self.assertEqual((copy.index, copy.revision, copy.digest()), (41, 2, self.machine.digest()))
 

@@ -44,7 +44,7 @@ from zlayer_consensus.network import (
     SnapshotChunk,
     request_limits,
 )
-from zlayer_consensus.network._codec import decode_answer, decode_reply, decode_request, encode_reply, encode_request
+from zlayer_consensus.network._codec import decode_reply, decode_request, decode_response, encode_reply, encode_request
 from zlayer_consensus.network._errors import (
     decode_error,
     decode_forwarded_error,
@@ -65,9 +65,9 @@ from zlayer_consensus.raft import (
     EntryKind,
     HeartbeatReply,
     HeartbeatRequest,
-    Life,
     LogId,
     ReadIndexRequest,
+    RunId,
     TimeoutNowRequest,
     VoteRequest,
 )
@@ -75,8 +75,8 @@ from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
 
 from .. import DOCS
 
-LIFE = Life(3, b"3" * 8 + b"2" * 8 + b"1" * 8)
-ENVELOPE = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, LIFE, Life(5, b"5" * 8))
+LIFE = RunId(3, b"3" * 8 + b"2" * 8 + b"1" * 8)
+ENVELOPE = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, LIFE, RunId(5, b"5" * 8))
 MAX_U64 = (1 << 64) - 1
 AFTER_10 = LogId(4, 10)
 
@@ -184,7 +184,7 @@ class RoundTripTests(SynchronousTestCase):
             endpoint, body = encode_reply(ENVELOPE, reply, 7)
             self.assertEqual(endpoint, name)
             self.assertEqual(decode_reply(name, body, 1, ENVELOPE, 7), (PROTOCOL_VERSION, ENVELOPE, 7, reply))
-            self.assertEqual(decode_answer(name, 200, body, address="a:1", envelope=ENVELOPE, rpc=7), reply)
+            self.assertEqual(decode_response(name, 200, body, address="a:1", envelope=ENVELOPE, rpc=7), reply)
 
     @quick
     @given(messages, u64)
@@ -505,7 +505,7 @@ class ReplyTests(SynchronousTestCase):
         decode_reply("propose", body, 1, ENVELOPE, 7)
         self.assertRaises(InvalidMessage, decode_reply, "propose", body, 1, ENVELOPE, 8)
         answer = {"address": "a:1", "envelope": ENVELOPE, "rpc": 8}
-        self.assertRaises(PeerUnreachable, decode_answer, "propose", 200, body, **answer)
+        self.assertRaises(PeerUnreachable, decode_response, "propose", 200, body, **answer)
         for change in (
             {"cluster_id": b"x" * 16},
             {"sender_id": 3},
@@ -634,8 +634,11 @@ class DocumentationTests(SynchronousTestCase):
 
     def test_example(self) -> None:
         node_1, node_2 = bytes.fromhex("00112233445566778899aabbccddeeff"), bytes(range(0xFF, -1, -0x11))
-        lives = Life(2, bytes.fromhex("5d0f93a1c2b4e687a9140be8d37c6f25")), Life(1, bytes.fromhex("7be20c4195d3a86f"))
-        envelope = Envelope(bytes.fromhex("6a1f0c7e53d84b0e9b1d2f60c4a89e11"), 1, node_1, 2, node_2, *lives)
+        run_ids = (
+            RunId(2, bytes.fromhex("5d0f93a1c2b4e687a9140be8d37c6f25")),
+            RunId(1, bytes.fromhex("7be20c4195d3a86f")),
+        )
+        envelope = Envelope(bytes.fromhex("6a1f0c7e53d84b0e9b1d2f60c4a89e11"), 1, node_1, 2, node_2, *run_ids)
         for _, body in (
             encode_request(envelope, HeartbeatRequest(3, 17, 42), 7),
             encode_reply(envelope, HeartbeatReply(3, 42, 17, 16), 7),

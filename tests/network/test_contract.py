@@ -27,7 +27,7 @@ from zlayer_consensus.network._schema import ENDPOINT_OF, ENDPOINTS
 from zlayer_consensus.network.http._streams import _Link
 from zlayer_consensus.testing import MemoryNetwork, NetworkContract
 from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
-from zlayer_consensus.tls import Authority, PeerTls
+from zlayer_consensus.tls import CertificateAuthority, PeerTls
 from zlayer_consensus.web import LimitedSite
 
 reactor: Any = _reactor
@@ -100,7 +100,7 @@ class TlsStreamNetworkTests(StreamNetworkTests):
         super().setUp()
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
-        Authority(directory.name).issue({"node-1": []})
+        CertificateAuthority(directory.name).issue({"node-1": []})
         folder = Path(directory.name, "node-1")
         self.tls = PeerTls(*(str(folder / f"{kind}.pem") for kind in ("certificate", "key", "authority")))
 

@@ -225,7 +225,7 @@ class InstallTests(TestCase):
 
     def offer(self, c: Cluster, last: LogId, term: int = 5, sender: int = 2) -> str:
         verdict, effects = c[1].core.snapshot_offered(sender, term, last, c.now)
-        c[1]._carry_out(effects)
+        c[1]._execute(effects)
         return str(verdict)
 
     def install(self, c: Cluster, last: LogId) -> None:
@@ -446,7 +446,7 @@ class ConfigurationTests(TestCase):
         point = SnapshotPoint(LogId(1, 50), gone)
         verdict, effects = c[3].core.snapshot_offered(1, 1, point.last, c.now)
         self.assertEqual(verdict, "accept")
-        c[3]._carry_out(effects)
+        c[3]._execute(effects)
         c[3].machine = [Entry.make(index, 1, EntryKind.NOOP) for index in range(1, 51)]
         c[3].commit = 50
         c[3].disk.publish(point, c[3].machine, installed=True)

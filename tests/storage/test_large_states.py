@@ -18,8 +18,7 @@ from tests.storage.test_state_machines import describe, ignore, restored, states
 from tests.test_shapes import record
 from tests.test_types import KINDS_AND_VALUES, holder
 from zlayer_consensus._encoding import _cbor
-from zlayer_consensus._encoding.typed import _slices
-from zlayer_consensus._encoding.typed import codec_for
+from zlayer_consensus._encoding.typed import _slices, codec_for
 from zlayer_consensus.errors import ConversionError
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
 

@@ -15,10 +15,10 @@ from zlayer_consensus.errors import (
     PeerUnreachable,
 )
 from zlayer_consensus.network import Envelope, IRaftService, RpcReply, RpcRequest
-from zlayer_consensus.raft import HeartbeatReply, HeartbeatRequest, Life
+from zlayer_consensus.raft import HeartbeatReply, HeartbeatRequest, RunId
 from zlayer_consensus.testing import MemoryNetwork
 
-LIFE = Life(1, b"l" * 8)
+LIFE = RunId(1, b"l" * 8)
 ONE_TO_TWO = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, LIFE)
 
 

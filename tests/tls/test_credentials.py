@@ -13,7 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.pki import issue, write
 from zlayer_consensus.errors import ConfigError
-from zlayer_consensus.tls import Authority, ListenerTls, PeerTls, member_of, speaks_for
+from zlayer_consensus.tls import CertificateAuthority, ListenerTls, PeerTls, member_of, speaks_for
 
 DAY = 86400.0
 
@@ -41,7 +41,7 @@ class AuthorityTests(SynchronousTestCase):
 
     def test_client_is_no_member(self) -> None:
         """Even a client that is called like a member."""
-        Authority(self.directory).issue({"node-1": ["10.0.0.1"]}, ["zconsensus://member/node-1", "alice"])
+        CertificateAuthority(self.directory).issue({"node-1": ["10.0.0.1"]}, ["zconsensus://member/node-1", "alice"])
         names = []
         for name in ("node-1", "zconsensus://member/node-1", "alice"):
             with open(os.path.join(self.directory, name, "certificate.pem"), "rb") as file:
@@ -49,7 +49,7 @@ class AuthorityTests(SynchronousTestCase):
         self.assertEqual(names, ["node-1", "", ""])
 
     def test_keys_are_for_their_owner(self) -> None:
-        Authority(self.directory).issue({"node-1": []})
+        CertificateAuthority(self.directory).issue({"node-1": []})
         for name in ("node-1", "authority"):
             mode = os.stat(os.path.join(self.directory, name, "key.pem")).st_mode
             self.assertEqual(mode & 0o777, 0o600)
@@ -65,7 +65,7 @@ class AuthorityTests(SynchronousTestCase):
 
     def test_renewal(self) -> None:
         """Only the certificate changes. The folder may have other files, such as those of a node that runs."""
-        authority = Authority(self.directory)
+        authority = CertificateAuthority(self.directory)
         authority.issue({"node-1": ["db1.example", "10.0.0.1"]})
         with open(os.path.join(self.directory, "node-1", "node.toml"), "w") as file:
             file.write("[node]")
@@ -87,15 +87,15 @@ class AuthorityTests(SynchronousTestCase):
 
     def test_renewal_by_another_authority(self) -> None:
         """The others may still have certificates of the one before."""
-        Authority(self.directory).issue({"node-1": []})
+        CertificateAuthority(self.directory).issue({"node-1": []})
         before = self.read("authority.pem")
         shutil.rmtree(os.path.join(self.directory, "authority"))
-        Authority(self.directory).issue({"node-1": []})
+        CertificateAuthority(self.directory).issue({"node-1": []})
         self.assertTrue(self.read("authority.pem").startswith(before))
         self.assertEqual(self.read("authority.pem").count(b"BEGIN"), 2)
 
     def test_renewal_for_somebody_else(self) -> None:
-        authority = Authority(self.directory)
+        authority = CertificateAuthority(self.directory)
         authority.issue({"node-1": []}, ["alice"])
         for member, clients in (("node-2", ["node-1"]), ("alice", [])):
             members: dict[str, list[str]] = {"new": [], member: []}
@@ -104,15 +104,17 @@ class AuthorityTests(SynchronousTestCase):
 
     def test_expired_authority(self) -> None:
         """Nobody would accept what it issues."""
-        Authority(self.directory)
+        CertificateAuthority(self.directory)
         expired = issue("expired", None, days=-1)
         write(Path(self.directory, "authority"), [expired], [expired])
-        self.assertIn("move this folder away", str(self.assertRaises(ConfigError, Authority, self.directory)))
+        self.assertIn(
+            "move this folder away", str(self.assertRaises(ConfigError, CertificateAuthority, self.directory))
+        )
 
     def test_authority_without_its_key(self) -> None:
-        Authority(self.directory)
+        CertificateAuthority(self.directory)
         os.unlink(os.path.join(self.directory, "authority", "key.pem"))
-        self.assertIn("cannot be used", str(self.assertRaises(ConfigError, Authority, self.directory)))
+        self.assertIn("cannot be used", str(self.assertRaises(ConfigError, CertificateAuthority, self.directory)))
 
 
 class FilesTests(SynchronousTestCase):
@@ -120,7 +122,7 @@ class FilesTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.issued = self.mktemp()
-        self.authority = Authority(self.issued)
+        self.authority = CertificateAuthority(self.issued)
         self.authority.issue({"node-1": [], "node-2": []})
         self.place = self.mktemp()
         os.mkdir(self.place)
@@ -182,7 +184,7 @@ class FilesTests(SynchronousTestCase):
 
     def test_certificate_of_another_authority(self) -> None:
         other = self.mktemp()
-        Authority(other)
+        CertificateAuthority(other)
         shutil.copy(os.path.join(other, "authority", "certificate.pem"), self.path("authority.pem"))
         self.refused("certificate", "is not valid for the authorities")
 
@@ -237,7 +239,7 @@ class FilesTests(SynchronousTestCase):
     def test_other_authority_is_announced(self) -> None:
         """Open connections go on, so that nobody would notice before the next restart."""
         tls = self.load()
-        self.authority = Authority(other := self.mktemp())
+        self.authority = CertificateAuthority(other := self.mktemp())
         self.authority.issue({"node-1": []})
         self.issued = other
         self.take("node-1", "authority", "certificate", "key")

@@ -29,9 +29,9 @@ from tests.kits.turns import turn
 from zlayer_consensus.cli.cluster._doctor_node import member_clocks
 from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import Envelope, HttpNetwork, IRaftService, RpcReply, RpcRequest, raft_site
-from zlayer_consensus.raft import Life
+from zlayer_consensus.raft import RunId
 from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
-from zlayer_consensus.tls import Authority, ListenerTls, PeerTls
+from zlayer_consensus.tls import CertificateAuthority, ListenerTls, PeerTls
 from zlayer_consensus.web import reason_of
 
 reactor: Any = _reactor
@@ -65,7 +65,7 @@ class HandshakeTests(TestCase):
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
         self.directory = temporary.name
-        Authority(self.directory).issue({"node-1": [], "node-2": []}, ["alice"])
+        CertificateAuthority(self.directory).issue({"node-1": [], "node-2": []}, ["alice"])
         self.now = 0.0
         self.service = Service()
         self.tls = PeerTls(*self.files("node-2"), seconds=self.later)
@@ -84,7 +84,7 @@ class HandshakeTests(TestCase):
         return [os.path.join(folder, f"{kind}.pem") for kind in ("certificate", "key", "authority")]
 
     def call(self, name: str, network: HttpNetwork | None = None) -> Deferred[RpcReply]:
-        envelope = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, Life(1, b"1" * 8), target_name=name)
+        envelope = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, RunId(1, b"1" * 8), target_name=name)
         return (network or self.network).call(f"127.0.0.1:{self.port}", envelope, VOTE, 30.0)
 
     async def unreachable(self, call: Deferred[Any]) -> PeerUnreachable:
@@ -118,7 +118,7 @@ class HandshakeTests(TestCase):
         self.assertLess(abs(await ask(self.files("node-1"), "node-2")), 60)
         self.assertIn('"node-2" answers there, not node-3', reason_of(await ask(self.files("node-1"), "node-3")))
         other = os.path.join(self.directory, "other")
-        Authority(other).issue({"node-1": []})
+        CertificateAuthority(other).issue({"node-1": []})
         self.assertIn("is none of those", reason_of(await ask(self.files("node-1", other), "node-2")))
 
     async def test_stop_after_a_connection_was_lost(self) -> None:
@@ -132,9 +132,9 @@ class HandshakeTests(TestCase):
     async def test_strangers(self) -> None:
         """Each is refused with one line that says why, and without a traceback."""
         other = os.path.join(self.directory, "other")
-        Authority(other).issue({"node-1": []})
+        CertificateAuthority(other).issue({"node-1": []})
         shutil.rmtree(os.path.join(self.directory, "node-1"))
-        Authority(self.directory).issue({"node-1": []}, lifetime=timedelta(minutes=-30))
+        CertificateAuthority(self.directory).issue({"node-1": []}, lifetime=timedelta(minutes=-30))
         for reason, stranger in (
             ("comes from an authority that is not trusted here", self.files("node-1", other)),
             ("has expired", self.files("node-1")),
@@ -193,7 +193,7 @@ class HandshakeTests(TestCase):
         """Both sides take them up while they run; a new authority is trusted beside the old one."""
         await self.call("node-2")
         fresh = os.path.join(self.directory, "fresh")
-        Authority(fresh).issue({"node-1": [], "node-2": []})
+        CertificateAuthority(fresh).issue({"node-1": [], "node-2": []})
         newcomer = HttpNetwork(reactor, tls=PeerTls(*self.files("node-1", fresh)))
         self.addCleanup(newcomer.stop)
         await self.unreachable(self.call("node-2", newcomer))
@@ -241,7 +241,7 @@ class CrowdTests(SynchronousTestCase):
     def setUp(self) -> None:
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
-        Authority(temporary.name).issue({"node-1": []}, [])
+        CertificateAuthority(temporary.name).issue({"node-1": []}, [])
         files = [os.path.join(temporary.name, "node-1", f"{kind}.pem") for kind in ("certificate", "key")]
         self.clock = Clock()
         self.listener: Any = ListenerTls(*files).listen(Factory.forProtocol(Protocol), self.clock)

@@ -1,4 +1,4 @@
-"""Revocation lists: whom they keep out, which connections they end, and how ``Authority`` makes them."""
+"""Revocation lists: whom they keep out, which connections they end, and how ``CertificateAuthority`` makes them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.pki import Holder, issue, revocation_list, write
 from tests.kits.turns import turn
 from zlayer_consensus.errors import ConfigError
-from zlayer_consensus.tls import Authority, ClientTls, ListenerTls, PeerTls, secured
+from zlayer_consensus.tls import CertificateAuthority, ClientTls, ListenerTls, PeerTls, secured
 
 
 class Link:
@@ -254,8 +254,8 @@ class AuthorityTests(SynchronousTestCase):
         self.authority.issue({"node-1": [], "node-2": ["db2.example"]}, ["alice"])
 
     @property
-    def authority(self) -> Authority:
-        return Authority(str(self.directory))
+    def authority(self) -> CertificateAuthority:
+        return CertificateAuthority(str(self.directory))
 
     def tls(self, name: str, with_list: bool = False) -> PeerTls:
         kinds = ["certificate", "key", "authority", *(["crl"] if with_list else [])]
@@ -318,4 +318,4 @@ class AuthorityTests(SynchronousTestCase):
 
     def test_lost_list_is_not_begun_again(self) -> None:
         (self.directory / "authority" / "crl.pem").unlink()
-        self.assertRaises(ConfigError, Authority, str(self.directory))
+        self.assertRaises(ConfigError, CertificateAuthority, str(self.directory))

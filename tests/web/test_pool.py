@@ -16,7 +16,7 @@ from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import HttpNetwork, RpcReply, StreamNetwork, raft_site
 from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, LogId
 from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
-from zlayer_consensus.tls import Authority, PeerTls
+from zlayer_consensus.tls import CertificateAuthority, PeerTls
 
 reactor: Any = _reactor
 
@@ -100,7 +100,7 @@ class ForgottenConnectionTests(RelayedTestCase):
 class ForgottenTlsConnectionTests(ForgottenConnectionTests):
     def tls(self) -> PeerTls:
         directory = self.enterContext(tempfile.TemporaryDirectory())
-        Authority(directory).issue({"node-1": []})
+        CertificateAuthority(directory).issue({"node-1": []})
         return PeerTls(
             *(os.path.join(directory, "node-1", f"{kind}.pem") for kind in ("certificate", "key", "authority"))
         )

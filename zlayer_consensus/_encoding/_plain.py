@@ -18,8 +18,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from . import _cbor
 from ..errors import ConversionError
+from . import _cbor
 
 __all__ = [
     "CBOR_DEPTH",

@@ -24,8 +24,8 @@ from ._exit import CommandFailed
 from ._files import open_regular, standard_input, standard_output, sync_directory_of
 from ._options import STREAM
 from ._output import Output, at_time, printable
-from .log._payload import describe_membership, plain_membership
 from .cluster._remote import Remote, cluster_command
+from .log._payload import describe_membership, plain_membership
 
 __all__ = ["backup_command", "verified", "warn_of_one"]
 

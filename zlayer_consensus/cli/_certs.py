@@ -10,7 +10,7 @@ import click
 
 from .._addresses import address_rule
 from ..raft import name_rule
-from ..tls import Authority
+from ..tls import CertificateAuthority
 from ._options import DIRECTORY
 
 __all__ = ["certs_command", "check_name", "checked_host"]
@@ -70,7 +70,7 @@ def certs_command(
         raise click.UsageError("name the nodes, such as node-1=10.0.0.1, a --client, or whom to --revoke")
     # Names alone renew certificates. In the wrong directory, they would come from a new authority that nobody trusts.
     begins = members and all(hosts or os.path.exists(os.path.join(directory, name)) for name, hosts in members.items())
-    authority, lifetime = Authority(directory, create=bool(begins) and not revoke), timedelta(days=days)
+    authority, lifetime = CertificateAuthority(directory, create=bool(begins) and not revoke), timedelta(days=days)
     replaced = authority.revoke(revoke, lifetime) if revoke else []
     for folder in dict.fromkeys([*replaced, *authority.issue(members, clients, lifetime)]):
         click.echo(folder)

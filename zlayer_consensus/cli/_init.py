@@ -17,7 +17,7 @@ import attrs
 import click
 
 from .._addresses import address_rule, is_loopback
-from ..tls import Authority, read_secret
+from ..tls import CertificateAuthority, read_secret
 from ._certs import check_name, checked_host
 from ._files import write_new_file
 from ._options import DIRECTORY
@@ -246,7 +246,7 @@ def init_command(
         if os.path.exists(folder := os.path.join(directory, node.name)):
             raise click.UsageError(f"{folder} exists already; zconsensus certs renews the certificate in it")
     # Members trust only their own authority, and only its directory has the tokens of the cluster's clients.
-    authority = Authority(directory, create=not join)
+    authority = CertificateAuthority(directory, create=not join)
     authority.issue({node.name: [node.host] for node in made}, lifetime=timedelta(days=365))
     for client in clients:
         _make_token(os.path.join(directory, "tokens"), client.name)

@@ -18,11 +18,11 @@ from ..offline.recover import RecoveryPlan, join_new_cluster, plan_recovery
 from ..offline.repair import interrupted
 from ..offline.survivors import Holdings, survey
 from ..storage import RealFileSystem
-from .log._directory import DataDirectory, as_owner, with_snapshots
 from ._exit import CommandFailed
 from ._files import write_new_file
 from ._options import DIRECTORY, FILE, NEW_FILE, SNAPSHOTS, SNAPSHOTS_OF_EACH, common_options, output
 from ._output import Output, amount, confirmed, typed
+from .log._directory import DataDirectory, as_owner, with_snapshots
 
 __all__ = ["recover_command"]
 

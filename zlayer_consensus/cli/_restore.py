@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from .._addresses import address_rule
-from ..daemon.config._parser import text_rule
+from ..daemon.config._table import text_rule
 from ..errors import ExitCode
 from ..node import InitialMember, encode_members
 from ..offline.backup import BackupDamage

@@ -16,9 +16,9 @@ from twisted.web.iweb import IAgent
 
 from ..errors import RequestRefused
 from ..tls import ClientTls
-from ._responses import Answer
 from ._caller import Caller, Request
 from ._members import STATUS, Members, Retry
+from ._responses import Answer
 from ._sessions import Sessions
 from ._types import (
     Compare,

@@ -23,8 +23,8 @@ from ..errors import (
     WrongCluster,
 )
 from ..web import base_url, ready_url
-from ._responses import Answer
 from ._caller import BrokenOff, Caller, Request, reply_margin
+from ._responses import Answer
 
 __all__ = ["STATUS", "Members", "Retry"]
 

@@ -11,7 +11,7 @@ from twisted.logger import Logger
 from twisted.web.resource import IResource
 
 from ..application import Application
-from .config._parser import ConfigFileError, NodeConfig
+from .config._model import ConfigFileError, NodeConfig
 
 if TYPE_CHECKING:
     from ..node import ConsensusNode

@@ -17,12 +17,12 @@ from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
 from ..web import Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
 from ._application import application_resource
-from .config._clients import Clients
-from .config._parser import NodeConfig
 from .api._errors import ErrorResponses
 from .api._http import to_json
 from .api._page import PageResource
 from .api._surroundings import Surroundings
+from .config._clients import Clients
+from .config._model import NodeConfig
 
 if TYPE_CHECKING:
     from .api._resource import ClientResource

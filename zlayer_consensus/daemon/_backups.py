@@ -20,7 +20,7 @@ from ..errors import ConsensusError
 from ..node import ConsensusNode
 from ..offline.backup import BackupDamage, BackupFile, BackupHeader, encode_backup_head
 from ..storage import IExecutor, ISnapshotReader, RealFileSystem
-from .config._parser import BackupConfig
+from .config._model import BackupConfig
 
 __all__ = ["LastBackup", "ScheduledBackups", "copy_backup", "header_of"]
 

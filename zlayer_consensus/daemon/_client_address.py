@@ -18,7 +18,7 @@ from ..node import ConsensusNode
 from ..node.members._self_check import until_right
 from ..web import Endpoints, reason_of
 from .config._clients import Client
-from .config._parser import NodeConfig
+from .config._model import NodeConfig
 
 __all__ = ["check_client_address"]
 

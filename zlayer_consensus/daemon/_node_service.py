@@ -29,21 +29,21 @@ from ..node import ConsensusNode, InitialMember
 from ..storage import RealFileSystem, ThreadExecutor
 from ..storage.log.identity import read_identity
 from ..types import Request, Response, State
-from .config._advertised import loopback_warning
-from .config._arguments import config_from_arguments
 from ._assembly import Recovering, build_node, client_root, client_site, initial_members, make_stores
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
-from .config._clients import Clients
-from .config._parser import ConfigFileError, NodeConfig
-from .process._descriptors import connection_limits, descriptor_limit
-from .config._effective import effective_config
-from .process._gc import CollectorStats
-from .process._listen import SiteListener
 from ._transport import make_transport
 from .api._errors import ErrorResponses
 from .api._mount import MountedResource
 from .api._surroundings import Surroundings
+from .config._advertised import loopback_warning
+from .config._arguments import config_from_arguments
+from .config._clients import Clients
+from .config._effective import effective_config
+from .config._model import ConfigFileError, NodeConfig
+from .process._descriptors import connection_limits, descriptor_limit
+from .process._gc import CollectorStats
+from .process._listen import SiteListener
 
 __all__ = ["NodeService", "OwnedProcess", "node_service"]
 

@@ -12,12 +12,12 @@ from twisted.logger import ILogObserver, Logger
 from twisted.python.components import Componentized
 
 from ..application import Application
-from .config._parser import NodeConfig
+from ._node_service import NodeService, OwnedProcess
+from .config._model import NodeConfig
 from .process._descriptors import raise_descriptor_limit
 from .process._exit import ProcessExit, explain, say
 from .process._gc import CollectorStats, collect_periodically, tune_collector
 from .process._log import observer_for, shows_on_stderr
-from ._node_service import NodeService, OwnedProcess
 
 __all__ = ["ProcessService"]
 

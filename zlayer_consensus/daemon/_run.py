@@ -49,11 +49,11 @@ def run(
     from twisted.internet import reactor
     from twisted.logger import globalLogBeginner
 
+    from ._process_service import ProcessService
     from .config._arguments import config_from_arguments
     from .process._clock import install_monotonic_clock
     from .process._exit import ProcessExit, exit_on_error, stop_on_signals
     from .process._log import observer_for
-    from ._process_service import ProcessService
 
     log = {"format": log_format} | ({} if log_level is None else {"level": log_level})
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup, "log": log}

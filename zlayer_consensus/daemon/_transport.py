@@ -14,7 +14,7 @@ from ..network import (
     Traffic,
     raft_site,
 )
-from .config._parser import NodeConfig
+from .config._model import NodeConfig
 from .process._listen import SiteListener
 
 __all__ = ["PeerTransport", "make_transport"]

@@ -17,7 +17,7 @@ from .._version import VERSION
 from ..errors import ConfigError, ExitCode, StorageError
 
 if TYPE_CHECKING:
-    from .config._parser import NodeConfig
+    from .config._model import NodeConfig
 
 __all__ = ["Options", "makeService"]
 
@@ -60,7 +60,7 @@ class Options(usage.Options):
 
     def opt_sample(self) -> NoReturn:
         """Print a sample configuration file with every key and its default, and exit."""
-        from .config._parser import sample_config
+        from .config._sample import sample_config
 
         print(sample_config(), end="")
         raise SystemExit(0)
@@ -99,8 +99,8 @@ class Options(usage.Options):
         """Read the configuration file, before twistd changes the working directory."""
         if self["config"] is None:
             raise usage.UsageError("no configuration file given: --config FILE")
-        from .config._parser import load_config
         from .config._effective import effective_config
+        from .config._parser import load_config
 
         path = os.fspath(self["config"])
         try:
@@ -151,9 +151,9 @@ def makeService(options: Options) -> IService:
     from twisted.internet import reactor
 
     from ._application import load_application
+    from ._process_service import ProcessService
     from .process._clock import install_monotonic_clock
     from .process._exit import ProcessExit, exit_on_error, stop_on_signals
-    from ._process_service import ProcessService
 
     process = ProcessExit()
     process.install()

@@ -24,7 +24,7 @@ from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
 from ..client import ConsensusClient
-from ..tls import Authority, PeerTls
+from ..tls import CertificateAuthority, PeerTls
 
 __all__ = ["TWISTD", "ClusterFailed", "LocalCluster", "LocalNode", "child_environment", "free_ports"]
 
@@ -330,7 +330,7 @@ class LocalCluster:
     def _make(self, node_id: int, peer: int, client: int) -> LocalNode:
         directory = os.path.join(self.directory, f"node{node_id}")
         os.makedirs(directory, exist_ok=True)  # it may be a file system of its own
-        Authority(self.certificates).issue({f"node-{node_id}": []})
+        CertificateAuthority(self.certificates).issue({f"node-{node_id}": []})
         node = self.nodes[node_id] = LocalNode(node_id, directory, f"{_HOST}:{peer}", f"{_HOST}:{client}")
         return node
 

@@ -122,7 +122,7 @@ class KeyValueMachineBase:
         """
         next(self._debris, None)
         try:
-            result = self._carry_out(self._decode(command))
+            result = self._execute(self._decode(command))
         except BaseException as error:
             self._store.rollback()
             if isinstance(error, DomainError):
@@ -151,7 +151,7 @@ class KeyValueMachineBase:
 
     # --- commands
 
-    def _carry_out(self, command: Command) -> list[Any]:
+    def _execute(self, command: Command) -> list[Any]:
         if isinstance(command, Txn):
             return self._txn(command)
         if isinstance(command, Compact):

@@ -3,7 +3,7 @@
 from ._codec import (
     PROTOCOL_VERSION as PROTOCOL_VERSION,
     Frame as Frame,
-    decode_answer as decode_answer,
+    decode_response as decode_response,
     decode_request as decode_request,
     encode_reply as encode_reply,
     encode_request as encode_request,

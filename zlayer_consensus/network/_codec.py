@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from .._encoding import _cbor
 from ..errors import InvalidMessage, PeerUnreachable
-from ..raft import AppendRequest, Life
+from ..raft import AppendRequest, RunId
 from ._entries import unpack_entries
 from ._errors import decode_error
 from ._schema import (
@@ -20,7 +20,7 @@ from ._schema import (
     ID,
     IDENTIFY,
     INCARNATION,
-    LIFE_IDS,
+    NONCES,
     OPTIONAL_ID,
     U64,
     Endpoint,
@@ -33,9 +33,9 @@ __all__ = [
     "PROTOCOL_VERSION",
     "UNDERSTOOD",
     "Frame",
-    "decode_answer",
     "decode_reply",
     "decode_request",
+    "decode_response",
     "encode_reply",
     "encode_request",
 ]
@@ -133,7 +133,7 @@ def decode_reply(
     return Frame(version, found, plain["rpc"], _message(schema, plain["body"]))
 
 
-def decode_answer(
+def decode_response(
     name: str,
     status: int,
     body: bytes,
@@ -164,8 +164,8 @@ _REPLIES = frozenset(endpoint.reply.name for endpoint in ENDPOINTS.values())
 
 
 def _encode(schema: MessageSchema, envelope: Envelope, message: Any, rpc: int, version: int) -> bytes:
-    sender = [envelope.sender_id, envelope.sender_incarnation, *envelope.sender_life]
-    target = [envelope.target_id, envelope.target_incarnation, *envelope.target_life]
+    sender = [envelope.sender_id, envelope.sender_incarnation, *envelope.sender_run_id]
+    target = [envelope.target_id, envelope.target_incarnation, *envelope.target_run_id]
     if schema.name in _REPLIES:
         sender, target = target, sender
     fields = {
@@ -210,14 +210,14 @@ def _check_keys(name: str, plain: Any, keys: frozenset[str] | set[str]) -> None:
         raise InvalidMessage(f"{name}: has {len(plain.keys() - keys)} unknown keys")
 
 
-def _end(schema: MessageSchema, plain: dict[str, Any], key: str) -> tuple[int, bytes, Life]:
+def _end(schema: MessageSchema, plain: dict[str, Any], key: str) -> tuple[int, bytes, RunId]:
     end = plain[key]
     if type(end) is not list or len(end) != 4:
         raise InvalidMessage(f"{schema.name}.{key}: must be a list of id, incarnation, and count and ids of lives")
     return (
         _read(schema.name, f"{key} id", OPTIONAL_ID, end[0]),
         _read(schema.name, f"{key} incarnation", CLUSTER_ID, end[1]),
-        Life(_read(schema.name, f"{key} life", U64, end[2]), _read(schema.name, f"{key} lives", LIFE_IDS, end[3])),
+        RunId(_read(schema.name, f"{key} life", U64, end[2]), _read(schema.name, f"{key} lives", NONCES, end[3])),
     )
 
 
@@ -226,7 +226,7 @@ def _check_envelope(endpoint: Endpoint, envelope: Envelope) -> None:
     name = endpoint.request.name
     _read(name, "from id", ID, envelope.sender_id)
     _read(name, "from incarnation", INCARNATION, envelope.sender_incarnation)
-    if not envelope.sender_life.ids:
+    if not envelope.sender_run_id.ids:
         raise InvalidMessage(f"{name}.from lives: must have an id")
     if endpoint is IDENTIFY:
         return

@@ -20,7 +20,7 @@ from ..errors import (
     PeerUnreachable,
     error_classes,
 )
-from ._schema import LIFE_ID, OPTIONAL_ID, TEXT, U64, WORD, Field
+from ._schema import NONCE, OPTIONAL_ID, TEXT, U64, WORD, Field
 from .interfaces import Envelope
 
 __all__ = [
@@ -52,8 +52,8 @@ def _cause(value: Any) -> Exception | None:
 
 _FIELDS_BY_NAME = {
     "cause": Field("text or null", _cause),
-    "known_id": LIFE_ID,
-    "life_id": LIFE_ID,
+    "known_id": NONCE,
+    "nonce": NONCE,
     "node_id": OPTIONAL_ID,
     "refusal": WORD,
 }

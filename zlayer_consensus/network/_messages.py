@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ..raft import FIRST_LEVELS, NO_LIFE, FeatureLevels, Life, LogId
+from ..raft import FIRST_LEVELS, NO_RUN_ID, FeatureLevels, LogId, RunId
 
 __all__ = [
     "MAX_DIGESTS",
@@ -207,7 +207,7 @@ class IdentifyReply:
     :param name: the name of the node.
     :param peer_address, client_address: the addresses that it advertises.
     :param levels: the feature levels that it understands.
-    :param life: the present life of its data directory.
+    :param run_id: the present life of its data directory.
     :param cluster_name_digest: the SHA-256 digest of its cluster's name.
     :param schema_id: identifies the types of its application.
     """
@@ -222,7 +222,7 @@ class IdentifyReply:
     peer_address: str
     client_address: str
     levels: FeatureLevels = FIRST_LEVELS
-    life: Life = NO_LIFE
+    run_id: RunId = NO_RUN_ID
     cluster_name_digest: bytes = bytes(32)
     schema_id: bytes = b""
 

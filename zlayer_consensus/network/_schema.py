@@ -11,21 +11,21 @@ from string import ascii_lowercase
 from typing import Any, NamedTuple
 
 from ..raft import (
-    LIFE_ID_BYTES,
     MAX_INDEX,
-    MAX_LIFE_IDS,
+    MAX_NONCES,
     MAX_TERM,
     NO_LOG,
+    NONCE_BYTES,
     AppendReply,
     AppendRequest,
     EntryKind,
     FeatureLevels,
     HeartbeatReply,
     HeartbeatRequest,
-    Life,
     LogId,
     ReadIndexReply,
     ReadIndexRequest,
+    RunId,
     TimeoutNowReply,
     TimeoutNowRequest,
     VoteReply,
@@ -68,9 +68,9 @@ __all__ = [
     "ID",
     "IDENTIFY",
     "INCARNATION",
-    "LIFE_ID",
-    "LIFE_IDS",
     "MAX_BODY_BYTES",
+    "NONCE",
+    "NONCES",
     "OPTIONAL_ID",
     "OUTCOME_COLUMNS",
     "PROPOSAL_COLUMNS",
@@ -164,8 +164,8 @@ def _address(value: Any) -> str:
     raise ValueError
 
 
-def _life_id(value: Any) -> str:
-    if type(value) is str and len(value) == 2 * LIFE_ID_BYTES and set(value) <= set("0123456789abcdef"):
+def _nonce(value: Any) -> str:
+    if type(value) is str and len(value) == 2 * NONCE_BYTES and set(value) <= set("0123456789abcdef"):
         return value
     raise ValueError
 
@@ -197,9 +197,9 @@ def _levels(value: Any) -> FeatureLevels:
     raise ValueError
 
 
-def _life(value: Any) -> Life:
+def _run_id(value: Any) -> RunId:
     if type(value) is list and len(value) == 2:
-        return Life(U64.read(value[0]), LIFE_IDS.read(value[1]))
+        return RunId(U64.read(value[0]), NONCES.read(value[1]))
     raise ValueError
 
 
@@ -218,13 +218,13 @@ U64 = _integer("an integer from 0 to 2^64-1", 0, _MAX_U64)
 WORD = Field("at most 64 of the characters a-z and _", _word)
 TEXT = Field("at most 1024 printable characters", _text)
 INCARNATION = _sized("16 bytes", bytes, 16)
-LIFE_IDS = _sized(
-    f"at most {MAX_LIFE_IDS} ids of {LIFE_ID_BYTES} bytes each",
+NONCES = _sized(
+    f"at most {MAX_NONCES} ids of {NONCE_BYTES} bytes each",
     bytes,
-    *(LIFE_ID_BYTES * ids for ids in range(MAX_LIFE_IDS + 1)),
+    *(NONCE_BYTES * ids for ids in range(MAX_NONCES + 1)),
 )
-LIFE_ID = Field(f"{2 * LIFE_ID_BYTES} hexadecimal digits", _life_id)
-_LIFE = Field(f"a list of a count and {LIFE_IDS.form}", _life)
+NONCE = Field(f"{2 * NONCE_BYTES} hexadecimal digits", _nonce)
+_RUN_ID = Field(f"a list of a count and {NONCES.form}", _run_id)
 _SCHEMA_ID = _sized("8 bytes, or none", bytes, 0, 8)
 _REPAIR = _sized("16 bytes, or none", bytes, 0, 16)
 CLUSTER_ID = _sized("16 bytes, or none", bytes, 0, 16)
@@ -505,7 +505,7 @@ _ENDPOINTS = (
             peer_address=_ADDRESS,
             client_address=_ADDRESS,
             levels=_LEVELS,
-            life=_LIFE,
+            run_id=_RUN_ID,
             cluster_name_digest=_sized("32 bytes", bytes, 32),
             schema_id=_SCHEMA_ID,
         ),

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from twisted.internet.defer import Deferred
 from zope.interface import Interface
 
-from ..raft import NO_LIFE, Life, Reply, Request
+from ..raft import NO_RUN_ID, Reply, Request, RunId
 from ._messages import (
     DigestReply,
     DigestRequest,
@@ -49,8 +49,8 @@ class Envelope:
     :param cluster_id: 16 bytes.
     :param sender_id, sender_incarnation: the caller: a positive integer, and 16 bytes.
     :param target_id, target_incarnation: the node that the caller wants to reach.
-    :param sender_life: the caller's current life, that is, the latest start of its data directory.
-    :param target_life: the newest life of the target that the caller has heard of.
+    :param sender_run_id: the caller's current life, that is, the latest start of its data directory.
+    :param target_run_id: the newest life of the target that the caller has heard of.
     :param target_name: set by the caller, and not sent: the target's name in the configuration, if the caller knows it.
         A transport that checks certificates sends the request to nobody else.
     :param sender_name: set by a transport that checks certificates, when a request arrives: the name in the caller's.
@@ -62,8 +62,8 @@ class Envelope:
     sender_incarnation: bytes
     target_id: int
     target_incarnation: bytes
-    sender_life: Life
-    target_life: Life = NO_LIFE
+    sender_run_id: RunId
+    target_run_id: RunId = NO_RUN_ID
     target_name: str = field(default="", compare=False)
     sender_name: str | None = field(default=None, compare=False)
 

@@ -7,7 +7,7 @@ from ._changes import (
     TimerFired as TimerFired,
 )
 from ._context import (
-    PieceSizes as PieceSizes,
+    ChunkSizes as ChunkSizes,
 )
 from ._initial_members import (
     InitialMember as InitialMember,

@@ -32,14 +32,14 @@ from ..raft import (
     Role,
     schema_id,
 )
-from .members._address_book import GENERATION, AddressBook
 from ._context import NodeContext, Part
 from ._deadlines import check_timeout
 from ._driver import Driver
-from .commands._forward_client import ForwardClient
+from ._log_limit import LogLimit
 from ._metrics import Metrics
 from ._observers import Observers
-from ._log_limit import Patience
+from .commands._forward_client import ForwardClient
+from .members._address_book import GENERATION, AddressBook
 
 __all__ = ["Admin"]
 
@@ -100,7 +100,7 @@ class Admin(Part):
         """Held while the leader corrects an address in the log."""
         self._replacing = False
         """Whether the leader is trying to replace a member that has lost its data."""
-        self._patience = Patience(0.0, 0.0)
+        self._patience = LogLimit(0.0, 0.0)
         """For log lines about members that cannot be replaced."""
 
     def default_timeout(self, name: str) -> float:
@@ -112,7 +112,7 @@ class Admin(Part):
     async def run(self, name: str, arguments: dict[str, Any], timeout: float | None, forward: bool) -> Any:
         """Carry out an operation, here or at the leader; return its result as plain data."""
         check_timeout(timeout)
-        self._life.check_running()
+        self._run_id.check_running()
         seconds = self.default_timeout(name) if timeout is None else timeout
         if self._core.role is Role.LEADER:
             return await self._local(name, arguments, seconds)
@@ -256,7 +256,7 @@ class Admin(Part):
             and "~" not in member.name  # its successor is a member already
         ):
             self._replacing = True
-            _ = self._life.background(lambda: self._replace_lost(node_id), "replacing a member")
+            _ = self._run_id.background(lambda: self._replace_lost(node_id), "replacing a member")
 
     async def _replace_lost(self, node_id: int) -> None:
         try:
@@ -267,7 +267,7 @@ class Admin(Part):
             refused = getattr(error, "reason", "") in ("quorum_at_risk", "too_old", "wrong_node")
             if refused and self._patience.is_over(self._clock.seconds(), str(error)):
                 self._log.warn("node {peer} is not replaced: {error}", peer=node_id, error=error)
-            await self._life.sleep(self._config.election_timeout_max)
+            await self._run_id.sleep(self._config.election_timeout_max)
         finally:
             self._replacing = False
 

@@ -15,11 +15,11 @@ from ._lifecycle import Lifecycle
 from ._local_member import LocalMember
 from ._upgrades import Release
 
-__all__ = ["NodeContext", "Part", "PieceSizes"]
+__all__ = ["ChunkSizes", "NodeContext", "Part"]
 
 
 @attrs.frozen(kw_only=True)
-class PieceSizes:
+class ChunkSizes:
     """How much work a node does at a time. Other work gets its turn between two pieces.
 
     Only tests have a reason to change these sizes. Bugs at the boundary of two pieces are rare with the defaults and
@@ -52,14 +52,14 @@ class NodeContext:
     """
 
     me: LocalMember
-    life: Lifecycle
+    run_id: Lifecycle
     config: ConsensusConfig
     clock: Any
     turns: Turns
     wall_clock: Callable[[], float]
     log: Logger
     events: EventLog
-    pieces: PieceSizes
+    pieces: ChunkSizes
     release: Release
     check_command: Callable[[Any], None] | None = None
 
@@ -70,7 +70,7 @@ class Part:
     def __init__(self, node: NodeContext) -> None:
         self._node = node
         self._me = node.me
-        self._life = node.life
+        self._run_id = node.run_id
         self._config = node.config
         self._clock = node.clock
         self._wall_clock = node.wall_clock

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__all__ = ["Patience"]
+__all__ = ["LogLimit"]
 
 _AGAIN_FROM = 60.0
 _AGAIN_TO = 600.0
@@ -10,7 +10,7 @@ _SOONER = 6
 """A changed reason is logged after this fraction (one sixth) of the pause."""
 
 
-class Patience:
+class LogLimit:
     """Decides when a wait deserves a log line: after a few seconds, when its reason changes, and now and then.
 
     :param now: when the wait began, in seconds.

@@ -18,40 +18,40 @@ from ..raft import Membership, RaftCore, RecoveredState, Role, StateChange
 from ..storage import FunctionStateMachine
 from ..storage.interfaces import ILogStore, IStateDigest, IStateMachineStore, IStateTimers
 from ..types import RaftTypes
-from .members._address_book import AddressBook
 from ._admin import Admin
-from .commands._appended import AppendedProposals
-from .state._applied import AppliedState
-from .commands._applier import Applier
-from .members._bootstrap import Bootstrap
 from ._changes import SnapshotRestored
-from .commands._command_check import CommandCheck
 from ._context import NodeContext
 from ._deadlines import Deadlines
-from .state._default_digests import DefaultDigests
-from .state._digests import Digests
 from ._driver import Driver, Outlets
-from .commands._forward_client import ForwardClient
-from .health._announcements import Headlines
-from .commands._leader_work import LeaderWork
 from ._lifecycle import end_all
-from .members._run_ids import Lives
 from ._metrics import Metrics, PeerMetrics
 from ._observers import Observers
-from .state._pauses import Pauses
 from ._peer_requests import ForwardServer, PeerRequests
-from .members._peers import Peers
-from .commands._proposals import Proposals
-from .members._self_check import Reach
-from .health._readiness import Readiness
-from .commands._reads import Reads
 from ._replies import Replies
-from .state._scrub import Scrubber
 from ._snapshot_transfer import SnapshotReceiver, SnapshotSenders
+from .commands._appended import AppendedProposals
+from .commands._applier import Applier
+from .commands._command_check import CommandCheck
+from .commands._forward_client import ForwardClient
+from .commands._leader_work import LeaderWork
+from .commands._proposals import Proposals
+from .commands._reads import Reads
+from .commands._timers import Timers
+from .health._announcements import Announcements
+from .health._readiness import Readiness
+from .health._status import StatusReports
+from .members._address_book import AddressBook
+from .members._bootstrap import Bootstrap
+from .members._peers import Peers
+from .members._run_ids import RunIds
+from .members._self_check import Reach
+from .state._applied import AppliedState
+from .state._default_digests import DefaultDigests
+from .state._digests import Digests
+from .state._pauses import Pauses
+from .state._scrub import Scrubber
 from .state._snapshots import SnapshotBuilder
 from .state._space import Space
-from .health._status import StatusReports
-from .commands._timers import Timers
 
 __all__ = ["Parts"]
 
@@ -60,7 +60,7 @@ class Parts:
     """Everything between the core and the node's public interface.
 
     :param recovered: what was recovered from the stores.
-    :param lives: the known lives of the members' data directories.
+    :param run_ids: the known lives of the members' data directories.
     :param applied: the state, as loaded from the newest snapshot.
     :param observers: subscriptions and waits, which may be older than the start.
     :param leader_work: the application's work for the leader. The node adds and removes work at any time.
@@ -76,7 +76,7 @@ class Parts:
         network: INetwork,
         types: RaftTypes,
         recovered: RecoveredState,
-        lives: Lives,
+        run_ids: RunIds,
         applied: AppliedState,
         observers: Observers,
         leader_work: list[LeaderWork],
@@ -86,7 +86,7 @@ class Parts:
         self.core = core
         self.applied = applied
         self.store = store
-        self.lives = lives
+        self.run_ids = run_ids
         self.observers = observers
         self._leader_work = leader_work
 
@@ -96,7 +96,13 @@ class Parts:
             node, core, network, log_store, correct=lambda *where: self.admin.correct_address(*where)
         )
         self.peers = Peers(
-            node, core, self.driver, network, self.book, lives, lost_data=lambda node_id: self.admin.lost_data(node_id)
+            node,
+            core,
+            self.driver,
+            network,
+            self.book,
+            run_ids,
+            lost_data=lambda node_id: self.admin.lost_data(node_id),
         )
 
         # From a proposal to the applied entry.
@@ -107,7 +113,7 @@ class Parts:
             log_store,
             store,
             applied,
-            begin_snapshot=lambda: self.snapshots.begin(),
+            start_snapshot=lambda: self.snapshots.begin(),
             snapshot_under_way=lambda: self.snapshots.busy,
             waits_for_room=lambda: self.snapshot_receiver.waits_for_room(),
         )
@@ -159,7 +165,7 @@ class Parts:
             core,
             self.driver,
             self.book,
-            lives,
+            run_ids,
             self.space,
             self.snapshot_receiver,
             self.digests,
@@ -169,8 +175,10 @@ class Parts:
         )
 
         # Health.
-        self.headlines = Headlines(node, core, self.book, self.peers)
-        self.readiness = Readiness(node, core, self.driver, applied, self.snapshot_receiver, self.book, self.headlines)
+        self.announcements = Announcements(node, core, self.book, self.peers)
+        self.readiness = Readiness(
+            node, core, self.driver, applied, self.snapshot_receiver, self.book, self.announcements
+        )
         self.reach = Reach(node, self.book)
         self.scrubber = Scrubber(node, log_store, store)
 
@@ -187,9 +195,9 @@ class Parts:
                 committed=self.applier.committed,
                 committed_membership=self._committed_membership,
                 changed=self._changed,
-                stepped_down=self.headlines.stepped_down,
-                fell_back=self.headlines.fell_back,
-                peer_repair=self.headlines.repaired,
+                stepped_down=self.announcements.stepped_down,
+                fell_back=self.announcements.fell_back,
+                peer_repair=self.announcements.repaired,
                 written=self.space.log_written,
                 apply=self.applier.pump,
                 idle=observers.notify,
@@ -198,7 +206,7 @@ class Parts:
         )
 
         self.book.members_changed(core.membership)
-        lives.members_changed(core.membership)
+        run_ids.members_changed(core.membership)
         if applied.index:
             self.digests.note(applied.index)
 
@@ -206,7 +214,7 @@ class Parts:
 
     def _changed(self, change: StateChange) -> None:
         self.book.members_changed(change.membership)  # first, because the others look up addresses there
-        self.lives.members_changed(change.membership)
+        self.run_ids.members_changed(change.membership)
         self.peers.members_changed()
         self.forwards.leader_changed()
         self.observers.changed(change)  # kept until the driver is idle
@@ -226,11 +234,11 @@ class Parts:
         try:
             self._node.release.check_cluster(membership)
         except TypesChanged as error:
-            self._node.life.fail(error)  # before any entry is applied with the wrong types
+            self._node.run_id.fail(error)  # before any entry is applied with the wrong types
         else:
-            self.headlines.members(membership)
+            self.announcements.members(membership)
 
-    # Life.
+    # RunId.
 
     def begin(self) -> None:
         """Take part in the cluster, and start all regular checks."""
@@ -240,7 +248,7 @@ class Parts:
             self.observers.publish(SnapshotRestored(self.applied.index))
         self.observers.check_state()
         self.driver.begin()
-        if not self._node.life.running:  # an entry has failed, or a callback has stopped the node
+        if not self._node.run_id.running:  # an entry has failed, or a callback has stopped the node
             return
         self.space.look()
         self.digests.start()
@@ -268,28 +276,28 @@ class Parts:
         end = node.clock.seconds() + limit
         if core.role is Role.LEADER:
             self.proposals.flush_soon()  # earlier proposals are still appended
-            await node.life.sleep(0)
+            await node.run_id.sleep(0)
             token: Deferred[int] = Deferred()
             _ = token.addTimeout(limit, node.clock)
             self.driver.transfer(token, None)
             if core.transferring is not None:
                 watch = partial(self._watch_target, core.transferring, token)
-                _ = node.life.background(watch, "watching the transfer target")
+                _ = node.run_id.background(watch, "watching the transfer target")
             try:
                 await token
             except Exception as error:
                 node.log.info("node {node} stops while it still leads: {error}", node=node.me.node_id, error=error)
                 return
             # The others may still forward to this node, until they hear the new leader. It has to answer them.
-            await node.life.sleep(node.config.heartbeat_interval)
-        while self.proposals.counts.pending and node.clock.seconds() < end and node.life.running:
-            await node.life.sleep(node.config.heartbeat_interval / 4)
+            await node.run_id.sleep(node.config.heartbeat_interval)
+        while self.proposals.counts.pending and node.clock.seconds() < end and node.run_id.running:
+            await node.run_id.sleep(node.config.heartbeat_interval / 4)
 
     async def _watch_target(self, target: int, transfer: Deferred[int]) -> None:
         """Fail a transfer as soon as its target has stopped, as it does when all members are stopped together."""
         config = self._node.config
         while True:
-            await self._node.life.sleep(config.heartbeat_interval)
+            await self._node.run_id.sleep(config.heartbeat_interval)
             if transfer.called:
                 return
             try:

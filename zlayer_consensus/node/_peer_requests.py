@@ -54,33 +54,33 @@ from ..raft import (
     EntryKind,
     HardState,
     HeartbeatRequest,
-    Life,
     NewEntry,
     RaftCore,
     Reply,
     Request,
     Role,
+    RunId,
     schema_id,
 )
 from ..tls import speaks_for
 from ..types import RaftTypes
-from .members._address_book import AddressBook
 from ._admin import Admin
-from .members._bootstrap import Bootstrap
-from .commands._command_check import CommandCheck
 from ._context import NodeContext, Part
-from .state._digests import Digests
 from ._driver import Driver
 from ._initial_members import name_digest
 from ._lifecycle import end_all, error_in
-from .members._run_ids import Lives
+from ._replies import describe
+from ._snapshot_transfer import SnapshotReceiver
+from .commands._command_check import CommandCheck
 from .commands._proposal import Applied, Proposal, check_session
 from .commands._proposals import Proposals
-from ._replies import describe
-from .state._sessions import SessionSettings, decode_registration
-from ._snapshot_transfer import SnapshotReceiver
-from .state._space import Space
 from .health._status import StatusReports
+from .members._address_book import AddressBook
+from .members._bootstrap import Bootstrap
+from .members._run_ids import RunIds
+from .state._digests import Digests
+from .state._sessions import SessionSettings, decode_registration
+from .state._space import Space
 
 __all__ = ["ForwardServer", "PeerRequests"]
 
@@ -107,7 +107,7 @@ class PeerRequests(Part):
         core: RaftCore,
         driver: Driver,
         book: AddressBook,
-        lives: Lives,
+        run_ids: RunIds,
         space: Space,
         snapshots: SnapshotReceiver,
         digests: Digests,
@@ -119,7 +119,7 @@ class PeerRequests(Part):
         self._core = core
         self._driver = driver
         self._book = book
-        self._lives = lives
+        self._run_ids = run_ids
         self._space = space
         self._snapshots = snapshots
         self._digests = digests
@@ -138,8 +138,8 @@ class PeerRequests(Part):
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
         """Check who calls whom; see :class:`~zlayer_consensus.network.interfaces.IRaftService`."""
-        if not self._life.running:
-            raise NodeStopped(self._life.cause)
+        if not self._run_id.running:
+            raise NodeStopped(self._run_id.cause)
         self._check_certificate(envelope)
         if kind is IdentifyRequest:
             self._check_identify(envelope)
@@ -166,9 +166,9 @@ class PeerRequests(Part):
 
     def _meet(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         """Answer a request; call the sender back first if it is a member that has started again."""
-        if self._lives.check(envelope):
+        if self._run_ids.check(envelope):
             return self._dispatch(envelope, request)
-        return self._life.task(self._call_back(envelope, request))
+        return self._run_id.task(self._call_back(envelope, request))
 
     async def _call_back(self, envelope: Envelope, request: RpcRequest) -> RpcReply:
         """Answer a request if its sender is the process that answers at the member's address, and not a copy.
@@ -178,14 +178,14 @@ class PeerRequests(Part):
         incarnation, membership = envelope.sender_incarnation, self._core.membership
         member = next(each for each in membership.members.values() if each.incarnation == incarnation)
         try:
-            life = (await self._book.find(member)).life
+            run_id = (await self._book.find(member)).run_id
         except MembershipRefused as error:
             if not isinstance(request, _FROM_LEADER) or len(membership.voters) == 1:
                 if error.reason == "unreachable":  # as long as it starts, or is slow
                     raise SenderUnconfirmed(member.node_id, error.detail) from error
                 raise PeerRefused(f"{error.detail}; so the sender may be a copy of node {member.node_id}") from error
-            life = envelope.sender_life
-        self._lives.met(envelope, life)
+            run_id = envelope.sender_run_id
+        self._run_ids.met(envelope, run_id)
         return await self.handle(envelope, request)
 
     def _dispatch(self, envelope: Envelope, request: RpcRequest) -> Deferred[Any]:
@@ -284,7 +284,7 @@ class PeerRequests(Part):
             peer_address=self._me.address,
             client_address=self._me.client_address,
             levels=core.levels,
-            life=self._lives.mine,
+            run_id=self._run_ids.mine,
             cluster_name_digest=name_digest(self._me.cluster_name),
             schema_id=schema_id(self._node.release.schema),
         )
@@ -316,7 +316,7 @@ class PeerRequests(Part):
     def stop(self) -> None:
         """Fail all messages that the core has not answered."""
         inbound, self._inbound = self._inbound, set()
-        end_all(inbound, Failure(NodeStopped(self._life.cause)))
+        end_all(inbound, Failure(NodeStopped(self._run_id.cause)))
 
 
 class ForwardServer(Part):
@@ -352,14 +352,14 @@ class ForwardServer(Part):
         If this node's term is newer, later requests of the same sender may be in the log already (H-88).
         """
         core = self._core
-        sender, life = envelope.sender_id, envelope.sender_life
-        if self._duplicates.known(sender, life, request):
+        sender, run_id = envelope.sender_id, envelope.sender_run_id
+        if self._duplicates.known(sender, run_id, request):
             return OutcomeUnknown("the request arrived a second time, or too late to tell")
         if core.role is not Role.LEADER or core.term != request.term:
             return self._book.not_leader()
         if sender not in core.membership.members:
             return InvalidMessage(f"node {sender} is not a member")  # a leader's configuration is the newest
-        self._duplicates.take(sender, life, request)
+        self._duplicates.take(sender, run_id, request)
         return None
 
     def propose(self, envelope: Envelope, request: ProposeRequest) -> Deferred[ProposeReply]:
@@ -507,7 +507,7 @@ class DuplicateFilter:
         self._seen: dict[int, _Seen] = {}
         """By member. Copies of requests from a member's earlier lives are refused before they get here."""
 
-    def known(self, sender: int, life: Life, request: ProposeRequest | OperateRequest) -> bool:
+    def known(self, sender: int, run_id: RunId, request: ProposeRequest | OperateRequest) -> bool:
         """Return whether a request was accepted before, or may have been.
 
         So may proposals that later ones have overtaken, which keeps those of a member in order.
@@ -515,16 +515,16 @@ class DuplicateFilter:
         seen = self._seen.get(sender)
         if request.term <= self._before:
             return True
-        if seen is None or seen.life != life:
+        if seen is None or seen.run_id != run_id:
             return False
         overtaken = isinstance(request, ProposeRequest) and request.number < seen.proposed
         return overtaken or request.number < seen.floor or request.number in seen.above
 
-    def take(self, sender: int, life: Life, request: ProposeRequest | OperateRequest) -> None:
+    def take(self, sender: int, run_id: RunId, request: ProposeRequest | OperateRequest) -> None:
         """Record that a request is accepted now."""
         seen = self._seen.get(sender)
-        if seen is None or seen.life != life:
-            seen = self._seen[sender] = _Seen(life)
+        if seen is None or seen.run_id != run_id:
+            seen = self._seen[sender] = _Seen(run_id)
         seen.above.add(request.number)
         if isinstance(request, ProposeRequest):
             seen.proposed = request.number
@@ -540,10 +540,10 @@ class DuplicateFilter:
 class _Seen:
     """The requests of a member that count as accepted: all below ``floor``, and some above."""
 
-    __slots__ = ("above", "floor", "life", "proposed")
+    __slots__ = ("above", "floor", "proposed", "run_id")
 
-    def __init__(self, life: Life) -> None:
-        self.life = life
+    def __init__(self, run_id: RunId) -> None:
+        self.run_id = run_id
         self.floor = 0
         self.proposed = 0
         """The number of the newest request with proposals."""

@@ -18,7 +18,6 @@ from ..storage.files import IFile, IFileLock, IFileSystem
 from ..storage.interfaces import Identity
 from ..storage.log.identity import read_identity
 from ..storage.log.index import LogIndex
-from ..storage.log.run_ids import read_lives
 from ..storage.log.record import (
     MARK,
     SEAL,
@@ -31,6 +30,7 @@ from ..storage.log.record import (
     parse_header,
 )
 from ..storage.log.recovery import Findings, Layout, beginnings, examine
+from ..storage.log.run_ids import read_run_ids
 from ..storage.log.scan import Window
 from ..storage.log.segment import (
     SEGMENT_HEADER,
@@ -143,7 +143,7 @@ def examine_log(files: IFileSystem, directory: str) -> tuple[Identity, Findings]
         if files.exists(layout.wal):
             beginnings(files, layout)
         raise NoLog(f"{directory} holds no log")
-    read_lives(files, directory)
+    read_run_ids(files, directory)
     return identity, examine(files, layout, identity)
 
 

@@ -14,8 +14,8 @@ from typing import Any
 from .._encoding import _cbor
 from ..errors import CannotRecover
 from ..raft import MAX_TERM, Entry, EntryKind, HardState, LogId, LogWrite, Membership, RecoveredState, has_quorum
-from ..storage.files import IFileSystem
 from ..storage.consistency import log_must_yield
+from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity, Manifest
 from ..storage.log._writer import LogWriter
 from ..storage.log.recovery import Layout

@@ -19,9 +19,9 @@ from ..storage.interfaces import Identity
 from ..storage.log._writer import LogWriter
 from ..storage.log.identity import IDENTITY_NAME, write_identity
 from ..storage.log.index import Summary
-from ..storage.log.run_ids import mend_lives
 from ..storage.log.record import BATCH, Purge, SetState, encode_operation, encode_record
 from ..storage.log.recovery import Layout, encode_seal_record, summary_of
+from ..storage.log.run_ids import repair_run_ids
 from ..storage.log.scan import walk_entries
 from ..storage.log.segment import SEGMENT_HEADER, Segment, SegmentHeader, encode_header, segment_name
 from ..storage.snapshots.files import SnapshotDirectory
@@ -29,7 +29,7 @@ from ._repair_runs import Run
 from .inspect_snapshots import SnapshotFile
 from .repair_plan import RepairPlan
 
-__all__ = ["RepairOutcome", "carry_out", "discard", "finish_interrupted", "interrupted", "locked"]
+__all__ = ["RepairOutcome", "discard", "execute", "finish_interrupted", "interrupted", "locked"]
 
 _PIECE = 1 << 20
 _NEW_SEGMENT = 64 << 10
@@ -80,7 +80,7 @@ def finish_interrupted(files: IFileSystem, directory: str) -> None:
         files.sync_dir(directory)
 
 
-def carry_out(
+def execute(
     files: IFileSystem,
     directory: str,
     snapshots: str,
@@ -126,7 +126,7 @@ class _Repair:
         if plan.marks:
             identity = replace(identity, repair=self._id)
             write_identity(files, layout.directory, identity)
-        mend_lives(files, layout.directory, self._random_bytes)
+        repair_run_ids(files, layout.directory, self._random_bytes)
         self._quarantine()
         if plan.rewrites_log:
             self._rewrite(identity)

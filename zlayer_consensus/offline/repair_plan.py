@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from ..errors import CannotRepair, NoLog, StorageCorrupt, StorageError, WrongIdentity
 from ..raft import NO_LOG, HardState, LogId, Membership, SnapshotPoint
-from ..storage.files import IFileSystem
 from ..storage.consistency import check_owner, log_must_yield
+from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity
 from ..storage.log.identity import IDENTITY_NAME, read_identity
 from ..storage.log.index import LogIndex
-from ..storage.log.run_ids import read_lives
 from ..storage.log.recovery import Layout
+from ..storage.log.run_ids import read_run_ids
 from ..storage.log.scan import walk_entries
 from ..storage.log.segment import SEGMENT_HEADER, NewerFormat, decode_header
 from ._repair_runs import Run, Traces, find_runs
@@ -122,7 +122,7 @@ class _Planner:
         listed = list_segments(self._files, self._layout.directory)
         self._refuse_newer(listed)
         identity, identity_damaged = self._identity(listed)
-        self._lives()
+        self._run_ids()
         good = self._belonging(listed, identity)
         newest = max((each.seq for each in listed), default=0)
         runs = find_runs(self._files, good, newest, self._traces, self._advance)
@@ -170,9 +170,9 @@ class _Planner:
                 raise NoLog(f"{directory} holds no log")
         return self._from_segments(listed), True
 
-    def _lives(self) -> None:
+    def _run_ids(self) -> None:
         try:
-            read_lives(self._files, self._layout.directory)
+            read_run_ids(self._files, self._layout.directory)
         except StorageCorrupt as damage:
             self._damage.append(damage)
 

@@ -17,8 +17,8 @@ from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity
 from ..storage.log._segment_files import SegmentFiles
 from ..storage.log.identity import write_identity
-from ..storage.log.run_ids import make_lives
 from ..storage.log.recovery import Layout
+from ..storage.log.run_ids import make_run_ids
 from ..storage.log.segment import SegmentHeader
 from ..storage.snapshots._file_store import FileStateMachine
 from .backup import BackupDamage, BackupFile
@@ -161,7 +161,7 @@ def _begin_log(
     )  # fmt: skip
     _, file = SegmentFiles(files, layout.wal, layout.reserve, _SEGMENT_BYTES, 0).create(header, _SEGMENT_BYTES)
     file.close()
-    make_lives(files, directory)
+    make_run_ids(files, directory)
     write_identity(files, directory, identity)
 
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from ..errors import StorageCorrupt
 from ..raft import HardState, LogId, Membership
-from ..storage.files import IFileSystem
 from ..storage.consistency import log_must_yield
+from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity
 from ..storage.log.index import LogIndex
 from ..storage.log.recovery import Layout

@@ -24,10 +24,10 @@ from ._effects import (
     Token as Token,
 )
 from ._run_id import (
-    LIFE_ID_BYTES as LIFE_ID_BYTES,
-    MAX_LIFE_IDS as MAX_LIFE_IDS,
-    NO_LIFE as NO_LIFE,
-    Life as Life,
+    NONCE_BYTES as NONCE_BYTES,
+    MAX_NONCES as MAX_NONCES,
+    NO_RUN_ID as NO_RUN_ID,
+    RunId as RunId,
 )
 from ._membership import (
     AddLearner as AddLearner,

@@ -226,7 +226,7 @@ def transfer(s: State, token: Token, target: int | None) -> None:
         s.refuse([token])
         return
     if target is None:
-        target = _best_heir(s, leader)
+        target = _best_transfer_target(s, leader)
     if target == s.node_id:
         s.out.done += (Done(token, target),)
         return
@@ -248,7 +248,7 @@ def transfer(s: State, token: Token, target: int | None) -> None:
         tick_transfer(s, leader, leader.transfer)
 
 
-def _best_heir(s: State, leader: LeaderState, *, roomy: bool = False) -> int | None:
+def _best_transfer_target(s: State, leader: LeaderState, *, roomy: bool = False) -> int | None:
     """Return the most up-to-date voter. Voters with full disks come last, or are excluded with ``roomy``."""
 
     def key(item: tuple[int, Progress]) -> tuple[bool, int, int]:
@@ -263,7 +263,7 @@ def hand_over_if_full(s: State, leader: LeaderState) -> None:
     """If this leader's disk is full, transfer leadership to a voter whose disk has space (S-10)."""
     if not s.full or not leader.ready or leader.transfer is not None or s.now < leader.hand_over_at:
         return
-    heir = _best_heir(s, leader, roomy=True)
+    heir = _best_transfer_target(s, leader, roomy=True)
     if heir is not None:
         limit = s.config.election_timeout_max
         leader.hand_over_at = s.now + 2 * limit

@@ -12,12 +12,7 @@ from typing import TypeVarTuple
 
 from ..config import ConsensusConfig
 from ..errors import InvalidMessage, InvariantBroken, NodeStopped, OutOfSpace, TransferInProgress, VersionTooOld
-from . import _changes
-from . import _election
-from . import _follower
-from . import _leader
-from . import _reads
-from . import _replication
+from . import _changes, _election, _follower, _leader, _reads, _replication
 from . import _non_members as _strangers
 from ._effects import Effects, LogRead, Proposed, RecoveredState, Refused, SendSnapshot, SnapshotPoint, Token
 from ._elapsed import advance_time
@@ -568,7 +563,7 @@ class RaftCore:
         def run() -> None:
             s.full = full
             if s.leader is not None:
-                _replication.look_for_space(s, s.leader)
+                _replication.check_space(s, s.leader)
                 _changes.hand_over_if_full(s, s.leader)
                 _replication.replicate_all(s)
 

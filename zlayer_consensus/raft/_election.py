@@ -7,9 +7,9 @@ import math
 from ._effects import Token
 from ._leader import become_leader
 from ._messages import TimeoutNowReply, TimeoutNowRequest, VoteReply, VoteRequest
+from ._non_members import is_member
 from ._quorum import has_quorum, is_lost
 from ._state import State
-from ._non_members import is_member
 from ._types import MAX_TERM, Role
 
 __all__ = ["ask_again", "campaign", "on_timeout_now", "on_vote_lost", "on_vote_reply", "on_vote_request"]

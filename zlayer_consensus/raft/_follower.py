@@ -11,8 +11,8 @@ from ._changes import obey_configuration
 from ._effects import SnapshotPoint, Token
 from ._membership import Membership
 from ._messages import AppendRequest, HeartbeatReply, HeartbeatRequest
-from ._state import State
 from ._non_members import is_member, note_leader
+from ._state import State
 from ._types import MAX_ELAPSED_MS, MAX_INDEX, Entry, EntryKind, Role
 
 __all__ = [

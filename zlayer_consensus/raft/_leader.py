@@ -15,8 +15,8 @@ from ._quorum import agreed_index, has_quorum
 from ._repairs import note_repair, note_repaired
 from ._replication import (
     append_local,
+    check_space,
     live_peers,
-    look_for_space,
     quorum_without_self,
     replicate,
     send_append,
@@ -163,7 +163,7 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
         p.progressed_at = s.now
     if reply.full is not p.full:
         p.full = reply.full
-        look_for_space(s, leader)
+        check_space(s, leader)
     if reply.round == request.round:
         p.round_acked = max(p.round_acked, reply.round)
         _check_fall_back(s, leader, peer, p, reply)
@@ -210,7 +210,7 @@ def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendRe
         _distrust(s, peer, p, reply.last_index)
     elif reply.full:
         p.full = True  # until a heartbeat says otherwise
-        look_for_space(s, leader)
+        check_space(s, leader)
         if current and p.state is not ProgressState.SNAPSHOT:
             p.start_over(request.prev.index + 1)  # it has all entries before these
     elif reply.success and p.repair and reply.repair != p.repair:  # it was sent before the repair

@@ -22,9 +22,9 @@ from ._types import Entry, EntryKind, LogId, NewEntry
 
 __all__ = [
     "append_local",
+    "check_space",
     "is_live",
     "live_peers",
-    "look_for_space",
     "replicate",
     "replicate_all",
     "send_heartbeat",
@@ -40,7 +40,7 @@ _SPARED_BYTES = 64 << 10
 """A spared peer gets an append after so many seconds, or as soon as so many entries or bytes wait for it."""
 
 
-def look_for_space(s: State, leader: LeaderState) -> None:
+def check_space(s: State, leader: LeaderState) -> None:
     """Update ``leader.full_members``, after a disk has become full or has space again, or the voters have changed."""
     full = {peer for peer, p in leader.peers.items() if p.full}
     if s.full:
@@ -83,7 +83,7 @@ def sync_peers(s: State) -> None:
     for node_id in leader.peers:
         if node_id not in members and node_id not in leader.departing:
             leader.departing[node_id] = LogId(s.term, s.log.membership_index)
-    look_for_space(s, leader)
+    check_space(s, leader)
 
 
 def replicate_all(s: State) -> None:

@@ -11,8 +11,8 @@ from zope.interface import alsoProvides, implementer
 from zope.interface.exceptions import Invalid
 from zope.interface.verify import verifyObject
 
-from .._encoding.typed import StateCodec, is_class_type
 from .._encoding._shapes import Shape
+from .._encoding.typed import StateCodec, is_class_type
 from .interfaces import ApplyContext, IStateMachine, IStateMachineFiles, IStateTimers
 
 __all__ = ["FunctionStateMachine", "as_state_machine"]

@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import Attribute, Interface
 
 from ..errors import ConsensusError, StorageCorrupt
-from ..raft import Entry, Life, LogId, LogWrite, RecoveredState, SnapshotPoint
+from ..raft import Entry, LogId, LogWrite, RecoveredState, RunId, SnapshotPoint
 from .files import DiskSpace
 
 __all__ = [
@@ -149,8 +149,10 @@ class ILogStore(Interface):
 
     place: str = Attribute("Where the log is, for people: the absolute path of its directory, or ``memory``.")
     identity: Identity = Attribute("The :class:`Identity`; known once ``open`` has fired.")
-    life: Life = Attribute("The life that ``open`` has begun. It is durable when ``open`` fires, even on a full disk.")
-    heard: Mapping[bytes, Life] = Attribute("What ``remember`` saved last before ``open``, or less.")
+    run_id: RunId = Attribute(
+        "The life that ``open`` has begun. It is durable when ``open`` fires, even on a full disk."
+    )
+    heard: Mapping[bytes, RunId] = Attribute("What ``remember`` saved last before ``open``, or less.")
     full: bool = Attribute(
         "Whether the disk is full: a write found no space, or less is free than ``space`` was told to keep (S-10). The "
         "store then writes to its reserve. Changes during ``open``, a write or ``space``."
@@ -176,7 +178,7 @@ class ILogStore(Interface):
     def clear_repair() -> Deferred[None]:
         """Clear ``identity.repair`` durably. Does nothing if it is empty."""
 
-    def remember(heard: Mapping[bytes, Life]) -> Deferred[None]:
+    def remember(heard: Mapping[bytes, RunId]) -> Deferred[None]:
         """Save the newest known life of each node, by incarnation. Durable before any write that is started later."""
 
     def write(write: LogWrite) -> Deferred[None]:

@@ -22,8 +22,8 @@ from ..network import (
     Progress,
     RpcReply,
     RpcRequest,
-    decode_answer,
     decode_request,
+    decode_response,
     encode_error,
     encode_reply,
     encode_request,
@@ -391,7 +391,7 @@ def _as_received(result: Any, envelope: Envelope, target: str) -> Any:
     else:
         status, (name, body) = 200, encode_reply(envelope, result)
     try:
-        return decode_answer(name, status, body, address=target, envelope=envelope)
+        return decode_response(name, status, body, address=target, envelope=envelope)
     except ConsensusError:
         return Failure()
 

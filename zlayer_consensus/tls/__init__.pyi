@@ -1,18 +1,16 @@
 """The public names. Each is loaded when it is first used."""
 
 from ._certificate_authority import (
-    Authority as Authority,
+    CertificateAuthority as CertificateAuthority,
 )
 from ._connection import (
     HandshakeFailed as HandshakeFailed,
     refuses_certificate as refuses_certificate,
     tls_reason as tls_reason,
 )
-from ._credentials import (
-    ClientTls as ClientTls,
-    ListenerTls as ListenerTls,
-    PeerTls as PeerTls,
-)
+from ._client import ClientTls as ClientTls
+from ._credentials import ListenerTls as ListenerTls
+from ._credentials import PeerTls as PeerTls
 from ._files import (
     read_secret as read_secret,
     stamp_of as stamp_of,

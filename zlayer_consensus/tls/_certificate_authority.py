@@ -28,7 +28,7 @@ from ._files import read_file
 from ._identity import MEMBER_URI, member_of
 from ._revocation import read_lists
 
-__all__ = ["Authority"]
+__all__ = ["CertificateAuthority"]
 
 CERTIFICATE: Final = "certificate.pem"
 KEY: Final = "key.pem"
@@ -46,7 +46,7 @@ _MAX_COMMON_NAME = 64
 """From RFC 5280. A name is never cut to this length, since nodes recognise clients by it."""
 
 
-class Authority:
+class CertificateAuthority:
     """An authority for certificates. It keeps its own files in ``authority``, a folder of its directory.
 
     These are its certificate and key, its revocation list, and a copy of each certificate that it has issued.
@@ -225,7 +225,7 @@ def _of_authority(key: ec.EllipticCurvePrivateKey) -> _Extensions:
 
 
 def _name_in(certificate: x509.Certificate) -> str:
-    """Return the name of the member or client for which :class:`Authority` has issued a certificate."""
+    """Return the name of the member or client for which :class:`CertificateAuthority` has issued a certificate."""
     return member_of(certificate) or str(certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
 
 

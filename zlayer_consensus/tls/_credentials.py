@@ -1,20 +1,15 @@
-"""The certificate of a listener, its key, and the authority that the other side's certificate has to come from."""
+"""The TLS files of a listener: its certificate, its key, and the CA that issues the other side's certificate."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 import attrs
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from OpenSSL import SSL, crypto
-from service_identity import CertificateError, VerificationError
-from service_identity.cryptography import verify_certificate_hostname, verify_certificate_ip_address
-from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.interfaces import IProtocolFactory, IReactorTime, IStreamClientEndpoint
 from twisted.logger import Logger, LogLevel
 
@@ -25,27 +20,24 @@ from ._chains import (
     handshake_problem,
     is_issued_by,
     read_certificates,
-    refusal,
     relevant_authorities,
     trust,
     verified_path,
 )
-from ._connection import HandshakeFailed, TlsConnection, tls_reason, wrap_endpoint
-from ._files import WatchedFiles, read_secret
+from ._client import ClientTls
+from ._connection import HandshakeFailed, TlsConnection, wrap_endpoint
+from ._context import Certificates, is_valid_for, make_context, verify_certificate
+from ._files import WatchedFiles
 from ._identity import MEMBER_URI, describe, member_of, speaks_for
 from ._listener import TlsListener
 from ._revocation import Revocations
 
-__all__ = ["ClientTls", "ListenerTls", "PeerTls"]
+__all__ = ["ListenerTls", "PeerTls"]
 
 _log = Logger("zlayer_consensus.tls")
 
-_Certificates = Sequence[x509.Certificate]
-
 _SOON: Final = timedelta(days=30)
 _DAY: Final = timedelta(days=1)
-_TLS_1_2_CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20"
-"""TLS 1.3 has its own list, all of which are good."""
 
 
 class ListenerTls:
@@ -145,7 +137,7 @@ class ListenerTls:
 
     def names(self, host: str) -> bool:
         """Return whether the certificate is valid for a server with this host name or IP address."""
-        return _names(self._loaded.chain[0], host)
+        return is_valid_for(self._loaded.chain[0], host)
 
     def for_callers(self, authority: str, crl: str = "") -> ClientTls:
         """Return the TLS with which programs on this machine call the listener.
@@ -196,7 +188,7 @@ class ListenerTls:
 
     def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
         """Refuse the other side's certificate with a readable reason. OpenSSL calls this for each one in the chain."""
-        _verify(self._revocations, connection, certificate, error, depth, ok)
+        verify_certificate(self._revocations, connection, certificate, error, depth, ok)
         return True
 
     def _load(self) -> _Loaded:
@@ -206,7 +198,7 @@ class ListenerTls:
         """
         chain = read_certificates("certificate", self.certificate)
         authorities = read_certificates("authority", self.authority) if self.authority else []
-        context = _context(chain, self.certificate, self.key) if self._with_key else _context()
+        context = make_context(chain, self.certificate, self.key) if self._with_key else make_context()
         if authorities:
             trust(context.get_cert_store(), authorities)
             context.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, self._check)
@@ -216,15 +208,15 @@ class ListenerTls:
         begins = max(each.not_valid_before_utc for each in path)
         return _Loaded(chain, authorities, path, begins, first_to_expire([*path, *others]), context)
 
-    def _dependencies(self, chain: _Certificates, authorities: _Certificates) -> tuple[_Certificates, _Certificates]:
+    def _dependencies(self, chain: Certificates, authorities: Certificates) -> tuple[Certificates, Certificates]:
         """Return the path by which callers verify the certificate, and the other certificates that they depend on."""
         # Whom clients trust is not known here, nor which of the authorities has issued their certificates.
         now = self._time()
         path = verified_path(chain, authorities, now) if is_issued_by(chain, authorities) else chain
         return path, relevant_authorities(authorities, now)
 
-    def _handshake_problem(self, context: SSL.Context, path: _Certificates) -> str:
-        client = _context()
+    def _handshake_problem(self, context: SSL.Context, path: Certificates) -> str:
+        client = make_context()
         trust(client.get_cert_store(), path)
         return handshake_problem(context, client, mutual=False)
 
@@ -280,7 +272,7 @@ class PeerTls(ListenerTls):
         return wrap_endpoint(lambda: TlsConnection(self._loaded.context, name), endpoint, reactor)
 
     def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
-        found = _verify(self._revocations, connection, certificate, error, depth, ok)
+        found = verify_certificate(self._revocations, connection, certificate, error, depth, ok)
         if depth == 0:
             assert isinstance(connection, TlsConnection)
             connection.certified = member_of(found)
@@ -290,7 +282,7 @@ class PeerTls(ListenerTls):
                 raise HandshakeFailed(f"{describe(found)} answers there, not {connection.wanted}")
         return True
 
-    def _dependencies(self, chain: _Certificates, authorities: _Certificates) -> tuple[_Certificates, _Certificates]:
+    def _dependencies(self, chain: Certificates, authorities: Certificates) -> tuple[Certificates, Certificates]:
         """Verify the certificate as the other members will. Each of them watches the expiry of its own path."""
         name = member_of(chain[0])
         if not name:
@@ -304,7 +296,7 @@ class PeerTls(ListenerTls):
             rule = f"is not valid for the authorities in {self.authority}, so other members would refuse it: {error}"
             raise ConfigError("certificate", self.certificate, rule) from None
 
-    def _handshake_problem(self, context: SSL.Context, path: _Certificates) -> str:
+    def _handshake_problem(self, context: SSL.Context, path: Certificates) -> str:
         return handshake_problem(context, context, mutual=True)
 
     def _replaced(self, before: _Loaded) -> None:
@@ -319,63 +311,6 @@ class PeerTls(ListenerTls):
         )
 
 
-class ClientTls:
-    """TLS for the clients of a cluster, with files that may be replaced while it is in use.
-
-    Each node has to show a certificate for the host name or IP address at which it is called.
-
-    :param authority: path of the certificates of one or more authorities, from which the nodes' certificates have to
-        come; empty for the authorities that the system trusts.
-    :param certificate, key: paths of the client's own certificate and of its private key, if the nodes ask for one.
-    :param crl: path of the certificate revocation lists of the authorities; empty if there are none.
-    :raises ConfigError: if a file cannot be used. Its field is ``authority``, ``certificate``, ``key`` or ``crl``.
-    """
-
-    def __init__(self, authority: str = "", certificate: str = "", key: str = "", crl: str = "") -> None:
-        if bool(certificate) != bool(key):
-            raise ConfigError("certificate", certificate, "needs a key, and a key needs a certificate")
-        if crl and not authority:
-            raise ConfigError("crl", crl, "needs the authority that has signed it")
-        self.files = authority, certificate, key, crl
-        """The paths of authority, certificate, key and revocation list."""
-        self._context = WatchedFiles((authority, certificate, key), self._load)
-        self._revocations = Revocations(crl, lambda: read_certificates("authority", authority), [authority])
-
-    def connect(self, endpoint: IStreamClientEndpoint, host: str, reactor: IReactorTime) -> IStreamClientEndpoint:
-        """Return an endpoint for TLS connections through ``endpoint`` to a host.
-
-        :param host: the name or IP address that the other side's certificate must have. Otherwise the connection fails
-            with :exc:`HandshakeFailed`.
-        """
-
-        def begin() -> TlsConnection:
-            self._context.refresh()
-            self._revocations.refresh()
-            connection = TlsConnection(self._context.content, host)
-            if not _is_numeric(host):
-                connection.set_tlsext_host_name(host.encode("idna"))
-            return connection
-
-        return wrap_endpoint(begin, endpoint, reactor)
-
-    def _load(self) -> SSL.Context:
-        authority, certificate, key, _ = self.files
-        context = _context(read_certificates("certificate", certificate), certificate, key) if key else _context()
-        if authority:
-            trust(context.get_cert_store(), read_certificates("authority", authority))
-        else:
-            context.set_default_verify_paths()
-        context.set_verify(SSL.VERIFY_PEER, self._check)
-        return context
-
-    def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
-        found = _verify(self._revocations, connection, certificate, error, depth, ok)
-        assert isinstance(connection, TlsConnection)
-        if depth == 0 and not _names(found, connection.wanted):
-            raise HandshakeFailed(f"the certificate of {describe(found)} is not for {connection.wanted}")
-        return True
-
-
 @attrs.frozen
 class _Loaded:
     """The content of a listener's files.
@@ -385,9 +320,9 @@ class _Loaded:
     :param first_to_expire: of the path, and of the authorities that callers may depend on.
     """
 
-    chain: _Certificates
-    authorities: _Certificates
-    path: _Certificates
+    chain: Certificates
+    authorities: Certificates
+    path: Certificates
     begins: datetime
     first_to_expire: x509.Certificate
     context: SSL.Context
@@ -402,84 +337,3 @@ class _Loaded:
         if now < self.begins:
             return f"is not valid before {self.begins:%Y-%m-%d %H:%M} UTC, if the clock of this machine is right"
         return f"ended on {self.ends:%Y-%m-%d}" if now >= self.ends else ""
-
-
-def _context(chain: _Certificates = (), certificate_path: str = "", key_path: str = "") -> SSL.Context:
-    """Return a context, which shows this chain to the other side if there is one.
-
-    :raises ConfigError: if the key cannot be used, or OpenSSL refuses the chain.
-    """
-    context = SSL.Context(SSL.TLS_METHOD)
-    context.set_min_proto_version(SSL.TLS1_2_VERSION)
-    context.set_cipher_list(_TLS_1_2_CIPHERS)
-    context.set_options(
-        SSL.OP_CIPHER_SERVER_PREFERENCE | SSL.OP_NO_COMPRESSION | SSL.OP_NO_RENEGOTIATION | SSL.OP_NO_TICKET
-    )
-    # A resumed session would spare the other side the check of its certificate.
-    context.set_session_cache_mode(SSL.SESS_CACHE_OFF)
-    context.set_mode(SSL.MODE_RELEASE_BUFFERS)
-    if chain:
-        key = _private_key(key_path, chain[0], certificate_path)
-        try:
-            context.use_certificate(chain[0])
-            for each in chain[1:]:
-                context.add_extra_chain_cert(each)
-            context.use_privatekey(key)
-        except (SSL.Error, TypeError) as error:  # the second for a type of key that cannot sign
-            reason = tls_reason(error) if isinstance(error, SSL.Error) else str(error)
-            raise ConfigError("certificate", certificate_path, f"is refused by OpenSSL: {reason}") from None
-    return context
-
-
-def _private_key(path: str, certificate: x509.Certificate, certificate_path: str) -> Any:
-    data = read_secret("key", path)
-    try:
-        # Checking an RSA key would hold the event loop for up to half a second. A handshake shows whether it works.
-        key = load_pem_private_key(data, None, unsafe_skip_rsa_key_validation=True)
-    except TypeError:
-        raise ConfigError("key", path, "has a passphrase, for which nobody can be asked") from None
-    except Exception:  # cryptography has several errors for it, and their texts may quote the file
-        raise ConfigError("key", path, "is not a private key in PEM format") from None
-    try:
-        fits = key.public_key() == certificate.public_key()
-    except (ValueError, UnsupportedAlgorithm):
-        fits = False
-    if not fits:
-        name = member_of(certificate)
-        rule = (
-            f"does not belong to the certificate in {certificate_path}; make a pair with zconsensus certs DIRECTORY "
-            f"{name or '--client NAME'}, and copy certificate.pem and key.pem from DIRECTORY/{name or 'NAME'}"
-        )
-        raise ConfigError("key", path, rule)
-    return key
-
-
-def _verify(
-    revocations: Revocations, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int
-) -> x509.Certificate:
-    """Return a certificate of the other side, unless OpenSSL finds it invalid, or it is revoked.
-
-    :raises HandshakeFailed: then, with a readable reason.
-    """
-    assert isinstance(connection, TlsConnection)
-    try:
-        found = certificate.to_cryptography()
-        admitted = ok and revocations.admit(connection, found)
-    except (ValueError, x509.InvalidVersion):  # OpenSSL is more tolerant, and anybody can send one
-        raise HandshakeFailed("it has sent a malformed certificate") from None
-    if not admitted:
-        raise refusal(found, depth, "is revoked" if ok else error)
-    return found
-
-
-def _names(certificate: x509.Certificate, host: str) -> bool:
-    """Return whether a certificate is valid for a server with this host name or IP address."""
-    try:
-        (verify_certificate_ip_address if _is_numeric(host) else verify_certificate_hostname)(certificate, host)
-    except (VerificationError, CertificateError):
-        return False
-    return True
-
-
-def _is_numeric(host: str) -> bool:
-    return isIPAddress(host) or isIPv6Address(host)

@@ -19,19 +19,19 @@ from treq.testing import StubTreq
 
 from tests.kits.cli import CLUSTER, CliTestCase, flip, incarnation, make_log, members, segments
 from tests.kits.node_cluster import NodeTestCase
+from zlayer_consensus.cli._output import Output
 from zlayer_consensus.cli.cluster import _doctor_node
 from zlayer_consensus.cli.cluster._doctor_cluster import examine_cluster, works
 from zlayer_consensus.cli.cluster._doctor_node import examine_node, load_node, silent_process
 from zlayer_consensus.cli.cluster._finding import Finding, show_findings
-from zlayer_consensus.cli._output import Output
 from zlayer_consensus.cli.cluster._survey import Answer
-from zlayer_consensus.daemon.config._parser import NodeConfig
 from zlayer_consensus.daemon.api._resource import client_resource
+from zlayer_consensus.daemon.config._model import NodeConfig
 from zlayer_consensus.demo._local_cluster import free_ports
 from zlayer_consensus.errors import ClusterUnreachable, ExitCode, RequestRefused
 from zlayer_consensus.raft import Membership
 from zlayer_consensus.storage import MemLogStore, RealFileSystem
-from zlayer_consensus.tls import Authority
+from zlayer_consensus.tls import CertificateAuthority
 
 
 class ClusterTests(NodeTestCase):
@@ -432,7 +432,7 @@ class NodeTests(CliTestCase):
     def test_certificates(self) -> None:
         for path in self.folder.glob("*.pem"):
             path.unlink()
-        authority = Authority(str(self.root / "other"))
+        authority = CertificateAuthority(str(self.root / "other"))
         authority.issue({"node-1": []}, lifetime=timedelta(days=9))
         for path in (self.root / "other" / "node-1").iterdir():
             shutil.copy(path, self.folder)

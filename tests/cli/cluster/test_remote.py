@@ -24,18 +24,16 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.client.test_client import ONE, THREE, TUNNEL, TWO, Cluster
 from tests.kits.cli import CliTestCase
 from tests.kits.fake_node import FakeNode, member
-from zlayer_consensus.cli.cluster import _member
-from zlayer_consensus.cli.cluster import _remote
-from zlayer_consensus.cli.cluster import _status
 from zlayer_consensus.cli import program
 from zlayer_consensus.cli._exit import exit_codes
+from zlayer_consensus.cli.cluster import _member, _remote, _status
 from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
 from zlayer_consensus.network import StatusReply
 from zlayer_consensus.node import Metrics
 from zlayer_consensus.raft import LogId, Membership
-from zlayer_consensus.tls import Authority
+from zlayer_consensus.tls import CertificateAuthority
 
 
 class SteadyCluster(Cluster):
@@ -389,7 +387,7 @@ class OptionsTests(RemoteTestCase):
         return self.remotes[-1]
 
     def files(self) -> Iterator[Path]:
-        Authority(str(self.root)).issue({"node-1": ["127.0.0.1"]}, ["alice"])
+        CertificateAuthority(str(self.root)).issue({"node-1": ["127.0.0.1"]}, ["alice"])
         yield from (self.root / "alice" / f"{kind}.pem" for kind in ("authority", "certificate", "key"))
 
     def test_addresses_and_token(self) -> None:

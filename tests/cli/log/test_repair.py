@@ -32,8 +32,8 @@ from tests.kits.cli import (
 )
 from tests.kits.log_store import content, result
 from zlayer_consensus.cli import program
-from zlayer_consensus.cli.log._directory import DataDirectory
 from zlayer_consensus.cli._output import Output, confirmed, typed
+from zlayer_consensus.cli.log._directory import DataDirectory
 from zlayer_consensus.cli.log._repair import repair
 from zlayer_consensus.errors import ExitCode, StorageFailed
 from zlayer_consensus.raft import Entry, EntryKind, Membership

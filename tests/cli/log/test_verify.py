@@ -35,10 +35,10 @@ from tests.kits.cli import (
     write,
 )
 from tests.kits.log_store import result
+from zlayer_consensus.cli._output import Output
 from zlayer_consensus.cli.log._diff import diff
 from zlayer_consensus.cli.log._directory import DataDirectory, lock_holder
 from zlayer_consensus.cli.log._dump import Selection, dump
-from zlayer_consensus.cli._output import Output
 from zlayer_consensus.cli.log._payload import Payloads
 from zlayer_consensus.cli.log._stat import stat
 from zlayer_consensus.cli.log._verdict import judge, refusal

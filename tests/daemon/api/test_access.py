@@ -17,9 +17,9 @@ from twisted.web.server import Site
 
 from tests.kits.fake_node import FakeNode
 from tests.kits.heads import head_for
-from zlayer_consensus.daemon.config._clients import Client, Clients, Right
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._routes import Routes
+from zlayer_consensus.daemon.config._clients import Client, Clients, Right
 from zlayer_consensus.errors import ConfigError
 
 JSON = "application/json"

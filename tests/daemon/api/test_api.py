@@ -23,10 +23,10 @@ from tests.kits.fake_node import MAX_PROPOSAL, FakeNode
 from tests.kits.node_cluster import NodeCluster, log_lines
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon.config._clients import Client, Clients, Right
-from zlayer_consensus.daemon.process._gc import CollectorStats
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._surroundings import Surroundings
+from zlayer_consensus.daemon.config._clients import Client, Clients, Right
+from zlayer_consensus.daemon.process._gc import CollectorStats
 from zlayer_consensus.errors import (
     DeadlineExceeded,
     MembershipRefused,

@@ -22,9 +22,9 @@ from tests.kits.fake_node import FakeNode
 from tests.kits.turns import turn
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon.config._clients import Client, Clients, Right
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._surroundings import Surroundings
+from zlayer_consensus.daemon.config._clients import Client, Clients, Right
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, Overloaded
 
 HOST = b"Host: localhost"

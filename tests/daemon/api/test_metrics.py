@@ -25,12 +25,12 @@ from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus._histogram import BOUNDS, Histogram
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.daemon.process._gc import CollectorStats
 from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.api._http import ApiError
 from zlayer_consensus.daemon.api._metrics import MetricsApi, NodeCollector
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._surroundings import Surroundings
+from zlayer_consensus.daemon.process._gc import CollectorStats
 from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.network import Traffic
 from zlayer_consensus.node import DigestMetrics, LoopMetrics, ScrubMetrics

@@ -26,7 +26,7 @@ from zlayer_consensus.demo import _local_cluster
 from zlayer_consensus.demo._local_cluster import LocalCluster
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
 from zlayer_consensus.network import Envelope, HttpNetwork
-from zlayer_consensus.raft import HeartbeatRequest, Life, LogWrite
+from zlayer_consensus.raft import HeartbeatRequest, LogWrite, RunId
 from zlayer_consensus.storage import FileLogStore, RealFileSystem
 
 FILES = resource.RLIMIT_NOFILE
@@ -146,7 +146,7 @@ class PeerTests(Case, TestCase):
         """The call fails, as if the peer were down."""
         network = HttpNetwork(reactor)
         self.addCleanup(network.stop)
-        envelope = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, Life(1, b"l" * 8))
+        envelope = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, RunId(1, b"l" * 8))
         await deferLater(cast(Any, reactor), 0)  # now it runs, and needs no more descriptors for that
         self.forbid()
         try:

@@ -29,7 +29,7 @@ def commands(count: int) -> list[bytes]:
     return [draw.next() for _ in range(count)]
 
 
-class Life:
+class RunId:
     """The life of a process: a store and its machine, from the newest snapshot on, and the log behind it."""
 
     def __init__(self, files: SimulatedFileSystem, log: list[bytes]) -> None:
@@ -109,9 +109,9 @@ class FileCrashTests(SynchronousTestCase):
         files.sync_dir("/")
         return files
 
-    def assert_state(self, life: Life) -> None:
+    def assert_state(self, run_id: RunId) -> None:
         """Every value, of the present and the past, is that of the machine in memory."""
-        model, machine = self.model(life.index), life.machine
+        model, machine = self.model(run_id.index), run_id.machine
         self.assertEqual((machine.digest(), machine.index), (model.digest(), model.index))
         self.assertEqual(machine.compacted_revision, model.compacted_revision)
         for revision in range(model.compacted_revision, model.revision + 1):
@@ -119,15 +119,15 @@ class FileCrashTests(SynchronousTestCase):
 
     def reopen(self, files: SimulatedFileSystem, allowed: set[int]) -> None:
         """Start again: what is found must be allowed, and the machine must go on from it as all others do."""
-        life = Life(files, self.log)
-        self.assertIn(life.open(), allowed)
-        self.assert_state(life)
-        self.assertEqual(len(files.list(VALUES)), len(life.machine._log.files))
-        life.apply(len(self.log))
-        self.assert_state(life)
-        life.snapshot()
-        life.close()
-        again = Life(files.crash("none"), self.log)
+        run_id = RunId(files, self.log)
+        self.assertIn(run_id.open(), allowed)
+        self.assert_state(run_id)
+        self.assertEqual(len(files.list(VALUES)), len(run_id.machine._log.files))
+        run_id.apply(len(self.log))
+        self.assert_state(run_id)
+        run_id.snapshot()
+        run_id.close()
+        again = RunId(files.crash("none"), self.log)
         self.assertEqual(again.open(), len(self.log))
         self.assert_state(again)
 
@@ -158,7 +158,7 @@ class FileCrashTests(SynchronousTestCase):
     def run_until(self, files: SimulatedFileSystem, story: Any, nth: int, published: set[int]) -> bool:
         fail_power(files, nth)
         try:
-            for index in story(Life(files, self.log)):
+            for index in story(RunId(files, self.log)):
                 published.add(index)
         except (PowerFailure, InvariantBroken):  # the machine takes it for a defect of its own
             return False
@@ -168,43 +168,43 @@ class FileCrashTests(SynchronousTestCase):
 
     # Stories
 
-    def first_snapshots(self, life: Life) -> Iterator[int]:
-        life.open()
+    def first_snapshots(self, run_id: RunId) -> Iterator[int]:
+        run_id.open()
         for index in (8, 14):
-            life.apply(index)
-            life.snapshot()
+            run_id.apply(index)
+            run_id.snapshot()
             yield index
-        life.close()
+        run_id.close()
 
-    def restart_and_snapshot(self, life: Life) -> Iterator[int]:
-        life.open()
-        life.apply(34)
-        life.snapshot()
+    def restart_and_snapshot(self, run_id: RunId) -> Iterator[int]:
+        run_id.open()
+        run_id.apply(34)
+        run_id.snapshot()
         yield 34
-        life.close()
+        run_id.close()
 
-    def compaction(self, life: Life) -> Iterator[int]:
-        life.open()
-        life.apply(44)
-        life.compact()
-        life.apply(50)
-        life.snapshot()
+    def compaction(self, run_id: RunId) -> Iterator[int]:
+        run_id.open()
+        run_id.apply(44)
+        run_id.compact()
+        run_id.apply(50)
+        run_id.snapshot()
         yield 50
-        life.close()
+        run_id.close()
 
-    def installation(self, life: Life) -> Iterator[int]:
-        life.open()
-        receiver = life.store.receiver(self.manifest)
+    def installation(self, run_id: RunId) -> Iterator[int]:
+        run_id.open()
+        receiver = run_id.store.receiver(self.manifest)
         for part, data in enumerate(self.parts):
             for offset in range(0, len(data), 300):
                 outcome(receiver.write(part, offset, data[offset : offset + 300]))
         outcome(receiver.publish())
         yield 60
-        life.load()
-        life.apply(64)
-        life.snapshot()
+        run_id.load()
+        run_id.apply(64)
+        run_id.snapshot()
         yield 64
-        life.close()
+        run_id.close()
 
     # Tests
 
@@ -225,7 +225,7 @@ class FileCrashTests(SynchronousTestCase):
 
     def test_installation(self) -> None:
         """A leader's snapshot is received, loaded in the place of the state, and the node goes on from it."""
-        leader = Life(self.disk(), self.log)
+        leader = RunId(self.disk(), self.log)
         leader.open()
         leader.apply(60)
         leader.snapshot()
@@ -238,12 +238,12 @@ class FileCrashTests(SynchronousTestCase):
         self.everywhere(self.installation, files, 28)
 
     def with_snapshots(self, files: SimulatedFileSystem) -> SimulatedFileSystem:
-        life = Life(files, self.log)
-        life.open()
+        run_id = RunId(files, self.log)
+        run_id.open()
         for index in (20, 28):
-            life.apply(index)
-            life.snapshot()
-        life.close()
+            run_id.apply(index)
+            run_id.snapshot()
+        run_id.close()
         return files
 
     def test_operations_that_fail(self) -> None:
@@ -252,14 +252,14 @@ class FileCrashTests(SynchronousTestCase):
         for operation in ("create", "write", "sync", "link", "rename", "sync_dir", "remove", "mkdir"):
             for nth in range(1, 60):
                 files = prepared.crash(process_only=True)
-                life = Life(files, self.log)
-                life.open()
+                run_id = RunId(files, self.log)
+                run_id.open()
                 files.fail(operation, nth)
                 failed = False
                 try:
-                    life.apply(50)
-                    life.compact()
-                    life.snapshot()
+                    run_id.apply(50)
+                    run_id.compact()
+                    run_id.snapshot()
                 except Exception:
                     failed = True
                 files.fail("nothing")
@@ -276,19 +276,19 @@ class FileCrashTests(SynchronousTestCase):
         used = prepared.used()
         for room in range(0, 9000, 150):
             files = prepared.crash(process_only=True)
-            life = Life(files, self.log)
-            life.open()
+            run_id = RunId(files, self.log)
+            run_id.open()
             files.capacity = used + room
-            life.apply(50)
-            waits = life.machine.full  # else the snapshot does, for the values
+            run_id.apply(50)
+            waits = run_id.machine.full  # else the snapshot does, for the values
             try:
                 if not waits:
-                    life.snapshot()
+                    run_id.snapshot()
             except StorageFull:
                 waits = True
             if not waits:
                 self.assertGreater(room, 500)
-                self.assertIsInstance(life.store.newest(), Manifest)
+                self.assertIsInstance(run_id.store.newest(), Manifest)
                 break
             crashed = files.crash("none")
             crashed.capacity = None

@@ -48,7 +48,7 @@ class _InFiles:
         outcome(plain.open())
         return plain
 
-    def begin_snapshot(self) -> tuple[Iterator[bytes], Any]:
+    def start_snapshot(self) -> tuple[Iterator[bytes], Any]:
         pieces = self.machine.snapshot()
         return pieces, outcome(self.machine.sealed())
 

@@ -342,7 +342,7 @@ class BadPeerTests(LoopbackCase):
 
     async def test_reply_to_another_request(self) -> None:
         """J-41: the same peer, but another call's; and J-12: the same call, but from another node."""
-        other = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"x" * 16, ENVELOPE.sender_life)
+        other = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"x" * 16, ENVELOPE.sender_run_id)
 
         def of_another_call(body: bytes) -> bytes:
             return answer(encode_reply(ENVELOPE, GRANTED, decode_request("vote", body).rpc + 1)[1])
@@ -514,7 +514,7 @@ class InjectedTests(SynchronousTestCase):
         for envelope, target in (
             (ENVELOPE, b"2:" + b"32" * 16),
             (ENVELOPE, b"2:" + b"32" * 16),
-            (Envelope(b"c" * 16, 1, b"1" * 16, 3, b"3" * 16, ENVELOPE.sender_life), b"3:" + b"33" * 16),
+            (Envelope(b"c" * 16, 1, b"1" * 16, 3, b"3" * 16, ENVELOPE.sender_run_id), b"3:" + b"33" * 16),
         ):
             call = network.call("node:1", envelope, VOTE, 1.0)
             headers = self.silent.requests[-1][2]

@@ -281,13 +281,13 @@ class RefusalTests(Case):
 
     def test_node_that_speaks_to_itself(self) -> None:
         """A-08: ``from`` = me."""
-        self.body = encode_request(Envelope(b"c" * 16, 2, b"2" * 16, 2, b"2" * 16, ENVELOPE.sender_life), VOTE, 7)[1]
+        self.body = encode_request(Envelope(b"c" * 16, 2, b"2" * 16, 2, b"2" * 16, ENVELOPE.sender_run_id), VOTE, 7)[1]
         self.headers["X-ZLayer-From"] = "2:" + "32" * 16
         self.assert_refused(400, "invalid_message")
 
     def test_sender_nobody_knows_is_the_nodes_matter(self) -> None:
         """A-08: a lagging voter may not know its new leader yet."""
-        self.body = encode_request(Envelope(b"c" * 16, 99, b"9" * 16, 2, b"2" * 16, ENVELOPE.sender_life), VOTE, 7)[1]
+        self.body = encode_request(Envelope(b"c" * 16, 99, b"9" * 16, 2, b"2" * 16, ENVELOPE.sender_run_id), VOTE, 7)[1]
         self.headers["X-ZLayer-From"] = "99:" + "39" * 16
         self.assertEqual(self.send().code, 200)
 

@@ -28,7 +28,7 @@ from zlayer_consensus.network.stream import _client, _server
 from zlayer_consensus.network.stream._client import ClientStream
 from zlayer_consensus.network.stream._frames import NUMBERS, REQUEST, Traffic, frame_header, request_frame_limits
 from zlayer_consensus.network.stream._server import SILENCE, ServerStream
-from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, EntryKind, Life, ReadIndexReply, ReadIndexRequest
+from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, EntryKind, ReadIndexReply, ReadIndexRequest, RunId
 from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 
 LARGE = AppendRequest(5, 1, 0, NO_LOG, (Entry.make(1, 5, EntryKind.COMMAND, bytes(1 << 20)),), 0)
@@ -171,7 +171,7 @@ class CallTests(Case):
 
     def test_lives_may_change(self) -> None:
         """The rest of the envelope may not, since it was checked when the connection began."""
-        older = replace(ENVELOPE, sender_life=Life(2, b"2" * 8))
+        older = replace(ENVELOPE, sender_run_id=RunId(2, b"2" * 8))
         for envelope in (ENVELOPE, older, ENVELOPE):
             self.assertTrue(self.client.serves(envelope))
             call = self.call(REQUESTS["vote"], envelope=envelope)

@@ -42,7 +42,7 @@ from zlayer_consensus.network import (
 )
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.node._peer_requests import DuplicateFilter
-from zlayer_consensus.raft import AppendRequest, HardState, Life
+from zlayer_consensus.raft import AppendRequest, HardState, RunId
 from zlayer_consensus.storage import MemStateMachine
 
 from ...kits.node_cluster import NodeCluster, NodeTestCase, envelope_from, parts
@@ -342,13 +342,13 @@ class ForwardingTests(NodeTestCase):
     def test_what_is_remembered_is_bounded(self) -> None:
         """Also while one request waits for a day and the leader never gets it."""
         seen = DuplicateFilter(1, HardState())
-        life = Life(1, b"l" * 8)
+        run_id = RunId(1, b"l" * 8)
         for number in range(2, 5000):
-            seen.take(2, life, ProposeRequest(1, 1, number, ()))
-            self.assertTrue(seen.known(2, life, ProposeRequest(1, 1, number, ())))
+            seen.take(2, run_id, ProposeRequest(1, 1, number, ()))
+            self.assertTrue(seen.known(2, run_id, ProposeRequest(1, 1, number, ())))
             self.assertLessEqual(len(seen._seen[2].above), 1024)
-        self.assertTrue(seen.known(2, life, ProposeRequest(1, 1, 1, ())))
-        self.assertFalse(seen.known(2, life, ProposeRequest(1, 1, 5000, ())))
+        self.assertTrue(seen.known(2, run_id, ProposeRequest(1, 1, 1, ())))
+        self.assertFalse(seen.known(2, run_id, ProposeRequest(1, 1, 5000, ())))
 
     def test_leader_that_starts_again(self) -> None:
         """J-44: it says that it does not run, and may have taken another copy of the request when it did."""

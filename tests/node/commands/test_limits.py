@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 
 from zlayer_consensus.errors import Overloaded
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.raft import Life, ReadIndexReply, ReadIndexRequest
+from zlayer_consensus.raft import ReadIndexReply, ReadIndexRequest, RunId
 
 from ...kits.node_cluster import NodeTestCase, envelope_from
 
@@ -65,7 +65,7 @@ class CallerTests(NodeTestCase):
         """A leader answers patient reads with its next heartbeats. One stream can bring thousands before that."""
         self.cluster.settle()
         envelope = envelope_from(self.follower, self.lead)
-        stranger = replace(envelope, sender_id=77, sender_incarnation=b"s" * 16, sender_life=Life(1, b"stranger"))
+        stranger = replace(envelope, sender_id=77, sender_incarnation=b"s" * 16, sender_run_id=RunId(1, b"stranger"))
         term = self.lead.metrics().term
         reads = [self.lead.handle(stranger, ReadIndexRequest(term, number, patient=True)) for number in range(5000)]
         self.failureResultOf(reads.pop(), Overloaded)

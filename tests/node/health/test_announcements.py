@@ -344,7 +344,7 @@ class DocumentationTests(SynchronousTestCase):
         page = (DOCS / "troubleshooting.rst").read_text(encoding="utf-8")
         table = page.partition(".. _log-lines:")[2].partition(".. _lost-data:")[0]
         nodes = [
-            node for path in package.glob("*.py") for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+            node for path in package.rglob("*.py") for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         ]
         logged = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant))
         rows = [row.split("\n     - ")[1] for row in table.split("   * - ")[2:]]

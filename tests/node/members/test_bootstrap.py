@@ -332,9 +332,9 @@ class EnvelopeTests(NodeTestCase):
         self.cluster.settle()
         metrics = self.node.metrics()
         lead = self.lead.metrics()
-        life = self.lead._log_store.life
+        run_id = self.lead._log_store.run_id
         self.envelope = Envelope(
-            metrics.cluster_id, lead.node_id, lead.incarnation, metrics.node_id, metrics.incarnation, life
+            metrics.cluster_id, lead.node_id, lead.incarnation, metrics.node_id, metrics.incarnation, run_id
         )
 
     def give(self, node: ConsensusNode | None = None, request: Any = None, **changes: Any) -> Any:

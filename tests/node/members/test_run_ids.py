@@ -17,7 +17,7 @@ from zlayer_consensus.errors import (
 )
 from zlayer_consensus.network import DigestRequest
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.raft import HeartbeatRequest, Life
+from zlayer_consensus.raft import HeartbeatRequest, RunId
 from zlayer_consensus.storage import MemLogStore
 
 from ...kits.node_cluster import NodeCluster, parts
@@ -117,7 +117,7 @@ class LivesTests(NodeTestCase):
         self.cluster.isolate(behind)
         self.cluster.result(self.lead.add_learner(4, new.address))
         greeting = envelope_from(new, behind)
-        self.cluster.result(behind.handle(replace(greeting, sender_life=Life(1, b"a copy's")), DIGEST))
+        self.cluster.result(behind.handle(replace(greeting, sender_run_id=RunId(1, b"a copy's")), DIGEST))
         self.cluster.network.heal()
         self.cluster.settle()
         self.cluster.result(behind.handle(greeting, DIGEST))
@@ -203,42 +203,42 @@ class LivesTests(NodeTestCase):
 
     def test_stranger_with_the_data_directory_of_a_member(self) -> None:
         """It cannot say that a later life of the member has begun, which would stop the member for good."""
-        later = self.cluster.nodes[self.victim]._log_store.life.next(b"x" * 8)
-        self.failureResultOf(self.message(sender_id=99, sender_life=later), InvalidMessage)
+        later = self.cluster.nodes[self.victim]._log_store.run_id.next(b"x" * 8)
+        self.failureResultOf(self.message(sender_id=99, sender_run_id=later), InvalidMessage)
         self.assert_works(*self.cluster.nodes.values())
 
     def test_late_message_of_an_earlier_life(self) -> None:
         """It is refused, and nobody stops for it."""
-        earlier = self.cluster.nodes[self.victim]._log_store.life
+        earlier = self.cluster.nodes[self.victim]._log_store.run_id
         self.stop()
         node = self.start()
-        error = self.failureResultOf(self.message(sender_life=earlier), DirectoryOutdated).value
-        parts(node).lives.refused(error)
+        error = self.failureResultOf(self.message(sender_run_id=earlier), DirectoryOutdated).value
+        parts(node).run_ids.refused(error)
         self.assert_works(*self.cluster.nodes.values())
 
     def test_impossible_life_shuts_nobody_out(self) -> None:
         """What a broken node says of another one's lives, or of the receiver's, is not believed."""
-        absurd = Life(1 << 50, b"x" * 8)
-        self.failureResultOf(self.message(sender_life=absurd), InvalidMessage)
-        self.failureResultOf(self.message(target_life=absurd), InvalidMessage)
+        absurd = RunId(1 << 50, b"x" * 8)
+        self.failureResultOf(self.message(sender_run_id=absurd), InvalidMessage)
+        self.failureResultOf(self.message(target_run_id=absurd), InvalidMessage)
         self.stop()
         self.start()
         self.assert_works(*self.cluster.nodes.values())
 
     def test_stranger_stops_nobody(self) -> None:
         """It can name whatever life it wants, of the receiver or of itself. Nothing is written, and little is kept."""
-        later = self.lead._log_store.life.next(b"x" * 8)
+        later = self.lead._log_store.run_id.next(b"x" * 8)
         self.patch(self.lead._log_store, "remember", self.fail)
         for n in range(1000):
             stranger = {"sender_id": 100 + n, "sender_incarnation": n.to_bytes(16, "big")}
-            self.failureResultOf(self.message(**stranger, target_life=later), DirectoryOutdated)
-            _ = self.message(**stranger, sender_life=Life(9, b"y" * 8)).addErrback(lambda _: None)
-        self.assertLess(len(parts(self.lead).lives.heard), 20)
+            self.failureResultOf(self.message(**stranger, target_run_id=later), DirectoryOutdated)
+            _ = self.message(**stranger, sender_run_id=RunId(9, b"y" * 8)).addErrback(lambda _: None)
+        self.assertLess(len(parts(self.lead).run_ids.heard), 20)
         self.assert_works(*self.cluster.nodes.values())
 
     def test_member_that_hears_of_a_later_life_of_its_own(self) -> None:
         """It answers nothing any more, not even the message that told it."""
-        mine = self.lead._log_store.life
-        self.failureResultOf(self.message(target_life=mine.next(b"x" * 8)), DirectoryOutdated)
+        mine = self.lead._log_store.run_id
+        self.failureResultOf(self.message(target_run_id=mine.next(b"x" * 8)), DirectoryOutdated)
         self.failureResultOf(self.message(), NodeStopped)
         self.assertIsInstance(self.cause(self.lead), DirectoryOutdated)

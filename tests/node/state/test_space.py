@@ -18,7 +18,7 @@ from zlayer_consensus.errors import DomainError, NotLeader, OutOfSpace, StorageF
 from zlayer_consensus.kv import MAX_TXN_OPERATIONS, Delete, Put, Txn, encode
 from zlayer_consensus.kv._commands import PUT
 from zlayer_consensus.network import SnapshotChunk
-from zlayer_consensus.node import ConsensusNode, PieceSizes
+from zlayer_consensus.node import ChunkSizes, ConsensusNode
 from zlayer_consensus.node.state._applied import AppliedState
 from zlayer_consensus.node.state._snapshots import SnapshotBuilder, _Joined
 from zlayer_consensus.node.state._space import Space
@@ -568,11 +568,11 @@ class GrowingLogTests(SynchronousTestCase):
         clock = Clock()
         node: Any = SimpleNamespace(
             me=None,
-            life=SimpleNamespace(sleep=lambda seconds: succeed(None)),
+            run_id=SimpleNamespace(sleep=lambda seconds: succeed(None)),
             config=ConsensusConfig(low_space_bytes=20_000),
             clock=clock,
             log=None,
-            pieces=PieceSizes(),
+            pieces=ChunkSizes(),
             wall_clock=None,
         )
         log_store: Any = SimpleNamespace(space=lambda keep: succeed(DiskSpace(free)), full=False)
@@ -587,7 +587,7 @@ class GrowingLogTests(SynchronousTestCase):
             log_store,
             store,
             applied,
-            begin_snapshot=lambda: None,
+            start_snapshot=lambda: None,
             snapshot_under_way=lambda: True,
             waits_for_room=lambda: 0,
         )

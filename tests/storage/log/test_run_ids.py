@@ -9,9 +9,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import StorageCorrupt
 from zlayer_consensus.offline.inspect_log import examine_log
-from zlayer_consensus.offline.repair import carry_out
+from zlayer_consensus.offline.repair import execute
 from zlayer_consensus.offline.repair_plan import plan_repair
-from zlayer_consensus.raft import NO_LIFE, HardState, Life
+from zlayer_consensus.raft import NO_RUN_ID, HardState, RunId
 from zlayer_consensus.storage import FileLogStore, InlineExecutor
 from zlayer_consensus.testing import SimulatedFileSystem
 
@@ -37,7 +37,7 @@ class LivesFileTests(SynchronousTestCase):
             reserve_bytes=16 << 10,
         )
 
-    def live(self, files: SimulatedFileSystem, heard: dict[bytes, Life] | None = None) -> FileLogStore:
+    def live(self, files: SimulatedFileSystem, heard: dict[bytes, RunId] | None = None) -> FileLogStore:
         """Start on a disk, and stop; return the store, which knows its life."""
         store = self.store(files)
         self.successResultOf(store.open())
@@ -49,15 +49,15 @@ class LivesFileTests(SynchronousTestCase):
     def test_damage_of_one_copy_costs_no_life(self) -> None:
         """Whichever byte it is: the next life is later than all before, and is known as theirs."""
         files = SimulatedFileSystem()
-        lives = [self.live(files).life for _ in range(3)]
+        run_ids = [self.live(files).run_id for _ in range(3)]
         for copy in range(2):
             for offset in range(copy * COPY, copy * COPY + 200, 7):
                 damaged = files.crash("all")
                 damaged.corrupt(LIVES, offset, bytes([damaged.read(LIVES, offset, 1)[0] ^ 0x10]))
-                later = [self.live(damaged).life for _ in range(2)]
-                for life in lives:
-                    self.assertTrue(later[0].continues(life))
-                    self.assertLess(life.count, later[0].count)
+                later = [self.live(damaged).run_id for _ in range(2)]
+                for run_id in run_ids:
+                    self.assertTrue(later[0].continues(run_id))
+                    self.assertLess(run_id.count, later[0].count)
                 self.assertTrue(later[1].continues(later[0]))
 
     def test_without_a_count_nothing_starts(self) -> None:
@@ -76,29 +76,29 @@ class LivesFileTests(SynchronousTestCase):
     def test_a_repair_makes_a_count_that_is_greater_than_any(self) -> None:
         """What the others know of this directory is older then, and its lives are accepted."""
         files = SimulatedFileSystem()
-        known = [self.live(files).life for _ in range(5)][-1]
+        known = [self.live(files).run_id for _ in range(5)][-1]
         files.corrupt(LIVES, 0, bytes(2 * COPY))
         files.mkdir(f"{DIRECTORY}/snap")
         plan = plan_repair(files, DIRECTORY, DIRECTORY, b"c" * 16)
         self.assertEqual([LIVES], [getattr(damage, "path", "") for damage in plan.damage])
         self.assertFalse(plan.marks or plan.rewrites_log)
-        carry_out(files, DIRECTORY, DIRECTORY, plan, self.random.randbytes)
-        self.assertTrue(self.live(files).life.continues(known))
+        execute(files, DIRECTORY, DIRECTORY, plan, self.random.randbytes)
+        self.assertTrue(self.live(files).run_id.continues(known))
         self.assertFalse(plan_repair(files, DIRECTORY, DIRECTORY).needed)
 
     def test_a_full_disk_does_not_hinder_a_life(self) -> None:
         """S-10: the space for it was taken when the directory was made."""
         files = SimulatedFileSystem()
-        first = self.live(files).life
+        first = self.live(files).run_id
         files.capacity = files.used()
-        heard = {b"%016d" % node: Life(1 << 40, b"i" * 8) for node in range(80)}
-        self.assertEqual(first.count + 1, self.live(files, heard).life.count)
+        heard = {b"%016d" % node: RunId(1 << 40, b"i" * 8) for node in range(80)}
+        self.assertEqual(first.count + 1, self.live(files, heard).run_id.count)
         self.assertEqual(heard, self.live(files).heard)
 
     def test_more_others_than_there_is_room_for(self) -> None:
         """The last ones are kept. What is lost costs detection, nothing else."""
         files = SimulatedFileSystem()
-        heard = {b"%016d" % node: Life(1 << 40, b"i" * 8) for node in range(1000)}
+        heard = {b"%016d" % node: RunId(1 << 40, b"i" * 8) for node in range(1000)}
         self.live(files, heard)
         kept = dict(self.live(files).heard)
         self.assertEqual(dict(list(heard.items())[-len(kept) :]), kept)
@@ -107,10 +107,10 @@ class LivesFileTests(SynchronousTestCase):
     def test_copies_go_their_own_ways(self) -> None:
         """However often either is started: neither's lives pass for the other's."""
         original = SimulatedFileSystem()
-        shared = [self.live(original).life for _ in range(3)][-1]
+        shared = [self.live(original).run_id for _ in range(3)][-1]
         copy = original.crash("all")
-        one = [self.live(original).life for _ in range(2)]
-        other = [self.live(copy).life for _ in range(5)]
+        one = [self.live(original).run_id for _ in range(2)]
+        other = [self.live(copy).run_id for _ in range(5)]
         for mine in one:
             self.assertTrue(mine.continues(shared))
             for its in other:
@@ -120,23 +120,23 @@ class LivesFileTests(SynchronousTestCase):
     def test_recovered_directory_counts_on_and_has_heard_of_nothing(self) -> None:
         """In the new cluster it may be the one that is right, whatever was said in the old one."""
         files = SimulatedFileSystem()
-        store = self.live(files, {b"p" * 16: Life(3, b"i" * 8)})
+        store = self.live(files, {b"p" * 16: RunId(3, b"i" * 8)})
         writer = self.store(files)._writer
         identity, _ = writer.open()
         writer.move(replace(identity, cluster_id=b"n" * 16, former=(b"o" * 16,)), HardState())
         writer.close(True)
         recovered = self.live(files)
         self.assertEqual({}, recovered.heard)
-        self.assertEqual(store.life.count + 1, recovered.life.count)
+        self.assertEqual(store.run_id.count + 1, recovered.run_id.count)
 
     def test_tools_do_not_live(self) -> None:
         """To look at a directory counts nothing."""
         files = SimulatedFileSystem()
-        first = self.live(files).life
+        first = self.live(files).run_id
         before = files.read(LIVES, 0, 2 * COPY)
         examine_log(files, DIRECTORY)
         self.assertEqual(before, files.read(LIVES, 0, 2 * COPY))
-        self.assertEqual(first.count + 1, self.live(files).life.count)
+        self.assertEqual(first.count + 1, self.live(files).run_id.count)
 
 
 class LifeTests(SynchronousTestCase):
@@ -144,21 +144,21 @@ class LifeTests(SynchronousTestCase):
 
     def test_continues(self) -> None:
         a, b, c, x = b"a" * 8, b"b" * 8, b"c" * 8, b"x" * 8
-        third = NO_LIFE.next(a).next(b).next(c)
+        third = NO_RUN_ID.next(a).next(b).next(c)
         for other, expected in (
-            (NO_LIFE, True),
-            (Life(1, a), True),
-            (Life(2, b), True),
-            (Life(3, c), True),
-            (Life(1, x), False),
-            (Life(2, x), False),
-            (Life(3, x), False),
-            (Life(4, x), False),
+            (NO_RUN_ID, True),
+            (RunId(1, a), True),
+            (RunId(2, b), True),
+            (RunId(3, c), True),
+            (RunId(1, x), False),
+            (RunId(2, x), False),
+            (RunId(3, x), False),
+            (RunId(4, x), False),
         ):
             self.assertEqual(expected, third.continues(other), other)
 
     def test_what_is_not_known_is_believed(self) -> None:
         """Else a node whose history was lost could never come back."""
-        self.assertTrue(Life(3, b"c" * 8).continues(Life(2, b"x" * 8)))
-        self.assertTrue(Life(3, b"c" * 8 + bytes(8) + b"a" * 8).continues(Life(2, b"x" * 8)))
-        self.assertFalse(Life(3, b"c" * 8 + bytes(8) + b"a" * 8).continues(Life(1, b"x" * 8)))
+        self.assertTrue(RunId(3, b"c" * 8).continues(RunId(2, b"x" * 8)))
+        self.assertTrue(RunId(3, b"c" * 8 + bytes(8) + b"a" * 8).continues(RunId(2, b"x" * 8)))
+        self.assertFalse(RunId(3, b"c" * 8 + bytes(8) + b"a" * 8).continues(RunId(1, b"x" * 8)))

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
+from ...errors import ConversionError
 from .. import _cbor
 from .._plain import CBOR_DEPTH, PlainCodec, Problem, Walk, dumps
 from .._shapes import Shape
-from ...errors import ConversionError
 from ._compare import compare
 from ._declared import Configure, declared_name, form_of, is_class_type
 from ._forms import ANY, form_of_shape, place_of, shape_of, type_name

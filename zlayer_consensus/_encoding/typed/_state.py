@@ -8,9 +8,9 @@ from hashlib import sha256
 from itertools import count
 from typing import Any
 
+from ...errors import ConversionError
 from .._plain import MAPPINGS, SCALARS, Problem, shown
 from .._shapes import Shape
-from ...errors import ConversionError
 from ._compare import contents
 from ._declared import declared_name, form_of, is_class_type
 from ._forms import form_of_shape, place_of, shape_of

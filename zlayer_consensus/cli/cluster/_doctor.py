@@ -10,11 +10,11 @@ import click
 
 from ...client import ConsensusClient
 from ...errors import ExitCode
+from .._options import common_options, output
+from .._output import Output, amount
 from ._doctor_cluster import examine_cluster, works
 from ._doctor_node import examine_node, load_node
 from ._finding import Finding, show_findings
-from .._options import common_options, output
-from .._output import Output, amount
 from ._remote import cluster_options, remote_from
 from ._survey import Answer, ask_everybody, check_writes
 

@@ -14,8 +14,8 @@ import attrs
 from ..._addresses import is_loopback
 from ...config import ConsensusConfig
 from ...errors import ClusterUnreachable, ExitCode, OutOfSpace, RequestRefused, WrongCluster
-from ._finding import NEW_MEMBER, Finding, clocks_differ
 from .._output import amount, at_time, size
+from ._finding import NEW_MEMBER, Finding, clocks_differ
 from ._remote import advice_on
 from ._survey import Answer, best_informed, heard_from_others
 

@@ -22,9 +22,10 @@ from twisted.web.client import Agent
 from twisted.web.iweb import IResponse
 
 from ...daemon.config._advertised import bound_to
-from ...daemon.config._parser import NodeConfig, load_config
-from ...daemon.process._descriptors import connection_limits
 from ...daemon.config._effective import effective_config
+from ...daemon.config._model import NodeConfig
+from ...daemon.config._parser import load_config
+from ...daemon.process._descriptors import connection_limits
 from ...errors import ClusterUnreachable, ConfigError, ExitCode, StorageError, StorageFailed
 from ...raft import Membership
 from ...storage import Manifest, RealFileSystem
@@ -33,13 +34,13 @@ from ...storage.log.index import LogIndex
 from ...storage.log.scan import walk_entries
 from ...tls import PeerTls
 from ...web import Endpoints, cause_of, reason_of
-from ..log._directory import DataDirectory, as_owner, logs_in
-from ._finding import NEW_MEMBER, Finding, clocks_differ
 from .._init import members_table
 from .._output import size
+from ..log._directory import DataDirectory, as_owner, logs_in
+from ..log._verdict import fit, judge, refusal
+from ._finding import NEW_MEMBER, Finding, clocks_differ
 from ._remote import run
 from ._survey import Answer, best_informed
-from ..log._verdict import fit, judge, refusal
 
 __all__ = ["examine_node", "load_node", "member_clocks", "silent_process"]
 

@@ -14,9 +14,9 @@ from twisted.internet.task import LoopingCall, deferLater
 from ..._addresses import address_rule
 from ...client import ConsensusClient, Member, Membership
 from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused
-from ._doctor_cluster import lost_majority
 from .._exit import CommandFailed
 from .._output import Output, confirmed, printable
+from ._doctor_cluster import lost_majority
 from ._remote import Remote, cluster_command, completions, is_distrusted
 from ._survey import Answer, ask_everybody
 

@@ -10,9 +10,9 @@ from twisted.internet.task import deferLater
 
 from ...client import ConsensusClient
 from ...errors import ConsensusError, ExitCode, RequestRefused, WrongCluster
+from .._output import Output, printable, size
 from ._doctor_cluster import examine_cluster, works
 from ._finding import show_findings
-from .._output import Output, printable, size
 from ._remote import Remote, cluster_command
 from ._survey import Answer, ask_everybody, best_informed, heard_from_others
 

@@ -13,10 +13,10 @@ from ...raft import Entry
 from ...storage import Identity
 from ...storage.log.index import LogIndex
 from ...storage.log.scan import walk_entries
-from ._directory import DataDirectory
-from ._dump import entry_fields, entry_text
 from .._exit import CommandFailed
 from .._output import Output, amount
+from ._directory import DataDirectory
+from ._dump import entry_fields, entry_text
 from ._payload import Payloads
 
 __all__ = ["diff"]

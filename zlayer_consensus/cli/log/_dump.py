@@ -12,8 +12,8 @@ from ...offline.inspect_log import ScannedRecord, SegmentFile, list_segments, sc
 from ...raft import Entry, LogId
 from ...storage.log.record import BATCH, MARK, SEAL, Batch, Purge, RecordHeader, Reset, SetState, Truncate, walk_payload
 from ...storage.log.segment import SEGMENT_HEADER, Segment, decode_seal
-from ._directory import DataDirectory
 from .._output import Output, amount, at_time, passed
+from ._directory import DataDirectory
 from ._payload import Payloads, kind_name
 from ._reading import counted
 from ._verdict import Verdict, judge, refusal, show_verdict

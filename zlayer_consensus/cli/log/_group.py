@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
+from .._options import DIRECTORY, SNAPSHOTS, SNAPSHOTS_OF_EACH, common_options, output
 from ._diff import diff
 from ._directory import DataDirectory, with_snapshots
 from ._dump import TYPES, Selection, dump, first_of_newest
-from .._options import DIRECTORY, SNAPSHOTS, SNAPSHOTS_OF_EACH, common_options, output
 from ._payload import MODES, Payloads
 from ._repair import repair
 from ._stat import stat

@@ -9,8 +9,8 @@ from ...errors import StorageCorrupt, StorageFailed
 from ...offline.inspect_log import ScannedRecord, scan_records
 from ...storage.log.record import BATCH, Reset, Truncate, walk_payload
 from ...storage.log.segment import SegmentHeader
-from ._directory import DataDirectory
 from .._output import Output
+from ._directory import DataDirectory
 
 __all__ = ["Reading", "Stretch", "counted", "read_segments"]
 

@@ -9,12 +9,12 @@ from typing import Any
 from ...errors import ExitCode
 from ...offline.inspect_log import list_segments
 from ...offline.inspect_snapshots import list_snapshots
-from ...offline.repair import RepairOutcome, carry_out, finish_interrupted, interrupted, locked
+from ...offline.repair import RepairOutcome, execute, finish_interrupted, interrupted, locked
 from ...offline.repair_plan import RepairPlan, plan_repair
 from ...storage import IFileSystem, RealFileSystem
-from ._directory import DataDirectory, as_owner
 from .._exit import CommandFailed
 from .._output import Output, confirmed, printable
+from ._directory import DataDirectory, as_owner
 from ._verdict import judge, refusal, show_finding
 from ._verify import verify
 
@@ -97,7 +97,7 @@ class _Repair:
         if not confirmed("Repair it?", yes):
             self._out.note("nothing was changed")
             return ExitCode.DATA_DAMAGED
-        outcome = self._carry_out(plan)
+        outcome = self._execute(plan)
         self._done(plan, outcome)
         code = verify(self._directory, Output.silent())
         if code is not ExitCode.OK:
@@ -106,8 +106,8 @@ class _Repair:
             )
         return code
 
-    def _carry_out(self, plan: RepairPlan) -> RepairOutcome:
-        do = partial(carry_out, self.files, self._directory.path, self._directory.snapshots, plan, os.urandom)
+    def _execute(self, plan: RepairPlan) -> RepairOutcome:
+        do = partial(execute, self.files, self._directory.path, self._directory.snapshots, plan, os.urandom)
         if plan.run is None or not plan.run.resumed:
             return do()
         with self._out.progress(sum(each.end for each in plan.run.index.segments), "writing") as advance:

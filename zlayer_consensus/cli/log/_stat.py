@@ -20,10 +20,10 @@ from ...storage.log.record import SetState, walk_payload
 from ...storage.log.recovery import Findings
 from ...storage.log.scan import walk_entries
 from ...storage.log.segment import FORMAT_VERSION, Segment
-from ._directory import DataDirectory
-from ._dump import segment_fields, segment_text
 from .._exit import CommandFailed
 from .._output import Output, amount, at_time, passed, printable
+from ._directory import DataDirectory
+from ._dump import segment_fields, segment_text
 from ._payload import describe_membership, describe_parts, kind_name, plain_membership
 from ._reading import Reading, Stretch, read_segments
 from ._verdict import Verdict, fit, judge, refusal, show_verdict

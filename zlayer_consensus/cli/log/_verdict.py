@@ -13,8 +13,8 @@ from ...storage.consistency import check_owner, log_must_yield
 from ...storage.log.recovery import Findings
 from ...storage.log.scan import Tail
 from ...storage.log.segment import Segment
-from ._directory import DataDirectory
 from .._output import Output, printable
+from ._directory import DataDirectory
 
 __all__ = ["Verdict", "fit", "judge", "refusal", "show_finding", "show_verdict"]
 

@@ -15,8 +15,8 @@ from ...storage.log.recovery import Findings
 from ...storage.log.scan import walk_entries
 from ...storage.log.segment import SegmentHeader
 from ...storage.log.verify import full_replay
-from ._directory import DataDirectory
 from .._output import Output, amount
+from ._directory import DataDirectory
 from ._payload import describe_parts
 from ._verdict import Verdict, fit, judge, refusal, show_finding, show_verdict
 

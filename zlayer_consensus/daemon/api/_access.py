@@ -22,7 +22,7 @@ from ..config._clients import NOBODY, Client, Clients, Right
 from ._browsers import BrowserRules
 from ._http import ApiError, bad
 
-__all__ = ["Gate", "Policy", "Visitor", "visitor_of"]
+__all__ = ["Gate", "Policy", "Principal", "principal_of"]
 
 _CLUSTER_ID: Final = re.compile(rb"[0-9a-f]{32}")
 _VERBS: Final = {
@@ -33,7 +33,7 @@ _VERBS: Final = {
 
 
 @attrs.define
-class Visitor:
+class Principal:
     """The client behind a request.
 
     :param refused: logs a refusal, and returns it.
@@ -73,7 +73,7 @@ class Policy:
     :param body: the longest body in bytes.
     :param public: whether unknown clients are served, too.
     :param some_keys: whether it is enough to have the right for some keys. The route then has to check each key with
-        :meth:`Visitor.need`.
+        :meth:`Principal.need`.
     :param proposes_body: whether a body may also have the size of a proposal, if that is more.
     :param for_members_pages: whether the web pages of other members may send requests.
     """
@@ -111,7 +111,7 @@ class Gate:
         """How often tokens were revoked. An earlier admission holds as long as this has not changed."""
         clients.subscribe(self._abort_revoked)
 
-    def admit(self, head: Head, policy: Policy) -> Visitor:
+    def admit(self, head: Head, policy: Policy) -> Principal:
         """Identify the client of a request, and check the rights that its route declares.
 
         :raises ApiError: 401 if the client is unknown, unless the route is public; 400, 403, 415, 421 or 503.
@@ -125,7 +125,7 @@ class Gate:
         except ApiError as error:
             raise refused(error) from None
         if policy.public:
-            return Visitor(NOBODY, refused)
+            return Principal(NOBODY, refused)
         client = self._identify(head)
         if client is None:
             message = (
@@ -133,16 +133,16 @@ class Gate:
             )
             headers = {b"www-authenticate": b'Bearer realm="zconsensus"'}
             raise refused(ApiError(401, "unauthorized", message, headers))
-        visitor = Visitor(client, refused)
+        principal = Principal(client, refused)
         if policy.right is not None:
-            check = visitor.need_somewhere if policy.some_keys else visitor.need
+            check = principal.need_somewhere if policy.some_keys else principal.need
             check(policy.right)
-        return visitor
+        return principal
 
-    def follow(self, request: Any, head: Head, visitor: Visitor) -> None:
+    def follow(self, request: Any, head: Head, principal: Principal) -> None:
         """Abort an admitted request if its token is revoked before it ends, as a stream or a backup may take long."""
-        if self._clients and visitor.client is not NOBODY:
-            self._open[request] = head, visitor.client
+        if self._clients and principal.client is not NOBODY:
+            self._open[request] = head, principal.client
             _ = request.notifyFinish().addBoth(self._ended, request)
 
     def _ended(self, _result: object, request: Any) -> None:
@@ -181,10 +181,10 @@ class Gate:
         return error
 
 
-def visitor_of(request: Any) -> Visitor:
+def principal_of(request: Any) -> Principal:
     """Return who has sent a twisted.web request that was admitted."""
-    visitor: Visitor = request.getComponent(Visitor)
-    return visitor
+    principal: Principal = request.getComponent(Principal)
+    return principal
 
 
 def _certified(transport: Any) -> str:

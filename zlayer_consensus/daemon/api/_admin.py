@@ -17,7 +17,7 @@ from ...web import LimitedSite
 from .._backups import ScheduledBackups
 from ..config._clients import Clients, Right
 from ..process._gc import CollectorStats
-from ._access import visitor_of
+from ._access import principal_of
 from ._http import ApiError, Options, bad, integer_field, invalid_field, json_fields, read_json, reply_json
 from ._surroundings import Surroundings
 
@@ -73,7 +73,7 @@ class AdminApi:
         has_keys = isinstance(self._machine, KeyValueMachineBase) and not metrics.replacing
         store = self._machine if has_keys else None
         # Two digests, before and after a write, would let a client check guesses of what was written.
-        digest = None if store is None or not visitor_of(request).client.may(Right.READ) else store.digest().hex()
+        digest = None if store is None or not principal_of(request).client.may(Right.READ) else store.digest().hex()
         leader = None if metrics.leader_id is None else self._node.member(metrics.leader_id)
         value = {
             "id": metrics.node_id,
@@ -121,7 +121,7 @@ class AdminApi:
             "collector": _collector(self._around.collector_stats),
             "clients": _clients(self._around.site),
             "open": self._open,
-            "rights": self._clients.rights() if visitor_of(request).client.may(Right.ADMINISTER) else None,
+            "rights": self._clients.rights() if principal_of(request).client.may(Right.ADMINISTER) else None,
             "certificates": {name: _certificate(tls) for name, tls in self._around.certificates.items()},
             "backup": _backup(self._around.backups),
         }
@@ -248,7 +248,7 @@ class AdminApi:
         """Serve ``POST /v1/sessions``."""
         keywords = _keywords(request)
         json_fields(read_json(request, optional=True), "", ())
-        session = await self._node.register_session(owner=visitor_of(request).client.name, **keywords)
+        session = await self._node.register_session(owner=principal_of(request).client.name, **keywords)
         return reply_json(request, {"session": session})
 
 

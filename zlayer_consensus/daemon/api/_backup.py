@@ -15,7 +15,7 @@ from ...node import ConsensusNode
 from ...offline.backup import BACKUP_DIGEST_BYTES, encode_backup_head
 from ...storage import ISnapshotReader
 from .._backups import copy_backup, header_of
-from ._access import visitor_of
+from ._access import principal_of
 from ._http import Options
 
 __all__ = ["BackupApi"]
@@ -45,7 +45,7 @@ class BackupApi:
         """Serve ``GET /v1/backup``. An error after the first byte aborts the connection."""
         options = Options(request.uri, _OPTIONS)
         stale = options.choice("consistency", ("linearizable", "stale")) == "stale"
-        client = visitor_of(request).client.name
+        client = principal_of(request).client.name
         if client in self._served:
             raise Overloaded("backups", 1)
         self._served.add(client)

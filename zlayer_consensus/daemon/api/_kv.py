@@ -27,7 +27,7 @@ from ...kv import RangeResult as _RangeResult
 from ...node import Applied, ConsensusNode
 from ...web import Head, HttpResponse, header_lines
 from ..config._clients import ANYBODY, Client, Right
-from ._access import Visitor, visitor_of
+from ._access import Principal, principal_of
 from ._http import (
     NO_STORE,
     ApiError,
@@ -109,9 +109,9 @@ class KeyValueApi:
         self._clock = clock
         self._read_timeout = read_timeout
 
-    def get(self, head: Head, visitor: Visitor) -> Deferred[HttpResponse]:
+    def get(self, head: Head, principal: Principal) -> Deferred[HttpResponse]:
         """Serve ``GET /v1/kv/{key}``."""
-        key = _key_of(head, visitor, Right.READ)
+        key = _key_of(head, principal, Right.READ)
         if not key:
             raise DomainError("empty_key", "a key has at least one byte")
         options = Options(head.target, _READ_OPTIONS) if b"?" in head.target else None
@@ -122,15 +122,15 @@ class KeyValueApi:
 
         return self._read(options, read, _show_key)
 
-    def put(self, head: Head, visitor: Visitor, value: bytes) -> Deferred[HttpResponse]:
+    def put(self, head: Head, principal: Principal, value: bytes) -> Deferred[HttpResponse]:
         """Serve ``PUT /v1/kv/{key}``."""
-        key, keywords = _key_of(head, visitor, Right.WRITE), write_options(head)
-        return self._propose(visitor.client, encode(Put(key, value)), keywords).addCallback(_show_put)
+        key, keywords = _key_of(head, principal, Right.WRITE), write_options(head)
+        return self._propose(principal.client, encode(Put(key, value)), keywords).addCallback(_show_put)
 
-    def delete(self, head: Head, visitor: Visitor) -> Deferred[HttpResponse]:
+    def delete(self, head: Head, principal: Principal) -> Deferred[HttpResponse]:
         """Serve ``DELETE /v1/kv/{key}``."""
-        key, keywords = _key_of(head, visitor, Right.WRITE), write_options(head) | {"frees_space": True}
-        return self._propose(visitor.client, encode(Delete(key)), keywords).addCallback(_show_delete)
+        key, keywords = _key_of(head, principal, Right.WRITE), write_options(head) | {"frees_space": True}
+        return self._propose(principal.client, encode(Delete(key)), keywords).addCallback(_show_delete)
 
     def _propose(self, client: Client, command: bytes, keywords: dict[str, Any]) -> Deferred[Applied]:
         """Propose a command, unless it is in another client's session. That is refused like one that does not exist.
@@ -202,7 +202,7 @@ class KeyValueApi:
         """Serve ``GET /v1/kv``."""
         options = Options(request.uri, (*_READ_OPTIONS, "prefix", "start", "end", "limit"))
         start, end = _bounds(options)
-        visitor_of(request).need(Right.READ, start, end)
+        principal_of(request).need(Right.READ, start, end)
         limit, revision = options.number("limit"), options.number("revision")
 
         def read(machine: Any) -> tuple[Any, int]:
@@ -221,7 +221,7 @@ class KeyValueApi:
         txn = parse_txn(read_json(request))
         _check_rights(request, txn)
         keywords["frees_space"] = frees_space(txn)
-        applied = await self._propose(visitor_of(request).client, encode(txn), keywords)
+        applied = await self._propose(principal_of(request).client, encode(txn), keywords)
         result: Any = decode_result(applied.result)
         headers = {
             b"x-zlayer-revision": b"%d" % result.revision,
@@ -234,13 +234,13 @@ class KeyValueApi:
         keywords = write_options(Head.of(request))
         body = json_fields(read_json(request), "the body", ("revision",))
         command = Compact(integer_field(body["revision"], "revision", 1))
-        applied = await self._propose(visitor_of(request).client, encode(command), keywords | {"frees_space": True})
+        applied = await self._propose(principal_of(request).client, encode(command), keywords | {"frees_space": True})
         result: Any = decode_result(applied.result)
         value = {"revision": result.revision, "compacted_revision": result.compacted}
         return reply_json(request, value, headers={b"x-zlayer-index": b"%d" % applied.index})
 
 
-def _key_of(head: Head, visitor: Visitor, right: Right) -> bytes:
+def _key_of(head: Head, principal: Principal, right: Right) -> bytes:
     """Return the key in a path, which may have slashes, if the client has a right for it.
 
     :raises ApiError: 400 or 403.
@@ -248,17 +248,17 @@ def _key_of(head: Head, visitor: Visitor, right: Right) -> bytes:
     if b"%" in head.target and has_broken_escape(head.raw_path):
         raise ApiError(400, "invalid_path", "the path has a % that two hexadecimal digits do not follow")
     key = b"/".join(head.segments[2:])
-    visitor.need(right, key, key + b"\0")
+    principal.need(right, key, key + b"\0")
     return key
 
 
 def _check_rights(request: IRequest, txn: Txn) -> None:
     """Check the client's rights for both lists: which of them is carried out is only known later."""
     for compare in txn.compare:
-        visitor_of(request).need(Right.READ, compare.key, compare.key + b"\0")
+        principal_of(request).need(Right.READ, compare.key, compare.key + b"\0")
     for operation in (*txn.success, *txn.failure):
         right = Right.READ if isinstance(operation, Range) else Right.WRITE
-        visitor_of(request).need(right, operation.key, operation.key + b"\0")
+        principal_of(request).need(right, operation.key, operation.key + b"\0")
 
 
 def _show_put(applied: Applied) -> HttpResponse:

@@ -15,15 +15,15 @@ from ...kv import KeyValueMachineBase
 from ...node import ConsensusNode
 from ...web import Head, HttpResponse, LimitedSite, Route
 from ..config._clients import Clients
-from ._access import Gate, Visitor
+from ._access import Gate, Principal
 from ._admin import AdminApi
 from ._backup import BackupApi
 from ._errors import DirectResource, ErrorResponses
+from ._events import WatchApi
 from ._http import ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi, NodeCollector
 from ._surroundings import Surroundings
-from ._events import WatchApi
 
 if TYPE_CHECKING:
     from ._routes import Endpoint, Routes
@@ -97,16 +97,16 @@ class ClientResource(Resource):
             head = head._replace(transport=None)
         endpoint = self._routes.find(head)
         try:
-            visitor = self._gate.admit(head, endpoint.policy)
+            principal = self._gate.admit(head, endpoint.policy)
         except ApiError as error:
             return self._errors.resource(error)
-        request.setComponent(Visitor, visitor)
-        self._gate.follow(request, head, visitor)
+        request.setComponent(Principal, principal)
+        self._gate.follow(request, head, principal)
         if endpoint.resource is not None:
             return endpoint.resource(self._routes, request)
         serve = endpoint.serve
         assert serve is not None
-        return DirectResource(lambda content: serve(self._routes, head, visitor, content.read()), self._errors)
+        return DirectResource(lambda content: serve(self._routes, head, principal, content.read()), self._errors)
 
     def serve_at(self, site: LimitedSite) -> None:
         """Have a site serve this resource, and apply the policies before it reads a body."""
@@ -119,18 +119,18 @@ class ClientResource(Resource):
         policy = endpoint.policy
         limit = max(policy.body, self._max_proposal_bytes) if policy.proposes_body else policy.body
         try:
-            visitor = self._gate.admit(head, policy)
+            principal = self._gate.admit(head, policy)
         except ApiError as error:
             return Route(limit, policy.kind, policy.label, refuse=partial(self._errors.response, error, head))
         if endpoint.serve is None:
             return Route(limit, policy.kind, policy.label)
-        serve = partial(self._serve, endpoint, head, visitor, self._gate.revocations)
+        serve = partial(self._serve, endpoint, head, principal, self._gate.revocations)
         return Route(limit, policy.kind, policy.label, serve)
 
     def _serve(
-        self, endpoint: Endpoint, head: Head, visitor: Visitor, revocations: int, body: bytes
+        self, endpoint: Endpoint, head: Head, principal: Principal, revocations: int, body: bytes
     ) -> Deferred[HttpResponse]:
         if revocations != self._gate.revocations:  # while the request was arriving or waiting
-            visitor = self._gate.admit(head, endpoint.policy)
+            principal = self._gate.admit(head, endpoint.policy)
         assert endpoint.serve is not None
-        return endpoint.serve(self._routes, head, visitor, body)
+        return endpoint.serve(self._routes, head, principal, body)

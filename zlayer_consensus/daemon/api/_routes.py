@@ -19,15 +19,15 @@ from werkzeug.exceptions import MethodNotAllowed, NotFound
 from ...admission import Kind
 from ...web import Head, HttpResponse
 from ..config._clients import Right
-from ._access import Policy, Visitor
+from ._access import Policy, Principal
 from ._admin import AdminApi
 from ._backup import BackupApi
 from ._errors import ErrorResponses
+from ._events import WatchApi
 from ._http import MAX_JSON_BYTES, ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi
 from ._page import PageResource
-from ._events import WatchApi
 
 __all__ = ["Endpoint", "Routes"]
 
@@ -52,7 +52,7 @@ class Endpoint(NamedTuple):
     """What serves a request, and under which policy. Exactly one of the two functions is set."""
 
     policy: Policy
-    serve: Callable[[Routes, Head, Visitor, bytes], Deferred[HttpResponse]] | None = None
+    serve: Callable[[Routes, Head, Principal, bytes], Deferred[HttpResponse]] | None = None
     resource: Callable[[Routes, Any], IResource] | None = None
 
 
@@ -158,16 +158,16 @@ class Routes:
         return self._klein
 
     @_direct("GET HEAD", "/v1/kv/...", Policy(None, Kind.DATA, "get"))
-    def _get(self, head: Head, visitor: Visitor, _body: bytes) -> Deferred[HttpResponse]:
-        return self._key_values().get(head, visitor)
+    def _get(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
+        return self._key_values().get(head, principal)
 
     @_direct("PUT", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "put", proposes_body=True, some_keys=True))
-    def _put(self, head: Head, visitor: Visitor, body: bytes) -> Deferred[HttpResponse]:
-        return self._key_values().put(head, visitor, body)
+    def _put(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._key_values().put(head, principal, body)
 
     @_direct("DELETE", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "delete", some_keys=True))
-    def _delete(self, head: Head, visitor: Visitor, _body: bytes) -> Deferred[HttpResponse]:
-        return self._key_values().delete(head, visitor)
+    def _delete(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
+        return self._key_values().delete(head, principal)
 
     # The application's paths have no keys, so they need a right for all.
     @_child("GET HEAD OPTIONS", "/app", Policy(Right.READ, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))

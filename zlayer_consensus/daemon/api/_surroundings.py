@@ -11,7 +11,7 @@ from ..._histogram import Histogram
 from ...network import Traffic
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
-from ..config._parser import StorageConfig
+from ..config._model import StorageConfig
 from ..process._gc import CollectorStats
 from ._errors import ErrorResponses
 

@@ -12,7 +12,8 @@ from twisted.internet.endpoints import quoteStringArgument
 from ..._addresses import address_rule
 from ...config import ConsensusConfig
 from ...node import InitialMember
-from ._parser import ConfigFileError, NodeConfig, Sources, parse_config
+from ._model import ConfigFileError, NodeConfig, Sources
+from ._parser import parse_config
 
 __all__ = ["config_from_arguments"]
 

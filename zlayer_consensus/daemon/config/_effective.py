@@ -17,7 +17,7 @@ from ...raft import default_name
 from ...storage import RealFileSystem
 from ...storage.consistency import check_node
 from ...storage.log.identity import read_identity
-from ._parser import ConfigFileError, NodeConfig
+from ._model import ConfigFileError, NodeConfig
 
 __all__ = ["EffectiveConfig", "effective_config"]
 

@@ -1,19 +1,17 @@
-"""The configuration: reads a TOML file and environment variables, and returns a validated :class:`NodeConfig`.
+"""Reads a TOML file and environment variables, and returns a validated :class:`NodeConfig`.
 
-Every error is one line that names file or variable, key, value and rule (A-35). Loading creates no files.
+Every error is one line that names the file or variable, the key, the value and the rule. Loading creates no files.
 """
 
 from __future__ import annotations
 
-import difflib
-import json
 import os
 import re
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import unquote_to_bytes
 
 import attrs
@@ -26,22 +24,22 @@ from ...storage import Identity, RealFileSystem
 from ...storage.log.identity import read_identity
 from ._advertised import is_for_this_machine, mismatch, remote_and_loopback
 from ._clients import Client, Clients, Right
+from ._model import (
+    MISSING,
+    BackupConfig,
+    ConfigFileError,
+    ConfiguredMember,
+    LogConfig,
+    NodeConfig,
+    Sources,
+    StorageConfig,
+)
+from ._table import Table, text_rule
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls, PeerTls
 
-__all__ = [
-    "BackupConfig",
-    "ConfigFileError",
-    "ConfiguredMember",
-    "LogConfig",
-    "NodeConfig",
-    "Sources",
-    "StorageConfig",
-    "load_config",
-    "parse_config",
-    "sample_config",
-]
+__all__ = ["LOG_FORMATS", "LOG_LEVELS", "SECTOR", "TRANSPORTS", "VALUES", "load_config", "parse_config"]
 
 SECTOR = 512
 TRANSPORTS = ("stream", "http")
@@ -51,174 +49,14 @@ LOG_FORMATS = ("text", "json")
 _PORT_OF_ENDPOINT = re.compile(r"tcp6?:(?:port=)?(-?[0-9]+)(?::|$)")
 _PLAIN_ENDPOINT = re.compile(r"(?:haproxy:)*(?:tcp6?|unix|systemd)(?::|$)")
 _DOTTED = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
-_MISSING: Any = object()
 _Tls = TypeVar("_Tls", bound="ListenerTls")
 _MONSTERS = {
     "a number of more than 1000 digits": re.compile(r"(?<![0-9_])[0-9][0-9_]{1000}"),
     "a key of more than 50 parts": re.compile(r"(?<![\w-])(?:[\w-]++[ \t]*\.[ \t]*){50}"),
 }
 """Text that tomllib needs minutes for, or refuses without a line number."""
-_SECRET_FILES = ("token", "key")
-"""Keys that name a file with a secret. Errors show no other value, which may be the secret in the wrong place."""
 _DEEPEST = 8
 _VARIABLE = "ZCONSENSUS_"
-
-
-class ConfigFileError(ConfigError):
-    """A setting breaks a rule. Its text is one line: file or environment variable, key, value, rule."""
-
-    def __init__(self, path: str, key: str, value: object, rule: str) -> None:
-        shown = "" if value is _MISSING else f" = {_shown(value)}"
-        super().__init__(key, None if value is _MISSING else value, rule)
-        # A quoted key can hold anything; the line stays one line.
-        printable = json.dumps(key[:200], ensure_ascii=False)[1:-1]
-        self.args = (f"{path}: {printable}{shown}: {rule}" if key else f"{path}: {rule}",)
-        self.path = path
-
-
-@attrs.frozen
-class Sources:
-    """Where the settings come from.
-
-    :param path: the configuration file, as the user gave it.
-    :param variables: the environment variable for each key that one has set, by dotted key.
-    """
-
-    path: str
-    variables: Mapping[str, str] = attrs.field(factory=dict)
-
-    def of(self, key: str) -> str:
-        """Return the file or the variable that a setting, or a part of it, comes from."""
-        return self.variables.get(key.partition("[")[0], self.path)
-
-    def overrides(self) -> str:
-        """Return which variables set which keys, as one line; empty if none does."""
-        return ", ".join(f"{key} by {variable}" for key, variable in self.variables.items())
-
-
-@attrs.frozen
-class ConfiguredMember:
-    """One member in ``cluster.members``. Its id is 0 if the file has none; a new cluster needs all ids."""
-
-    node_id: int
-    peer_address: str
-    client_address: str
-    name: str
-
-
-@attrs.frozen(kw_only=True)
-class StorageConfig:
-    """The settings of the file stores.
-
-    :param segment_bytes: size of one segment file of the log. Purging frees whole segments.
-    :param reserve_bytes: size of the file that is reserved for the log when the disk is full.
-    :param values: where the key-value store keeps its values: ``memory`` or ``disk``.
-    :param quota_bytes: the memory from which on the key-value store accepts no more puts.
-    """
-
-    segment_bytes: int = 16 << 20
-    reserve_bytes: int = 4 << 20
-    values: str = "memory"
-    quota_bytes: int = 1 << 30
-
-
-@attrs.frozen(kw_only=True)
-class LogConfig:
-    """The settings of the log.
-
-    :param level: the lowest level that is logged.
-    :param format: ``text``, or ``json`` for one JSON object per line.
-    """
-
-    level: str = "info"
-    format: str = "text"
-
-
-@attrs.frozen(kw_only=True)
-class BackupConfig:
-    """When and where to take backups.
-
-    :param directory: absolute path of the directory.
-    :param every_minutes: how often, counted from midnight UTC.
-    :param keep: how many backups are kept.
-    """
-
-    directory: str
-    every_minutes: int = 1440
-    keep: int = 7
-
-
-@attrs.frozen(kw_only=True)
-class NodeConfig:
-    """The validated content of one node's configuration file.
-
-    :param sources: the file, and the environment variables that take precedence over it.
-    :param node_id: this node's id, or 0 if the file has none.
-    :param name: this node's name, or empty if the file has none.
-    :param data_dir: absolute path of the data directory.
-    :param application: ``kv`` or ``package.module:attribute``.
-    :param transport: how this node calls its peers; one of ``TRANSPORTS``.
-    :param peer_endpoint, client_endpoint: Twisted endpoint descriptions to listen on.
-    :param peer_address, client_address: ``host:port`` at which others reach this node. The endpoint and the address
-        for clients are empty if an embedded node has no listener for them.
-    :param allow_anonymous: whether everybody may do anything, even from another machine.
-    :param allowed_hosts: other DNS names at which clients reach this node.
-    :param members: the initial members. Later their addresses help to find members that have moved.
-    :param join: peer addresses of running members, or empty if the node bootstraps the cluster.
-    :param existing: whether the cluster exists, so that a node without data never begins one.
-    :param first_start_errors: errors that prevent a node's first start with this file. They do not matter once the data
-        directory has the node's identity.
-    :param consensus: the settings of the Raft member.
-    :param storage: the settings of the stores.
-    :param backup: when and where the node takes backups; None if it takes none by itself.
-    :param clients: the clients that the node knows; None if everybody may do anything.
-    :param log: the settings of the log.
-    :param peer_tls, client_tls: certificates and keys of both listeners; None if a listener does not use TLS.
-    :param warnings: settings that work in unusual networks only; one line each, with file, key, value and reason.
-    """
-
-    sources: Sources
-    node_id: int
-    name: str
-    data_dir: str
-    application: str
-    transport: str
-    peer_endpoint: str
-    client_endpoint: str
-    peer_address: str
-    client_address: str
-    allow_anonymous: bool
-    allowed_hosts: tuple[str, ...]
-    members: tuple[ConfiguredMember, ...]
-    join: tuple[str, ...]
-    existing: bool
-    first_start_errors: tuple[ConfigFileError, ...]
-    consensus: ConsensusConfig
-    storage: StorageConfig
-    backup: BackupConfig | None
-    clients: Clients | None
-    log: LogConfig
-    peer_tls: PeerTls | None = None
-    client_tls: ListenerTls | None = None
-    warnings: tuple[str, ...] = ()
-
-    @property
-    def certificates(self) -> dict[str, ListenerTls]:
-        """The TLS of each listener that uses it, by ``peer`` and ``client``."""
-        found = {"peer": self.peer_tls, "client": self.client_tls}
-        return {name: tls for name, tls in found.items() if tls is not None}
-
-    @property
-    def exposure(self) -> str:
-        """A warning if tokens travel between machines without encryption; otherwise empty.
-
-        It is no error, because a proxy or a tunnel may encrypt them.
-        """
-        local = not self.client_endpoint or is_for_this_machine(self.client_endpoint)
-        if self.clients is None or self.client_tls is not None or local:
-            return ""
-        reason = "clients send their tokens unencrypted; name a certificate in [tls.client]"
-        return f"{self.sources.of('listen.client')}: listen.client = {_shown(self.client_endpoint)}: {reason}"
 
 
 def load_config(path: str, environment: Mapping[str, str] = os.environ, *, with_keys: bool = True) -> NodeConfig:
@@ -234,13 +72,13 @@ def load_config(path: str, environment: Mapping[str, str] = os.environ, *, with_
         with open(path, "rb") as file:
             document = _toml(file.read().decode())
     except OSError as error:
-        raise ConfigFileError(path, "", _MISSING, f"cannot be read: {error.strerror or error}") from None
+        raise ConfigFileError(path, "", MISSING, f"cannot be read: {error.strerror or error}") from None
     except UnicodeDecodeError as error:
-        raise ConfigFileError(path, "", _MISSING, f"is not UTF-8 (byte {error.start})") from None
+        raise ConfigFileError(path, "", MISSING, f"is not UTF-8 (byte {error.start})") from None
     except (ValueError, RecursionError) as error:
         # tomllib.TOMLDecodeError, or another ValueError from the conversion of a value.
         reason = "nested too deeply" if isinstance(error, RecursionError) else str(error)
-        raise ConfigFileError(path, "", _MISSING, f"is not valid TOML: {reason}") from None
+        raise ConfigFileError(path, "", MISSING, f"is not valid TOML: {reason}") from None
     variables = _override(document, environment)
     sources = Sources(path, variables)
     _check_extent(sources, "", document, 0)
@@ -295,7 +133,7 @@ def _value(text: str) -> object:
 def _check_extent(sources: Sources, key: str, value: object, depth: int) -> None:
     """Refuse numbers beyond 64 bits, as TOML demands, and deep nesting. Errors could not even show such values."""
     if depth > _DEEPEST:
-        raise ConfigFileError(sources.of(key), key, _MISSING, "is nested too deeply")
+        raise ConfigFileError(sources.of(key), key, MISSING, "is nested too deeply")
     if isinstance(value, dict):
         for name, each in value.items():
             _check_extent(sources, f"{key}.{name}" if key else name, each, depth + 1)
@@ -303,7 +141,7 @@ def _check_extent(sources: Sources, key: str, value: object, depth: int) -> None
         for at, each in enumerate(value, 1):
             _check_extent(sources, f"{key}[{at}]", each, depth + 1)
     elif type(value) is int and not -(1 << 63) <= value < 1 << 63:
-        raise ConfigFileError(sources.of(key), key, _MISSING, "is not a 64-bit integer")
+        raise ConfigFileError(sources.of(key), key, MISSING, "is not a 64-bit integer")
 
 
 def parse_config(
@@ -316,7 +154,7 @@ def parse_config(
     :param clients_optional: whether members may lack a client address, and this node a listener for clients.
     :raises ConfigFileError: if it has an error.
     """
-    top = _Table(sources, "", document)
+    top = Table(sources, "", document)
     node, listen, advertise = top.table("node"), top.table("listen"), top.table("advertise")
     cluster, raft, storage, log = top.table("cluster"), top.table("raft"), top.table("storage"), top.table("log")
     tls, backup = top.table("tls"), top.table("backup")
@@ -336,7 +174,7 @@ def parse_config(
     node.finish()
 
     endpoints = {"peer": _endpoint(listen, "peer")}
-    if listen.get("client") is not _MISSING or not clients_optional:
+    if listen.get("client") is not MISSING or not clients_optional:
         endpoints["client"] = _endpoint(listen, "client")
     client_endpoint = endpoints.get("client", "")
     if endpoints["peer"] == client_endpoint:
@@ -348,7 +186,7 @@ def parse_config(
     tls.finish()
     secure_peer = _peer_tls(peer_tls, listen, endpoints["peer"], with_keys)
     if client_tls.keys() and not client_endpoint:
-        tls.refuse("client", _MISSING, "needs a listener for clients: give this member a client address")
+        tls.refuse("client", MISSING, "needs a listener for clients: give this member a client address")
     secure_client = _client_tls(client_tls, with_keys)
 
     with_certificates = secure_client is not None and bool(secure_client.authority)
@@ -365,7 +203,7 @@ def parse_config(
         join = tuple(each.peer_address for each in members if each is not own)
     warnings = _warnings(listen, advertise, endpoints, {"peer": peer, "client": client}, members, join)
     for revoked in clients.without_tokens() if clients else ():
-        warnings.append(str(client_tables.error(f"{revoked}.token", _MISSING, "the file is empty; no token is valid")))
+        warnings.append(str(client_tables.error(f"{revoked}.token", MISSING, "the file is empty; no token is valid")))
     host = client.rpartition(":")[0].strip("[]")
     if secure_client is not None and host and not secure_client.names(host):
         rule = f"does not name {host}, the host in this node's address for clients; they would refuse it"
@@ -399,7 +237,7 @@ def parse_config(
 
 
 def _first_start_errors(
-    top: _Table,
+    top: Table,
     node_id: int,
     name: str,
     own: ConfiguredMember | None,
@@ -409,12 +247,12 @@ def _first_start_errors(
 ) -> Iterator[ConfigFileError]:
     """Yield the errors that matter only on a node's first start."""
     if not node_id:
-        yield top.error("node.id", _MISSING, "is missing; it must be a positive integer that no member has ever had")
+        yield top.error("node.id", MISSING, "is missing; it must be a positive integer that no member has ever had")
     elif own is not None and own.node_id != node_id:
         yield top.error("node.id", node_id, f"differs from the id of {own.name} in cluster.members ({own.node_id})")
     if not members and not join:
         rule = "is missing; name the initial members here, or running ones in cluster.join"
-        yield top.error("cluster.members", _MISSING, rule)
+        yield top.error("cluster.members", MISSING, rule)
     if join:
         if advertised[0].lower() in {address.lower() for address in join}:
             rule = f"names this node itself ({advertised[0]}); it must name running members"
@@ -425,7 +263,7 @@ def _first_start_errors(
     for at, member in enumerate(members):
         key, others = f"cluster.members[{at + 1}]", members[:at]
         if not member.node_id:
-            yield top.error(f"{key}.id", _MISSING, "is missing; it must be a positive integer")
+            yield top.error(f"{key}.id", MISSING, "is missing; it must be a positive integer")
         elif any(member.node_id == other.node_id for other in others):
             yield top.error(f"{key}.id", member.node_id, "is also the id of another member")
         elif any(member.name == other.name for other in others):
@@ -448,7 +286,7 @@ def _first_start_errors(
                 yield top.error(f"advertise.{key}", mine, rule)
 
 
-def _duplicates(top: _Table, addresses: list[tuple[str, str]]) -> Iterator[ConfigFileError]:
+def _duplicates(top: Table, addresses: list[tuple[str, str]]) -> Iterator[ConfigFileError]:
     seen: dict[str, str] = {}
     for key, address in addresses:
         if address and address.lower() in seen:
@@ -456,101 +294,7 @@ def _duplicates(top: _Table, addresses: list[tuple[str, str]]) -> Iterator[Confi
         seen[address.lower()] = key
 
 
-class _Table:
-    """One table of the document. It returns validated values, and finds keys that are unknown."""
-
-    def __init__(self, sources: Sources, name: str, values: Mapping[str, Any]) -> None:
-        self.sources = sources
-        self._name = name
-        self._values = values
-        self._known: list[str] = []
-
-    def refuse(self, key: str, value: object, rule: str) -> NoReturn:
-        """Raise the error for one key of this table."""
-        raise self.error(key, value, rule)
-
-    def error(self, key: str, value: object, rule: str) -> ConfigFileError:
-        """Return the error for one key of this table."""
-        if key in _SECRET_FILES and not (isinstance(value, str) and os.path.exists(self.path(value))):
-            value = _MISSING
-        whole = f"{self._name}.{key}" if self._name else key
-        return ConfigFileError(self.sources.of(whole), whole, value, rule)
-
-    def missing(self, key: str, rule: str) -> NoReturn:
-        """Raise the error for a missing key."""
-        self.refuse(key, _MISSING, rule)
-
-    def get(self, key: str) -> Any:
-        """Return a value without validation, or ``_MISSING``."""
-        self._known.append(key)
-        return self._values.get(key, _MISSING)
-
-    def table(self, key: str) -> _Table:
-        """Return a table, which is empty if it is missing."""
-        value = self.get(key)
-        if value is _MISSING:
-            value = {}
-        name = f"{self._name}.{key}" if self._name else key
-        if not isinstance(value, dict):
-            self.refuse(key, _MISSING, f"must be a table, [{name}]")  # the value may be a secret
-        return _Table(self.sources, name, value)
-
-    def keys(self) -> list[str]:
-        """Return the keys that the file has in this table."""
-        return list(self._values)
-
-    def path(self, value: str) -> str:
-        """Return the absolute form of a path that may be relative to the file."""
-        base = os.path.dirname(os.path.abspath(self.sources.path))
-        return os.path.normpath(os.path.join(base, os.path.expanduser(value)))
-
-    def text(self, key: str, default: str | None = None, *, missing: str = "") -> str:
-        """Return a non-empty string."""
-        value = self.get(key)
-        if value is _MISSING:
-            if default is None:
-                self.missing(key, f"is missing; it must be {missing}")
-            return default
-        if not isinstance(value, str):
-            self.refuse(key, value, "must be text, in quotes")
-        rule = text_rule(value)
-        if rule is not None:
-            self.refuse(key, value, rule)
-        return value
-
-    def integer(self, key: str, low: int, high: int, default: int | None = None, *, missing: str = "") -> int:
-        """Return an integer within bounds."""
-        value = self.get(key)
-        if value is _MISSING:
-            if default is None:
-                self.missing(key, f"is missing; it must be {missing}")
-            return default
-        if not isinstance(value, int) or isinstance(value, bool):
-            self.refuse(key, value, "must be an integer")
-        if not low <= value <= high:
-            self.refuse(key, value, f"must be between {low} and {high}")
-        return value
-
-    def flag(self, key: str, *, default: bool = False) -> bool:
-        """Return a boolean."""
-        value = self.get(key)
-        if value is _MISSING:
-            return default
-        if not isinstance(value, bool):
-            self.refuse(key, value, "must be true or false")
-        return value
-
-    def finish(self) -> None:
-        """Refuse the first unknown key: one that was never read."""
-        for key, value in self._values.items():
-            if key not in self._known:
-                close = difflib.get_close_matches(key, self._known, 1)
-                hint = f'did you mean "{close[0]}"?' if close else "known are " + ", ".join(self._known)
-                kind = "table" if isinstance(value, dict) and not self._name else "key"
-                self.refuse(key, _MISSING, f"unknown {kind}; {hint}")  # the value may be a secret
-
-
-def _data_dir(node: _Table) -> str:
+def _data_dir(node: Table) -> str:
     value = node.text("data_dir", missing="a directory, relative to this file or absolute")
     absolute = node.path(value)
     if os.path.exists(absolute) and not os.path.isdir(absolute):
@@ -566,7 +310,7 @@ def _owner(data_dir: str) -> Identity | None:
     return None
 
 
-def _endpoint(listen: _Table, name: str) -> str:
+def _endpoint(listen: Table, name: str) -> str:
     value = listen.text(name, missing='a Twisted endpoint, such as "tcp:7001:interface=127.0.0.1"')
     if not _PLAIN_ENDPOINT.match(value):
         rule = f"must be a Twisted endpoint of the kind tcp, tcp6, unix or systemd; certificates belong in [tls.{name}]"
@@ -586,9 +330,9 @@ def _endpoint(listen: _Table, name: str) -> str:
     return value
 
 
-def _allowed_hosts(listen: _Table) -> tuple[str, ...]:
+def _allowed_hosts(listen: Table) -> tuple[str, ...]:
     names = listen.get("allowed_hosts")
-    if names is _MISSING:
+    if names is MISSING:
         return ()
     if not isinstance(names, list):
         listen.refuse("allowed_hosts", names, 'must be a list of host names, ["db.example.com", …]')
@@ -598,10 +342,10 @@ def _allowed_hosts(listen: _Table) -> tuple[str, ...]:
     return tuple(names)
 
 
-def _peer_tls(table: _Table, listen: _Table, endpoint: str, with_key: bool) -> PeerTls | None:
+def _peer_tls(table: Table, listen: Table, endpoint: str, with_key: bool) -> PeerTls | None:
     """Return the members' TLS. Without it, the listener must not be reachable from other machines by accident."""
     insecure = table.get("insecure")
-    if insecure is _MISSING or insecure is False:
+    if insecure is MISSING or insecure is False:
         if table.keys() not in ([], ["insecure"]):
             from ...tls import PeerTls
 
@@ -619,7 +363,7 @@ def _peer_tls(table: _Table, listen: _Table, endpoint: str, with_key: bool) -> P
     return None
 
 
-def _client_tls(table: _Table, with_key: bool) -> ListenerTls | None:
+def _client_tls(table: Table, with_key: bool) -> ListenerTls | None:
     if not table.keys():
         return None
     from ...tls import ListenerTls
@@ -627,7 +371,7 @@ def _client_tls(table: _Table, with_key: bool) -> ListenerTls | None:
     return _tls(table, partial(ListenerTls, with_key=with_key), ("certificate", "key"))
 
 
-def _tls(table: _Table, kind: Callable[[str, str, str, str], _Tls], required: tuple[str, ...]) -> _Tls:
+def _tls(table: Table, kind: Callable[[str, str, str, str], _Tls], required: tuple[str, ...]) -> _Tls:
     """Read certificate, key, authority and revocation list."""
     named = {
         key: table.text(key, None if key in required else "", missing="a file in PEM format, relative to this file")
@@ -641,7 +385,7 @@ def _tls(table: _Table, kind: Callable[[str, str, str, str], _Tls], required: tu
         table.refuse(error.field, named[error.field], error.rule)
 
 
-def _clients(tables: _Table, with_certificates: bool) -> Clients | None:
+def _clients(tables: Table, with_certificates: bool) -> Clients | None:
     """Read the clients.
 
     :param with_certificates: whether the listener verifies clients' certificates.
@@ -649,7 +393,7 @@ def _clients(tables: _Table, with_certificates: bool) -> Clients | None:
     clients, names = Clients(), tables.keys()
     for name in names:
         if text_rule(name) is not None:
-            tables.refuse(name, _MISSING, "must not be empty or have control characters")
+            tables.refuse(name, MISSING, "must not be empty or have control characters")
         table = tables.table(name)
         token, certificate = table.text("token", ""), table.text("certificate", "")
         if not token and not certificate:
@@ -669,7 +413,7 @@ def _clients(tables: _Table, with_certificates: bool) -> Clients | None:
     return clients or None
 
 
-def _check_authentication(listen: _Table, endpoint: str, allow_anonymous: bool, authenticates: bool) -> None:
+def _check_authentication(listen: Table, endpoint: str, allow_anonymous: bool, authenticates: bool) -> None:
     """Refuse a client listener that would be open to other machines by accident.
 
     :param authenticates: whether clients need a token or a certificate.
@@ -685,24 +429,17 @@ def _check_authentication(listen: _Table, endpoint: str, allow_anonymous: bool, 
         listen.refuse("client", endpoint, rule)
 
 
-def _prefixes(table: _Table, key: str) -> tuple[bytes, ...]:
+def _prefixes(table: Table, key: str) -> tuple[bytes, ...]:
     """Read prefixes of keys, percent-encoded as in a URL."""
     value = table.get(key)
-    if value is _MISSING:
+    if value is MISSING:
         return ()
     if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
         table.refuse(key, value, 'must be a list of prefixes of keys, ["app/", …]; [""] stands for all keys')
     return tuple(unquote_to_bytes(each) for each in value)
 
 
-def text_rule(value: str) -> str | None:
-    """Return the rule that a text for people breaks, or None if it is valid."""
-    if not value or any(ord(each) < 32 or ord(each) == 127 or 0xD800 <= ord(each) < 0xE000 for each in value):
-        return "must not be empty or have control characters"
-    return None
-
-
-def _name(table: _Table, default: str | None) -> str:
+def _name(table: Table, default: str | None) -> str:
     name = table.text("name", default, missing="there if there is no id")
     rule = name_rule(name) if name else None
     if rule is not None:
@@ -710,7 +447,7 @@ def _name(table: _Table, default: str | None) -> str:
     return name
 
 
-def _address(table: _Table, key: str, value: object) -> str:
+def _address(table: Table, key: str, value: object) -> str:
     if not isinstance(value, str):
         table.refuse(key, value, 'must be text, "host:port"')
     rule = address_rule(value)
@@ -719,13 +456,13 @@ def _address(table: _Table, key: str, value: object) -> str:
     return value
 
 
-def _advertised(advertise: _Table, own: ConfiguredMember | None, owner: Identity | None) -> tuple[str, str]:
+def _advertised(advertise: Table, own: ConfiguredMember | None, owner: Identity | None) -> tuple[str, str]:
     who = f", which is node {owner.node_id} according to its data directory" if owner else ""
     found = []
     for name in ("peer", "client"):
         listed = getattr(own, f"{name}_address") if own else None
         value = advertise.get(name)
-        if value is not _MISSING:
+        if value is not MISSING:
             address = _address(advertise, name, value)
         elif listed is not None:
             address = listed
@@ -739,8 +476,8 @@ def _advertised(advertise: _Table, own: ConfiguredMember | None, owner: Identity
 
 
 def _warnings(
-    listen: _Table,
-    advertise: _Table,
+    listen: Table,
+    advertise: Table,
     endpoints: Mapping[str, str],
     addresses: Mapping[str, str],
     members: tuple[ConfiguredMember, ...],
@@ -763,18 +500,18 @@ def _warnings(
     return warnings
 
 
-def _cluster(cluster: _Table, clients_optional: bool) -> tuple[tuple[ConfiguredMember, ...], tuple[str, ...], bool]:
+def _cluster(cluster: Table, clients_optional: bool) -> tuple[tuple[ConfiguredMember, ...], tuple[str, ...], bool]:
     members, join, existing = cluster.get("members"), cluster.get("join"), cluster.flag("existing")
     cluster.finish()
-    found = () if members is _MISSING else _members(cluster, members, clients_optional)
-    if join is _MISSING:
+    found = () if members is MISSING else _members(cluster, members, clients_optional)
+    if join is MISSING:
         return found, (), existing
     if not isinstance(join, list) or not join:
         cluster.refuse("join", join, 'must be a list of peer addresses, ["host:port", …]')
     return found, tuple(_address(cluster, f"join[{at}]", value) for at, value in enumerate(join, 1)), existing
 
 
-def _members(cluster: _Table, value: object, clients_optional: bool) -> tuple[ConfiguredMember, ...]:
+def _members(cluster: Table, value: object, clients_optional: bool) -> tuple[ConfiguredMember, ...]:
     if not isinstance(value, list) or not value:
         cluster.refuse("members", value, 'must be a list of {id = 1, peer = "host:port", client = "host:port"}')
     members: list[ConfiguredMember] = []
@@ -782,7 +519,7 @@ def _members(cluster: _Table, value: object, clients_optional: bool) -> tuple[Co
         key = f"members[{at}]"
         if not isinstance(row, dict):
             cluster.refuse(key, row, 'must be {id = 1, peer = "host:port", client = "host:port"}')
-        table = _Table(cluster.sources, f"{cluster._name}.{key}", row)
+        table = Table(cluster.sources, f"{cluster._name}.{key}", row)
         member_id = table.integer("id", 1, (1 << 63) - 1, 0)
         peer = _address(table, "peer", table.text("peer", missing='"host:port"'))
         client = table.text("client", "" if clients_optional else None, missing='"host:port"')
@@ -794,13 +531,13 @@ def _members(cluster: _Table, value: object, clients_optional: bool) -> tuple[Co
     return tuple(members)
 
 
-def _consensus(raft: _Table, cluster_name: str) -> ConsensusConfig:
+def _consensus(raft: Table, cluster_name: str) -> ConsensusConfig:
     values = {}
     for field in attrs.fields(ConsensusConfig):
         if field.name == "cluster_name":
             continue
         value = raft.get(field.name)
-        if value is not _MISSING:
+        if value is not MISSING:
             values[field.name] = value
     if "cluster_name" in raft._values:
         raft.refuse("cluster_name", raft._values["cluster_name"], "unknown key; it belongs in [node]")
@@ -813,7 +550,7 @@ def _consensus(raft: _Table, cluster_name: str) -> ConsensusConfig:
         raft.refuse(error.field, error.value, error.rule)
 
 
-def _backup(backup: _Table) -> BackupConfig | None:
+def _backup(backup: Table) -> BackupConfig | None:
     if not backup.keys():
         return None
     directory = backup.text("directory", missing="the directory for the backups, relative to this file or absolute")
@@ -824,7 +561,7 @@ def _backup(backup: _Table) -> BackupConfig | None:
     return attrs.evolve(defaults, every_minutes=every, keep=keep)
 
 
-def _storage(storage: _Table, application: str) -> StorageConfig:
+def _storage(storage: Table, application: str) -> StorageConfig:
     segment_bytes = storage.integer("segment_bytes", 1 << 20, 1 << 30, StorageConfig().segment_bytes)
     reserve_bytes = storage.integer("reserve_bytes", 64 << 10, 1 << 30, StorageConfig().reserve_bytes)
     if reserve_bytes % SECTOR:
@@ -841,7 +578,7 @@ def _storage(storage: _Table, application: str) -> StorageConfig:
     )
 
 
-def _log(log: _Table) -> LogConfig:
+def _log(log: Table) -> LogConfig:
     config = LogConfig(level=log.text("level", "info"), format=log.text("format", "text"))
     if config.level not in LOG_LEVELS:
         log.refuse("level", config.level, "must be one of " + ", ".join(LOG_LEVELS))
@@ -849,105 +586,3 @@ def _log(log: _Table) -> LogConfig:
         log.refuse("format", config.format, "must be one of " + ", ".join(LOG_FORMATS))
     log.finish()
     return config
-
-
-def _shown(value: object) -> str:
-    """Return a value as TOML shows it, on one line, shortened."""
-    text = json.dumps(value, ensure_ascii=False, default=str)
-    return text if len(text) <= 80 else text[:77] + "..."
-
-
-_SAMPLE_HEAD = """\
-# One node of a Raft cluster. Run it with: twistd -n --pidfile= zconsensus --config node.toml
-# Keys that are commented out show their defaults.
-# Environment variables take precedence: ZCONSENSUS_NODE__DATA_DIR over data_dir in [node], and so on.
-
-[node]
-# A positive integer that no other member of this cluster has ever had. It applies to the first start only; after that
-# the data directory decides.
-id = 1
-# This node's name, as in members below. A data directory with another name is refused.
-# name = "node-1"
-# Relative to this file. Never copy, share or restore a data directory.
-data_dir = "data"
-# A name for the cluster, for people. It applies to the first start only, and must be the same on all members.
-# cluster_name = "zlayer"
-# "kv", or "package.module:attribute" for an application of your own.
-# application = "kv"
-# How this node calls the others: "stream", or "http" for one HTTP request per call, which takes more processor time.
-# transport = "stream"
-
-[listen]
-# Twisted endpoints at which this node listens.
-peer = "tcp:7001:interface=127.0.0.1"
-client = "tcp:8001:interface=127.0.0.1"
-# Further DNS names at which clients reach this node, such as a load balancer's. Requests to unknown names are refused.
-# allowed_hosts = []
-# Instead of [clients.NAME]: everybody who reaches listen.client may do anything, even from another machine.
-# allow_anonymous = false
-
-# [tls.peer]
-# TLS between members; required if others than this machine can reach listen.peer. Paths are relative to this file.
-# "zconsensus certs" makes the files. New files are taken up without a restart.
-# certificate = "certificate.pem"
-# key = "key.pem"
-# authority = "authority.pem"
-# The certificates that the authority has revoked, such as those of removed members.
-# crl = "crl.pem"
-# Instead: members neither encrypt nor identify themselves, and everybody who reaches listen.peer controls the cluster.
-# insecure = false
-
-# [tls.client]
-# TLS for clients. With an authority, clients need a certificate from it.
-# certificate = "certificate.pem"
-# key = "key.pem"
-# authority = "clients.pem"
-# crl = "clients-crl.pem"
-
-# [advertise]
-# The "host:port" at which others reach this node. Required with join; otherwise this node's entry in members has it.
-# peer = "127.0.0.1:7001"
-# client = "127.0.0.1:8001"
-
-# [clients.NAME]
-# A client, and what it may do; required if other machines can reach listen.client. Without any, all may do anything.
-# The file has one token, or two while one replaces the other. Paths are relative to this file.
-# token = "tokens/NAME"
-# Or instead: the common name in its certificate.
-# certificate = "NAME"
-# Prefixes of the keys that it may read and write; [""] stands for all.
-# read = []
-# write = []
-# administer = false
-
-[cluster]
-# The initial members, the same list in each member's file. One is enough: others can join later.
-# After the first start, this node uses the list to find members that have moved; keep it up to date.
-# Members are matched by name. The default for id 1 is name = "node-1".
-members = [
-    { id = 1, peer = "127.0.0.1:7001", client = "127.0.0.1:8001" },
-]
-# For the first start of a node that joins later: peer addresses of running members.
-# join = ["127.0.0.1:7001"]
-# Say true once the cluster has begun: a node that has lost its data then never begins a new one.
-# existing = false
-
-# [backup]
-# Where this node puts a backup of the whole cluster, how often, counted from midnight UTC, and how many are kept.
-# directory = "backups"
-# every_minutes = 1440
-# keep = 7
-"""
-
-
-def sample_config() -> str:
-    """Return a sample configuration file. It is valid, and describes a cluster of one node."""
-    lines = [_SAMPLE_HEAD, "[raft]"]
-    for field in attrs.fields(ConsensusConfig):
-        if field.name != "cluster_name":
-            lines.append(f"# {field.name} = {json.dumps(field.default)}")
-    lines += ["", "[storage]"]
-    lines += [f"# {field.name} = {json.dumps(field.default)}" for field in attrs.fields(StorageConfig)]
-    lines += ["", "[log]", "# debug, info, warn, error or critical.", '# level = "info"']
-    lines += ["# text, or json for one JSON object per line.", '# format = "text"', ""]
-    return "\n".join(lines)

@@ -28,7 +28,7 @@ from twisted.python.failure import Failure
 from twisted.python.logfile import LogFile
 from twisted.python.reflect import safe_str
 
-from ..config._parser import LogConfig
+from ..config._model import LogConfig
 from ._log_writer import BackgroundWriter
 
 __all__ = ["as_json", "level_filter", "observer_for", "shows_on_stderr"]

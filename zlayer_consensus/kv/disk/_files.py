@@ -30,7 +30,7 @@ __all__ = [
     "Remove",
     "Scanned",
     "Seal",
-    "begin_directory",
+    "create_directory",
     "link_files",
     "path_of",
     "read_value",
@@ -292,7 +292,7 @@ def _length(path: str, data: bytes, at: int, offset: int, end: int) -> int:
     return length
 
 
-def begin_directory(files: IFileSystem, directory: str) -> None:
+def create_directory(files: IFileSystem, directory: str) -> None:
     """Create the directory if needed, and delete the value files of an earlier process.
 
     :raises ConfigError: if the directory has other files.

@@ -235,7 +235,7 @@ class FileKeyValueMachine(KeyValueMachineBase):
         self._missing = missing
         self._log.trial = True
         try:
-            self._carry_out(command)
+            self._execute(command)
         except DomainError:
             return []
         finally:

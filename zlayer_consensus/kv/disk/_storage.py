@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, InvariantBroken, NodeStopped
 from ...storage import IExecutor, IFileSystem, StateFile
-from ._files import FileWriter, Place, Scanned, begin_directory, link_files, path_of, read_value, scan
+from ._files import FileWriter, Place, Scanned, create_directory, link_files, path_of, read_value, scan
 from ._write_behind import WriteBehind
 
 __all__ = ["ValueStorage"]
@@ -50,7 +50,7 @@ class ValueStorage:
 
     def open(self) -> Deferred[None]:
         """Create the directory, or delete the value files in it."""
-        return self._executor.run(begin_directory, self._files, self.directory)
+        return self._executor.run(create_directory, self._files, self.directory)
 
     def fail(self, failure: Failure) -> None:
         """Record a failure, and stop writing. Later failures are ignored."""

@@ -29,7 +29,7 @@ from ...web import (
     ready_url,
     reason_of,
 )
-from .._codec import PROTOCOL_VERSION, UNDERSTOOD, decode_answer, encode_request
+from .._codec import PROTOCOL_VERSION, UNDERSTOOD, decode_response, encode_request
 from .._errors import MAX_ERROR_BYTES
 from .._schema import ENDPOINTS, Endpoint
 from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
@@ -308,7 +308,7 @@ class _Call:
         if status == 426:
             self._peer.refused_version(headers.getRawHeaders(PROTOCOL_HEADER, [None])[0])
         try:
-            reply = decode_answer(
+            reply = decode_response(
                 self.endpoint.name,
                 status,
                 body,

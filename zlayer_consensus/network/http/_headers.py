@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from ...raft import NO_LIFE
+from ...raft import NO_RUN_ID
 from ..interfaces import Envelope
 
 __all__ = [
@@ -60,7 +60,7 @@ def parse_identities(cluster: bytes, sender: bytes, target: bytes) -> Envelope:
         ends.append((int(match[1]), _id_of(match[2])))
     if not _CLUSTER.fullmatch(cluster):
         raise ValueError(f"the header {CLUSTER_HEADER.decode()} is not a cluster id")
-    return Envelope(_id_of(cluster), *ends[0], *ends[1], NO_LIFE)
+    return Envelope(_id_of(cluster), *ends[0], *ends[1], NO_RUN_ID)
 
 
 def _id_of(value: bytes) -> bytes:

@@ -15,7 +15,7 @@ from zope.interface import implementer
 
 from ...errors import ConsensusError, InvalidMessage, NodeStopped, PeerUnreachable
 from ...web import reason_of
-from .._codec import decode_answer, encode_request
+from .._codec import decode_response, encode_request
 from .._schema import ENDPOINTS
 from ..interfaces import Envelope, Progress, RpcReply, RpcRequest
 from ._frames import (
@@ -30,15 +30,15 @@ from ._frames import (
     BadFrame,
     FrameReader,
     Traffic,
-    answer_limits,
     frame_header,
+    reply_limits,
 )
 
 __all__ = ["ClientStream"]
 
 _MAX_WAITING: Final = 64 << 20
 """Bytes of requests that may wait until the peer reads."""
-_LIMITS: Final = answer_limits()
+_LIMITS: Final = reply_limits()
 
 
 class _Call(Deferred[RpcReply]):
@@ -241,7 +241,7 @@ class ClientStream(Protocol):
 
     def _answered(self, call: _Call, status: int, body: bytes) -> None:
         try:
-            reply = decode_answer(
+            reply = decode_response(
                 call.name,
                 status,
                 body,

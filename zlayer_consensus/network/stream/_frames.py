@@ -27,8 +27,8 @@ __all__ = [
     "Frame",
     "FrameReader",
     "Traffic",
-    "answer_limits",
     "frame_header",
+    "reply_limits",
     "request_frame_limits",
 ]
 
@@ -60,7 +60,7 @@ def request_frame_limits(limits: Mapping[str, int]) -> Limits:
     return {(PING, 0): 0} | {(REQUEST, NUMBERS[name]): limit for name, limit in limits.items()}
 
 
-def answer_limits() -> Limits:
+def reply_limits() -> Limits:
     """Return the limits for the end that calls."""
     limits = {(PONG, 0): 0, (PROGRESS, 0): 0}
     for name, endpoint in ENDPOINTS.items():

@@ -192,7 +192,7 @@ class ServerStream(Protocol):
     def _check(self, envelope: Envelope, found: int, number: int) -> Envelope:
         """Check that a request is from the caller and to the node that the connection is for."""
         caller = self._caller
-        if replace(envelope, sender_life=caller.sender_life, target_life=caller.target_life) != caller:
+        if replace(envelope, sender_run_id=caller.sender_run_id, target_run_id=caller.target_run_id) != caller:
             raise InvalidMessage("the request names other nodes, or another cluster, than the connection")
         if found != number:
             raise InvalidMessage(f"the request has the number {found}, and its frame {number}")

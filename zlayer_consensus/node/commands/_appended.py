@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from ...errors import ConsensusError, OutcomeUnknown
-from ..members._address_book import AddressBook
 from .._context import NodeContext, Part
-from ._proposal import Proposal
 from .._replies import Replies
+from ..members._address_book import AddressBook
+from ._proposal import Proposal
 
 __all__ = ["AppendedProposals"]
 

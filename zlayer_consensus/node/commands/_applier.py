@@ -16,14 +16,14 @@ from ...errors import ApplyFailed, ConsensusError, DomainError, InvariantBroken,
 from ...raft import Entry, EntryKind, Membership, RaftCore
 from ...storage.interfaces import ApplyContext, ILogStore, IStateMachineStore
 from ...types import RaftTypes
-from ._appended import AppendedProposals
-from ..state._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
 from .._changes import Change, CommandApplied, SnapshotRestored, TimerFired
 from .._context import NodeContext, Part
-from ..state._digests import DIGEST_EVERY, Digests
 from .._lifecycle import end_all
 from .._observers import Observers
 from .._replies import KeptReply, Replies, describe, refusal_for
+from ..state._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
+from ..state._digests import DIGEST_EVERY, Digests
+from ._appended import AppendedProposals
 
 __all__ = ["Applier"]
 
@@ -111,7 +111,7 @@ class Applier(Part):
         try:
             self._slice()
         except Exception as error:
-            self._life.broke("Applying", error)
+            self._run_id.broke("Applying", error)
         finally:
             self._pumping = False
 
@@ -226,7 +226,7 @@ class Applier(Part):
         if waiting is None:
             return True
         self._preparing = waiting
-        _ = waiting.addCallbacks(self._prepared, self._life.fail_with, callbackArgs=(waiting,))
+        _ = waiting.addCallbacks(self._prepared, self._run_id.fail_with, callbackArgs=(waiting,))
         return False
 
     def _prepared(self, _: None, waiting: Deferred[None]) -> None:
@@ -320,7 +320,7 @@ class Applier(Part):
         wanted = self._state.index + 1
         durable = min(self._may_apply, self._core.durable)
         if wanted > durable:
-            self._life.fail(InvariantBroken(f"entry {wanted} is committed, but neither in memory nor on disk"))
+            self._run_id.fail(InvariantBroken(f"entry {wanted} is committed, but neither in memory nor on disk"))
             return
         _ = self._log_store.read(wanted, durable, self._pieces.apply_bytes).addCallbacks(self._read, self._fetch_failed)
 
@@ -334,9 +334,9 @@ class Applier(Part):
         if self._paused:
             return
         if failure.check(LogCompacted):
-            self._life.fail(InvariantBroken(f"entry {self._state.index + 1} was purged before it was applied"))
+            self._run_id.fail(InvariantBroken(f"entry {self._state.index + 1} was purged before it was applied"))
         else:
-            self._life.fail_with(failure)
+            self._run_id.fail_with(failure)
 
     # Snapshots.
 
@@ -350,7 +350,7 @@ class Applier(Part):
 
     def resume(self) -> None:
         """Allow entries to be applied again, unless the node stops."""
-        self._paused = not self._life.running
+        self._paused = not self._run_id.running
 
     async def load(self) -> None:
         """Replace the state with the newest snapshot. Nothing may be applied meanwhile.
@@ -374,10 +374,10 @@ class Applier(Part):
     def watch_files(self) -> None:
         """Stop the node if the machine's files fail."""
         if self._state.files is not None:
-            _ = self._state.files.failed().addCallback(self._life.fail)
+            _ = self._state.files.failed().addCallback(self._run_id.fail)
 
     def stop(self) -> None:
         """Stop applying, and fail all waits with ``NodeStopped``."""
         self.pause()
         waiters, self._waiters = self._waiters, []
-        end_all((waiter for _, _, waiter in waiters), Failure(NodeStopped(self._life.cause)))
+        end_all((waiter for _, _, waiter in waiters), Failure(NodeStopped(self._run_id.cause)))

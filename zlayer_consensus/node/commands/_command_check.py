@@ -7,8 +7,8 @@ from typing import Any
 from ...admission import RefusalLog
 from ...errors import ConsensusError, QuotaExceeded
 from ...raft import RaftCore, Role
-from ..state._applied import AppliedState
 from .._context import NodeContext, Part
+from ..state._applied import AppliedState
 
 __all__ = ["CommandCheck"]
 

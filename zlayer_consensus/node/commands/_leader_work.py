@@ -13,8 +13,8 @@ from twisted.python.failure import Failure
 from ...errors import ConsensusError, NodeStopped, NotLeader, OutcomeUnknown
 from ...raft import RaftCore
 from ...types import Request, Response
-from ..state._applied import AppliedState
 from .._context import NodeContext, Part
+from ..state._applied import AppliedState
 from ._proposal import Proposal
 
 __all__ = ["LeaderWork", "Leadership"]
@@ -63,7 +63,7 @@ class Leadership(Generic[Request, Response]):
         return proposal.addBoth(self._settled, proposal)
 
     def _fail_later(self, failure: Failure) -> Deferred[Any]:
-        return self._node.life.sleep(0).addCallback(lambda _: failure)
+        return self._node.run_id.sleep(0).addCallback(lambda _: failure)
 
     def _settled(self, result: Any, proposal: Proposal) -> Any:
         del self._proposals[proposal]
@@ -100,7 +100,7 @@ class LeaderWork(Part):
         self._name = name
         self._work = work
         self._propose = propose
-        self._tasks = node.life.background_tasks
+        self._tasks = node.run_id.background_tasks
         self._leadership: Leadership[Any, Any] | None = None
         self._coroutine: Coroutine[Any, Any, None] | None = None
         """The work, until it has ended. That may be after the end of its term."""
@@ -119,7 +119,7 @@ class LeaderWork(Part):
             self._cancel(self._not_leader())
         if self._leadership is not None or self._coroutine is not None or self._stopped:
             return
-        if core.leads and self._applied.term == core.term and self._life.running and not self._life.leaving:
+        if core.leads and self._applied.term == core.term and self._run_id.running and not self._run_id.leaving:
             self._leadership = Leadership(core.term, self._node, self._propose)
             self._coroutine = self._run(self._leadership)
             self._running = Deferred.fromCoroutine(self._coroutine)
@@ -135,14 +135,14 @@ class LeaderWork(Part):
                     self._tasks.failed_once(self._name, Failure())
             if leadership is not self._leadership:
                 return
-            await self._life.sleep(_RESTART_SECONDS)
+            await self._run_id.sleep(_RESTART_SECONDS)
 
     def _is_expected(self, error: BaseException, leadership: Leadership[Any, Any]) -> bool:
         """Return whether the end of the leadership, or a transfer, explains an exception."""
         while isinstance(error, FirstError) and error.subFailure.value is not None:  # from gatherResults
             error = error.subFailure.value
-        life = self._life
-        leads = leadership is self._leadership and self._core.takes_proposals and life.running and not life.leaving
+        run_id = self._run_id
+        leads = leadership is self._leadership and self._core.takes_proposals and run_id.running and not run_id.leaving
         return not leads and isinstance(error, CancelledError | ConsensusError)
 
     def _cancel(self, refusal: ConsensusError) -> None:
@@ -190,5 +190,5 @@ class LeaderWork(Part):
     def stop(self) -> None:
         """Cancel the work, and never start it again."""
         self._stopped = True
-        self._cancel(NodeStopped(self._life.cause) if self._life.over else NotLeader())
+        self._cancel(NodeStopped(self._run_id.cause) if self._run_id.over else NotLeader())
         self._end_overdue()

@@ -6,15 +6,15 @@ from collections import deque
 
 from ...errors import InvariantBroken, NodeStopped, Overloaded, ProposalTooLarge
 from ...raft import NewEntry, RaftCore
-from ._appended import AppendedProposals
-from ..state._applied import AppliedState
-from ._batch_timer import BatchTimer
 from .._context import NodeContext, Part
 from .._deadlines import Deadlines
 from .._driver import Driver
+from ..state._applied import AppliedState
+from ..state._space import Space
+from ._appended import AppendedProposals
+from ._batch_timer import BatchTimer
 from ._forward_client import ForwardClient
 from ._proposal import Proposal, ProposalCounts
-from ..state._space import Space
 
 __all__ = ["Proposals"]
 
@@ -80,7 +80,7 @@ class Proposals(Part):
 
     def _flush(self) -> None:
         """Append or forward the next batch; further ones follow in later turns."""
-        if not self._life.running:
+        if not self._run_id.running:
             return
         if self._core.takes_proposals:
             self._queue.extendleft(reversed(self._forwards.take_back()))
@@ -134,4 +134,4 @@ class Proposals(Part):
         """Fail the queued proposals, which have done nothing."""
         self._timer.cancel()
         while self._queue:
-            self._queue.popleft().fail(NodeStopped(self._life.cause))
+            self._queue.popleft().fail(NodeStopped(self._run_id.cause))

@@ -14,13 +14,13 @@ from twisted.python.failure import Failure
 from ...errors import ConsensusError, DeadlineExceeded, NodeStopped, NotLeader, Overloaded
 from ...raft import RaftCore, Role
 from ...storage import FunctionStateMachine
-from ..members._address_book import AddressBook
-from ..state._applied import AppliedState
-from ._applier import Applier
 from .._context import NodeContext, Part
 from .._deadlines import Deadlines
 from .._driver import Driver
+from ..members._address_book import AddressBook
+from ..state._applied import AppliedState
 from ..state._space import Space
+from ._applier import Applier
 
 __all__ = ["Read", "Reads"]
 
@@ -207,4 +207,4 @@ class Reads(Part):
             self._timer.cancel()
             self._timer = None
         for batch in (gathered, again, *waiting.values()):
-            self._refuse(batch, NodeStopped(self._life.cause))
+            self._refuse(batch, NodeStopped(self._run_id.cause))

@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 from twisted.logger import LogLevel
 
 from ...raft import Member, Membership, PeerAlarm, PeerRepair, RaftCore, SteppedDown, default_name, has_quorum, majority
-from ..members._address_book import AddressBook
 from .._context import NodeContext, Part
-from .._log_limit import Patience
+from .._log_limit import LogLimit
+from ..members._address_book import AddressBook
 from ..members._peers import Peers
 
-__all__ = ["Headlines"]
+__all__ = ["Announcements"]
 
 _REASONS = {
     "no_quorum": (LogLevel.warn, "a majority of the voters does not answer"),
@@ -28,7 +28,7 @@ _REASONS = {
 }
 
 
-class Headlines(Part):
+class Announcements(Part):
     """Logs each event once, and a lasting condition again and again, at growing intervals."""
 
     def __init__(self, node: NodeContext, core: RaftCore, book: AddressBook, peers: Peers) -> None:
@@ -40,13 +40,13 @@ class Headlines(Part):
         self._members = Membership()
         self._checked_at = node.clock.seconds()
         self._wait = self._patience()
-        self._commit_wait: Patience | None = None
+        self._commit_wait: LogLimit | None = None
         self._missing = ""
         """The missing voters at the last time when there were too few for a quorum."""
 
-    def _patience(self) -> Patience:
+    def _patience(self) -> LogLimit:
         """Return a patience that lasts longer than an election, the first one included."""
-        return Patience(self._clock.seconds(), 2 * self._limit)
+        return LogLimit(self._clock.seconds(), 2 * self._limit)
 
     # The quorum.
 
@@ -67,7 +67,7 @@ class Headlines(Part):
         now = self._clock.seconds()
         paused, self._checked_at = now - self._checked_at > self._limit, now
         membership = self._core.membership
-        if self._me.node_id not in membership.members or self._life.leaving or (paused and not self._wait.told):
+        if self._me.node_id not in membership.members or self._run_id.leaving or (paused and not self._wait.told):
             self._wait = self._patience()
             return
         missing = self._peers.missing() & membership.all_voters
@@ -112,7 +112,7 @@ class Headlines(Part):
                 self._log.info("writes commit again at node {node}", node=self._me.node_id)
             self._commit_wait = None
             return
-        self._commit_wait = self._commit_wait or Patience(now, 0.0)
+        self._commit_wait = self._commit_wait or LogLimit(now, 0.0)
         if self._commit_wait.is_over(now, problem):
             self._log.error(
                 "node {node} leads, but for {seconds:.0f} s {problem}. Check their disks, and the links to them",
@@ -136,7 +136,7 @@ class Headlines(Part):
         )
         since = self._wait.since
         if event.reason == "no_quorum" and not self._wait.told and self._clock.seconds() - since >= self._limit:
-            self._wait = Patience(since, 0.0)  # an election cannot succeed
+            self._wait = LogLimit(since, 0.0)  # an election cannot succeed
             self.check_quorum()
 
     # The members.

@@ -8,12 +8,12 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 
 from ...raft import RaftCore, Role
-from ..members._address_book import AddressBook
-from ..state._applied import AppliedState
 from .._context import NodeContext, Part
 from .._driver import Driver
-from ._announcements import Headlines
 from .._snapshot_transfer import SnapshotReceiver
+from ..members._address_book import AddressBook
+from ..state._applied import AppliedState
+from ._announcements import Announcements
 
 __all__ = ["Readiness"]
 
@@ -36,7 +36,7 @@ class Readiness(Part):
         state: AppliedState,
         receiver: SnapshotReceiver,
         book: AddressBook,
-        headlines: Headlines,
+        announcements: Announcements,
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -44,7 +44,7 @@ class Readiness(Part):
         self._state = state
         self._receiver = receiver
         self._book = book
-        self._headlines = headlines
+        self._announcements = announcements
         longest = node.config.election_timeout_max
         self._valid = 2 * longest
         self._interval = min(node.config.barrier_interval_ms / 1000, longest / 3)
@@ -63,8 +63,8 @@ class Readiness(Part):
         self._call = self._clock.callLater(pause, self.start)
         if not self._asking:
             self._ask()
-        self._headlines.check_quorum()
-        self._headlines.check_commits()
+        self._announcements.check_quorum()
+        self._announcements.check_commits()
 
     def stop(self) -> None:
         """Begin no further barriers."""
@@ -81,16 +81,16 @@ class Readiness(Part):
 
     def _asked(self, index: int, began: float) -> None:
         self._open.append((began, index))
-        self._headlines.confirmed()
+        self._announcements.confirmed()
 
     def _answered(self, _: None) -> None:
         self._asking = False
 
     def why_not(self) -> str:
         """Return why this node is not ready, as text for people, or an empty string if it is ready."""
-        if not self._life.running:
-            return self._life.why_not_running
-        if self._life.leaving:
+        if not self._run_id.running:
+            return self._run_id.why_not_running
+        if self._run_id.leaving:
             return "the node is stopping"
         core, me = self._core, self._me.node_id
         if core.repair:
@@ -105,7 +105,9 @@ class Readiness(Part):
         if self._state.replacing:
             return "a snapshot from the leader is replacing its state"
         becomes_voter = core.membership.auto_promote | core.membership.voters - core.committed_membership.all_voters
-        return lag or self._headlines.commit_problem() or ("it is being made a voter" if me in becomes_voter else "")
+        return (
+            lag or self._announcements.commit_problem() or ("it is being made a voter" if me in becomes_voter else "")
+        )
 
     def _lag(self) -> str:
         """Return why no recent barrier is complete, or an empty string if one is."""

@@ -22,7 +22,16 @@ from ...errors import (
     SenderUnconfirmed,
     TargetMismatch,
 )
-from ...network import Envelope, IdentifyRequest, INetwork, Progress, ProposeRequest, RpcReply, RpcRequest, SnapshotChunk
+from ...network import (
+    Envelope,
+    IdentifyRequest,
+    INetwork,
+    Progress,
+    ProposeRequest,
+    RpcReply,
+    RpcRequest,
+    SnapshotChunk,
+)
 from ...raft import (
     AppendReply,
     AppendRequest,
@@ -39,12 +48,12 @@ from ...raft import (
     VoteReply,
     VoteRequest,
 )
-from ._address_book import AddressBook
 from .._context import NodeContext, Part
 from .._driver import Driver
-from ._run_ids import Lives
+from .._log_limit import LogLimit
 from .._metrics import CallMetrics
-from .._log_limit import Patience
+from ._address_book import AddressBook
+from ._run_ids import RunIds
 
 __all__ = ["Peers"]
 
@@ -75,7 +84,7 @@ class _Silence:
     def __init__(self, now: float, seconds: float) -> None:
         self.last = now
         self.reason = ""
-        self.patience = Patience(now, seconds)
+        self.patience = LogLimit(now, seconds)
 
 
 class Peers(Part):
@@ -92,7 +101,7 @@ class Peers(Part):
         driver: Driver,
         network: INetwork,
         book: AddressBook,
-        lives: Lives,
+        run_ids: RunIds,
         *,
         lost_data: Callable[[int], object],
     ) -> None:
@@ -101,7 +110,7 @@ class Peers(Part):
         self._driver = driver
         self._network = network
         self._book = book
-        self._lives = lives
+        self._run_ids = run_ids
         self._lost_data = lost_data
         self._greeted: set[bytes] = set()
         self._refusals: dict[int, str] = {}
@@ -120,14 +129,14 @@ class Peers(Part):
         """Forget the calls to former members, and greet new ones."""
         for node_id in self.calls.keys() - self._core.membership.members:
             del self.calls[node_id]
-        if self._life.running:
+        if self._run_id.running:
             self.greet()
 
     def envelope(self, member: Member) -> Envelope:
         """Return the envelope for messages to ``member``."""
         mine = self._me.identity
         ends = mine.node_id, mine.incarnation, member.node_id, member.incarnation
-        return Envelope(mine.cluster_id, *ends, *self._lives.ends(member.incarnation), member.name)
+        return Envelope(mine.cluster_id, *ends, *self._run_ids.ends(member.incarnation), member.name)
 
     def call(
         self, node_id: int, request: RpcRequest, timeout: float, progress: Progress | None = None
@@ -206,9 +215,9 @@ class Peers(Part):
         if isinstance(error, PeerUnreachable | PeerRefused):
             self._book.unreachable(node_id)
         if isinstance(error, NodeRemoved) and error.node_id == mine:
-            self._life.fail(error)
+            self._run_id.fail(error)
         elif isinstance(error, DirectoryOutdated) and error.node_id == mine:
-            self._lives.refused(error)
+            self._run_ids.refused(error)
         elif isinstance(error, IncarnationMismatch) and error.node_id == node_id != mine:
             self._complain(node_id, "runs without its data: its log says what to do")
         elif not isinstance(error, PeerUnreachable | SenderUnconfirmed | NodeStopped | Overloaded | CancelledError):
@@ -317,7 +326,7 @@ class Peers(Part):
         for member in self._core.membership.members.values():
             if member.node_id != self._me.node_id and member.incarnation not in self._greeted:
                 self._greeted.add(member.incarnation)
-                _ = self._life.background(partial(self._greet, member), "greeting a member")
+                _ = self._run_id.background(partial(self._greet, member), "greeting a member")
 
     async def _greet(self, member: Member) -> None:
         delay = _GREET_FROM
@@ -325,7 +334,7 @@ class Peers(Part):
             try:
                 await self.call(member.node_id, IdentifyRequest(b""), self._config.control_timeout)
             except ConsensusError:
-                await self._life.sleep(delay)
+                await self._run_id.sleep(delay)
                 delay = min(2 * delay, _GREET_TO)
             else:
                 return

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from twisted.internet.defer import Deferred
 
 from ...errors import MembershipRefused
-from ._address_book import AddressBook
 from .._context import NodeContext, Part
+from ._address_book import AddressBook
 
 __all__ = ["Reach", "until_right"]
 
@@ -47,7 +47,9 @@ class Reach(Part):
 
     def start(self) -> None:
         """Begin the check a little later, because an embedding application may listen only after the start."""
-        _ = self._life.background(lambda: until_right(self._life.sleep, self._look, self._tell), "checking its address")
+        _ = self._run_id.background(
+            lambda: until_right(self._run_id.sleep, self._look, self._tell), "checking its address"
+        )
 
     async def _look(self) -> str:
         try:

@@ -11,8 +11,8 @@ from ...errors import ConfigError, ConsensusError, StorageCorrupt
 from ...raft import LogId, Membership, SnapshotPoint
 from ...storage.interfaces import ISnapshotReader, IStateMachineFiles, IStateMachineStore
 from .._context import NodeContext
-from ._sessions import SessionLoader, SessionTable
 from .._upgrades import shapes_in
+from ._sessions import SessionLoader, SessionTable
 
 __all__ = ["REST_SECONDS", "SLICE_SECONDS", "AppliedState", "load_newest_snapshot"]
 
@@ -125,7 +125,7 @@ async def _chunks(
     node: NodeContext, state: AppliedState, reader: ISnapshotReader, loader: SessionLoader
 ) -> AsyncIterator[bytes]:
     """Read a snapshot in slices: pass its session table to ``loader``, and yield the rest for the machine."""
-    clock, life = node.clock, node.life
+    clock, run_id = node.clock, node.run_id
     end = clock.seconds() + SLICE_SECONDS
     while (chunk := await reader.next_chunk()) is not None:
         if loader.done:
@@ -133,7 +133,7 @@ async def _chunks(
         else:
             loader.feed(chunk)
         if clock.seconds() >= end:
-            await life.sleep(REST_SECONDS if life.running else 0)
+            await run_id.sleep(REST_SECONDS if run_id.running else 0)
             end = clock.seconds() + SLICE_SECONDS
     if loader.table is None or not loader.done:
         raise ValueError("it ends within the session table")

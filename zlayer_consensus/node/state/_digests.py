@@ -18,11 +18,11 @@ from ...errors import StateDiverged
 from ...network import MAX_DIGEST_BYTES, MAX_DIGEST_KIND, DigestAt, DigestReply, DigestRequest
 from ...raft import MAX_INDEX, RaftCore, Role
 from ...storage.interfaces import IStateDigest
-from ._applied import AppliedState
 from .._context import NodeContext, Part
-from ._digest_comparison import Findings, Verdict, compare
 from .._metrics import DigestMetrics
 from ..members._peers import Peers
+from ._applied import AppliedState
+from ._digest_comparison import Findings, Verdict, compare
 
 __all__ = ["DIGEST_EVERY", "Digests", "digest_kind_of"]
 
@@ -141,7 +141,7 @@ class Digests(Part):
     def _stop_if_wrong(self, findings: Findings) -> None:
         if self._me.node_id in findings.contradicted:
             verdict, own = findings.contradicted[self._me.node_id]
-            self._life.fail(StateDiverged(verdict.index, own, verdict.digest))
+            self._run_id.fail(StateDiverged(verdict.index, own, verdict.digest))
 
     # The comparison with the other members.
 
@@ -176,15 +176,15 @@ class Digests(Part):
     def _compared(self, result: Any) -> None:
         self._comparing = None
         if result is None:
-            self._life.background_tasks.succeeded("comparing digests")
-        elif self._life.running:  # this says nothing about any member's state
-            self._life.background_tasks.failed("comparing digests", result)
+            self._run_id.background_tasks.succeeded("comparing digests")
+        elif self._run_id.running:  # this says nothing about any member's state
+            self._run_id.background_tasks.failed("comparing digests", result)
 
     async def _compare(self) -> None:
         core = self._core
         term = core.term
         reports = await self._reports()
-        if core.role is Role.LEADER and core.term == term and self._life.running:
+        if core.role is Role.LEADER and core.term == term and self._run_id.running:
             self._judge(compare(core.membership, reports))
 
     async def _reports(self) -> dict[int, DigestReply]:

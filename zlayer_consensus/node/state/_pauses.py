@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 
 from twisted.internet.defer import CancelledError
 
-from ._applied import SLICE_SECONDS, AppliedState
 from .._context import NodeContext, Part
+from ._applied import SLICE_SECONDS, AppliedState
 
 __all__ = ["Pauses"]
 
@@ -47,7 +47,7 @@ class Pauses(Part):
                     output.append(data)
                 if delay or clock.seconds() >= end:
                     waited = True
-                    await self._life.sleep(delay)  # without the rest that other background work takes: callers wait
+                    await self._run_id.sleep(delay)  # without the rest that other background work takes: callers wait
                     if self._applied.index != index:
                         raise CancelledError
                     end = clock.seconds() + SLICE_SECONDS

@@ -263,14 +263,14 @@ class SessionTable:
         self._sessions[session] = copy
         return copy
 
-    def snapshot(self, piece_bytes: int = 64 << 10) -> Iterator[bytes]:
+    def snapshot(self, chunk_bytes: int = 64 << 10) -> Iterator[bytes]:
         """Return an iterator over the table as of this call, in bounded pieces; the last one marks the end."""
         self._epoch += 1
-        return self._pieces(list(self._sessions.items()), self._settings, piece_bytes)
+        return self._pieces(list(self._sessions.items()), self._settings, chunk_bytes)
 
     @staticmethod
     def _pieces(
-        sessions: list[tuple[int, _Session]], settings: SessionSettings | None, piece_bytes: int
+        sessions: list[tuple[int, _Session]], settings: SessionSettings | None, chunk_bytes: int
     ) -> Iterator[bytes]:
         yield _cbor.dumps([_VERSION, None if settings is None else settings.plain()])
         rows: list[Any] = []
@@ -281,13 +281,13 @@ class SessionTable:
             rows.append([session, known.last_ms, known.floor, replies, *owner])
             size += _ROW_OVERHEAD + len(known.owner)
             for sequence, (digest, at, reply) in known.replies.items():
-                if size >= piece_bytes:
+                if size >= chunk_bytes:
                     yield _cbor.dumps(rows)
                     replies = []
                     rows, size = [[session, known.last_ms, known.floor, replies, *owner]], 0
                 replies.append([sequence, digest, at, reply])
                 size += len(reply or b"") + _ROW_OVERHEAD
-            if size >= piece_bytes:
+            if size >= chunk_bytes:
                 yield _cbor.dumps(rows)
                 rows, size = [], 0
         if rows:

@@ -22,11 +22,11 @@ from ...errors import (
 from ...raft import RaftCore, SnapshotPoint
 from ...storage import FunctionStateMachine
 from ...storage.interfaces import ISnapshotWriter, IStateMachineFiles, IStateMachineStore, Manifest, StateFile
-from ._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
 from .._context import NodeContext, Part
 from .._driver import Driver
-from ._pauses import Pauses
 from .._replies import describe
+from ._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
+from ._pauses import Pauses
 from ._space import Space
 
 __all__ = ["SnapshotBuilder"]
@@ -110,8 +110,8 @@ class SnapshotBuilder(Part):
         """Take a snapshot; return once one is published that has at least all entries applied before the call."""
         wanted = self._applied.index
         while self._published() < wanted:
-            if self._stopped or not self._life.running:
-                raise NodeStopped(self._life.cause)
+            if self._stopped or not self._run_id.running:
+                raise NodeStopped(self._run_id.cause)
             waiter: Deferred[None] = Deferred()
             self._waiters.append(waiter)  # first, because the snapshot may end at once
             if self._task is None:
@@ -225,7 +225,7 @@ class SnapshotBuilder(Part):
                     raise StorageFull("writing", "the snapshot", f"{kept} of {space.free} free bytes are for the log")
             await writer.write(piece)
             if clock.seconds() >= end:
-                await self._life.sleep(REST_SECONDS)
+                await self._run_id.sleep(REST_SECONDS)
                 end = clock.seconds() + SLICE_SECONDS
 
     def _ended(self, result: Any) -> None:
@@ -235,16 +235,16 @@ class SnapshotBuilder(Part):
         covered, error = (None, result.value) if isinstance(result, Failure) else (result, None)
         if isinstance(error, CancelledError):
             # Cancelled because a leader's snapshot has more, or because the node stops.
-            error = NodeStopped(self._life.cause) if self._stopped else None
+            error = NodeStopped(self._run_id.cause) if self._stopped else None
         elif isinstance(error, StorageFull | SnapshotFailed):
             # The older snapshots and the log are unchanged; the policy will try again (S-11).
             self._postpone(error)
         elif error is not None:
-            if self._life.running:
+            if self._run_id.running:
                 self._log.failure("A snapshot could not be taken", result)
             if not isinstance(error, ConsensusError):
                 error = InvariantBroken(f"writing a snapshot failed: {type(error).__name__}: {error}")
-            self._life.fail(error)
+            self._run_id.fail(error)
         if error is None:
             self.problem, self._back_off = "", 1
         self._space.snapshot_ended(covered, failed=isinstance(error, StorageFull | SnapshotFailed))

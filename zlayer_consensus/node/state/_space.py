@@ -33,9 +33,9 @@ from ...errors import ConsensusError, OutOfSpace
 from ...raft import RaftCore
 from ...storage import DiskSpace
 from ...storage.interfaces import ILogStore, IStateMachineStore
-from ._applied import AppliedState
 from .._context import NodeContext, Part
 from .._driver import Driver
+from ._applied import AppliedState
 
 __all__ = ["Space"]
 
@@ -86,7 +86,7 @@ class _Attempts:
 class Space(Part):
     """Watches the disk, and reserves room for the next snapshot, so that other programs cannot take it.
 
-    :param begin_snapshot: begins a snapshot, unless one is under way.
+    :param start_snapshot: begins a snapshot, unless one is under way.
     :param snapshot_under_way: returns whether a snapshot is under way.
     :param waits_for_room: returns the missing bytes of a leader's snapshot that does not fit; 0 if none waits.
     """
@@ -100,7 +100,7 @@ class Space(Part):
         store: IStateMachineStore,
         applied: AppliedState,
         *,
-        begin_snapshot: Callable[[], object],
+        start_snapshot: Callable[[], object],
         snapshot_under_way: Callable[[], bool],
         waits_for_room: Callable[[], int],
     ) -> None:
@@ -111,7 +111,7 @@ class Space(Part):
         self._log_store = log_store
         self._store = store
         self._applied = applied
-        self._begin_snapshot = begin_snapshot
+        self._start_snapshot = start_snapshot
         self._snapshot_under_way = snapshot_under_way
         self._waits_for_room = waits_for_room
         self.full = False
@@ -264,7 +264,7 @@ class Space(Part):
         self._looking = False
         if not failure.check(ConsensusError):
             self._log.failure("Checking the disk failed", failure)
-        self._life.fail_with(failure)
+        self._run_id.fail_with(failure)
 
     def _seen(self, space: DiskSpace) -> None:
         self._looking = False
@@ -383,7 +383,7 @@ class Space(Part):
         """
         if self._is_urgent() or (self._own_snapshots.is_due(now) and self._may_be_smaller()):
             self._own_snapshots.begun(now)
-            self._begin_snapshot()
+            self._start_snapshot()
 
     def _is_urgent(self) -> bool:
         """Return whether the log needs a snapshot, and one can be taken that covers more than the newest."""
@@ -409,7 +409,7 @@ class Space(Part):
             self._snapshots_for_others.start_over()
         elif min(full) < self._applied.index and self._snapshots_for_others.is_due(now) and self._may_be_smaller():
             self._snapshots_for_others.begun(now)
-            self._begin_snapshot()
+            self._start_snapshot()
 
     def stop(self) -> None:
         """Stop watching the disk."""

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from zope.interface import implementer
 
 from ...errors import ConsensusError, InvariantBroken, LogCompacted, StorageFailed, WrongIdentity
-from ...raft import LIFE_ID_BYTES, NO_LIFE, NO_LOG, Entry, HardState, Life, LogId, LogWrite, RecoveredState
+from ...raft import NO_LOG, NO_RUN_ID, NONCE_BYTES, Entry, HardState, LogId, LogWrite, RecoveredState, RunId
 from ..files import DiskSpace
 from ..interfaces import Identity, ILogStore, ScrubStep
 from ._packing import pack_writes
@@ -39,8 +39,8 @@ class MemLogStore:
 
     def __init__(self, node_id: int, *, random_bytes: Callable[[int], bytes] = os.urandom) -> None:
         self.identity = Identity(node_id, random_bytes(16))
-        self.life = NO_LIFE.next(random_bytes(LIFE_ID_BYTES))
-        self.heard: Mapping[bytes, Life] = {}
+        self.run_id = NO_RUN_ID.next(random_bytes(NONCE_BYTES))
+        self.heard: Mapping[bytes, RunId] = {}
         self._random_bytes = random_bytes
         self._index = LogIndex(_FRESH)
         self._index.segments.append(Segment("memory", _header(self.identity)))
@@ -52,7 +52,7 @@ class MemLogStore:
         """Return a new store with this one's identity and content, not yet open. This one is closed."""
         other = MemLogStore(self.identity.node_id, random_bytes=self._random_bytes)
         other.identity, other._index, other._entries = self.identity, self._index, self._entries
-        other.life, other.heard = self.life.next(other.life.ids), self.heard
+        other.run_id, other.heard = self.run_id.next(other.run_id.ids), self.heard
         self._opened, self._failure = True, StorageFailed("use", "memory", "the store was reopened")
         return other
 
@@ -100,7 +100,7 @@ class MemLogStore:
         self.identity = replace(self.identity, repair=b"")
         return succeed(None)
 
-    def remember(self, heard: Mapping[bytes, Life]) -> Deferred[None]:
+    def remember(self, heard: Mapping[bytes, RunId]) -> Deferred[None]:
         """See :meth:`ILogStore.remember`."""
         refusal = self._refusal("remember")
         if refusal is not None:

@@ -13,14 +13,14 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from ...errors import ConfigError, LogCompacted, StorageFailed
-from ...raft import Entry, Life, LogId, LogWrite, RecoveredState
+from ...raft import Entry, LogId, LogWrite, RecoveredState, RunId
 from .._executor import IExecutor, ThreadExecutor
 from ..files import DiskSpace, IFileSystem, RealFileSystem
 from ..interfaces import Identity, ILogStore, ScrubStep
 from ._writer import LogWriter
-from .run_ids import LivesRecord
 from .record import SECTOR, Purge
 from .recovery import Layout
+from .run_ids import RunIdRecord
 
 __all__ = ["FileLogStore"]
 
@@ -84,8 +84,8 @@ class FileLogStore:
         if executor is None and reactor is None:
             raise ConfigError("executor", None, "is needed if there is no reactor")
         self.identity: Identity
-        self.life: Life
-        self.heard: Mapping[bytes, Life]
+        self.run_id: RunId
+        self.heard: Mapping[bytes, RunId]
         files = RealFileSystem(self._waits)
         self.syncs = files.syncs
         """How long the syncs of the real file system take."""
@@ -136,10 +136,10 @@ class FileLogStore:
             self._started_at = self._reactor.seconds()
         return self._run(self._writer.open_alive).addCallback(self._found)
 
-    def _found(self, result: tuple[Identity, RecoveredState, LivesRecord]) -> RecoveredState:
+    def _found(self, result: tuple[Identity, RecoveredState, RunIdRecord]) -> RecoveredState:
         self._recovered = True
-        self.identity, start, lives = result
-        self.life, self.heard = lives.life, lives.heard
+        self.identity, start, run_ids = result
+        self.run_id, self.heard = run_ids.run_id, run_ids.heard
         self._purged = start.purged.index
         self._warn()
         return start
@@ -161,7 +161,7 @@ class FileLogStore:
             return fail(refusal)
         return self._run(self._writer.clear_repair).addCallback(self._adopted)
 
-    def remember(self, heard: Mapping[bytes, Life]) -> Deferred[None]:
+    def remember(self, heard: Mapping[bytes, RunId]) -> Deferred[None]:
         """See :meth:`ILogStore.remember`."""
         refusal = self._refusal("remember")
         if refusal is not None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Concatenate, ParamSpec, TypeVar
 
 from ...errors import InvariantBroken, LogCompacted, RecoveryInterrupted, WrongIdentity
-from ...raft import NO_LOG, Entry, HardState, Life, LogWrite, RecoveredState
+from ...raft import NO_LOG, Entry, HardState, LogWrite, RecoveredState, RunId
 from ..files import DiskSpace, IFile, IFileLock, IFileSystem
 from ..interfaces import Identity, ScrubStep
 from ._packing import RecordBuilder, pack_writes
@@ -16,9 +16,9 @@ from ._scrub import LogScrub
 from ._segment_files import SegmentFiles
 from .identity import IDENTITY_NAME, read_identity, write_identity
 from .index import LogIndex, Summary
-from .run_ids import LivesFile, LivesRecord, forget_lives, make_lives, read_lives
 from .record import BATCH, MARK, PAGE, SECTOR, Purge, encode_record, mark_position, record_bound
 from .recovery import Layout, beginnings, encode_seal_record, recover
+from .run_ids import RunIdFile, RunIdRecord, forget_run_ids, make_run_ids, read_run_ids
 from .scan import read_entries
 from .segment import SEGMENT_HEADER, Segment, SegmentHeader, seal_bound
 
@@ -87,7 +87,7 @@ class LogWriter:
         self._index: LogIndex
         self._lock: IFileLock | None = None
         self._file: IFile | None = None
-        self._lives: LivesFile | None = None
+        self._run_ids: RunIdFile | None = None
         self._closed = True
         """Whether the last record proves that damage before it is not an unfinished write."""
         self._failure: BaseException | None = None
@@ -102,19 +102,19 @@ class LogWriter:
             self.close(False)
             raise
 
-    def open_alive(self) -> tuple[Identity, RecoveredState, LivesRecord]:
+    def open_alive(self) -> tuple[Identity, RecoveredState, RunIdRecord]:
         """Recover or create the log, and start a new life of the node; see ``ILogStore.open``."""
         identity, start = self.open()
         try:
             if identity.former and self._index.active.header.cluster_id != identity.cluster_id:
                 # Its term and vote are still those of the former cluster.
                 raise RecoveryInterrupted(self._layout.directory)
-            self._lives = LivesFile(self._file_system, self._layout.directory)
-            self._lives.begin(self._random_bytes)
+            self._run_ids = RunIdFile(self._file_system, self._layout.directory)
+            self._run_ids.begin(self._random_bytes)
         except BaseException:
             self.close(False)
             raise
-        return identity, start, self._lives.record
+        return identity, start, self._run_ids.record
 
     def _open(self) -> tuple[Identity, RecoveredState]:
         fs, layout = self._file_system, self._layout
@@ -125,7 +125,7 @@ class LogWriter:
         if identity is None:
             self._begin()
         else:
-            read_lives(fs, layout.directory)  # report damage before any change
+            read_run_ids(fs, layout.directory)  # report damage before any change
             self._identity = identity
             self._index, self._closed, self.warnings = recover(fs, layout, identity)
         self._file = fs.open(self._index.active.path)
@@ -167,14 +167,14 @@ class LogWriter:
         segment, file = self._files.create(self._header(1, 0, 0, _FRESH, size), size)
         file.close()
         self._index.segments.append(segment)
-        make_lives(fs, layout.directory)
+        make_run_ids(fs, layout.directory)
         write_identity(fs, layout.directory, self._identity)
 
     @_final
-    def remember(self, heard: Mapping[bytes, Life]) -> None:
+    def remember(self, heard: Mapping[bytes, RunId]) -> None:
         """Save the lives of other nodes; see ``ILogStore.remember``."""
-        assert self._lives is not None
-        self._lives.remember(heard)
+        assert self._run_ids is not None
+        self._run_ids.remember(heard)
 
     @_final
     def adopt(self, identity: Identity) -> Identity:
@@ -214,7 +214,7 @@ class LogWriter:
             one, because no message of the old cluster counts any more.
         """
         if identity != self._identity:
-            forget_lives(self._file_system, self._layout.directory)
+            forget_run_ids(self._file_system, self._layout.directory)
             write_identity(self._file_system, self._layout.directory, identity)
             self._identity = identity
         if self._index.active.header.cluster_id != identity.cluster_id:
@@ -233,8 +233,8 @@ class LogWriter:
                 if clean and self._failure is None:
                     self.mark()
                 self._file.close()
-            if self._lives is not None:
-                self._lives.close()
+            if self._run_ids is not None:
+                self._run_ids.close()
             self._files.close()
         finally:
             self._file = None

@@ -14,12 +14,20 @@ from zlib import crc32
 
 from ..._encoding._cbor import CborError, dumps, loads
 from ...errors import StorageCorrupt
-from ...raft import LIFE_ID_BYTES, NO_LIFE, Life
+from ...raft import NO_RUN_ID, NONCE_BYTES, RunId
 from ..files import IFile, IFileSystem
 
-__all__ = ["LIVES_NAME", "LivesFile", "LivesRecord", "forget_lives", "make_lives", "mend_lives", "read_lives"]
+__all__ = [
+    "RUN_IDS_NAME",
+    "RunIdFile",
+    "RunIdRecord",
+    "forget_run_ids",
+    "make_run_ids",
+    "read_run_ids",
+    "repair_run_ids",
+]
 
-LIVES_NAME = "lives"
+RUN_IDS_NAME = "run_ids"
 
 _MAGIC = b"ZLLIVES1"
 _VERSION = 1
@@ -32,35 +40,35 @@ _MOST_HEARD = 80
 
 
 @dataclass(frozen=True, slots=True)
-class LivesRecord:
+class RunIdRecord:
     """The file's content.
 
     :param number: the number of writes to the file so far.
-    :param life: the newest life of the directory.
+    :param run_id: the newest life of the directory.
     :param heard: the newest known life of each other node, by incarnation.
     :param whole: whether both slots are readable. If not, the unreadable one may have held a later life.
     """
 
     number: int = 0
-    life: Life = NO_LIFE
-    heard: Mapping[bytes, Life] = field(default_factory=dict)
+    run_id: RunId = NO_RUN_ID
+    heard: Mapping[bytes, RunId] = field(default_factory=dict)
     whole: bool = True
 
-    def next_life(self, random_bytes: Callable[[int], bytes]) -> LivesRecord:
+    def next_run_id(self, random_bytes: Callable[[int], bytes]) -> RunIdRecord:
         """Return the file's content for the next life.
 
         If one slot is unreadable, the count skips the life that it may have held, whose id is unknown.
         """
-        life = self.life.next(random_bytes(LIFE_ID_BYTES), skipped=0 if self.whole else 1)
-        return replace(self, number=self.number + 1, life=life, whole=True)
+        run_id = self.run_id.next(random_bytes(NONCE_BYTES), skipped=0 if self.whole else 1)
+        return replace(self, number=self.number + 1, run_id=run_id, whole=True)
 
 
-def make_lives(file_system: IFileSystem, directory: str, count: int = 0) -> None:
+def make_run_ids(file_system: IFileSystem, directory: str, count: int = 0) -> None:
     """Create or replace the file durably, with all space allocated that it will ever need.
 
     :param count: the number of lives so far.
     """
-    path = f"{directory}/{LIVES_NAME}"
+    path = f"{directory}/{RUN_IDS_NAME}"
     temporary = f"{path}.tmp"
     if file_system.exists(temporary):
         file_system.remove(temporary)
@@ -68,7 +76,7 @@ def make_lives(file_system: IFileSystem, directory: str, count: int = 0) -> None
     try:
         file.zero(0, 2 * _PLACE)
         for number in range(2):
-            _write(file, LivesRecord(number, Life(count, b"")))
+            _write(file, RunIdRecord(number, RunId(count, b"")))
         file.sync()
     finally:
         file.close()
@@ -76,12 +84,12 @@ def make_lives(file_system: IFileSystem, directory: str, count: int = 0) -> None
     file_system.sync_dir(directory)
 
 
-def read_lives(file_system: IFileSystem, directory: str) -> LivesRecord:
+def read_run_ids(file_system: IFileSystem, directory: str) -> RunIdRecord:
     """Read the newer of the file's two slots, or the only readable one.
 
     :raises StorageCorrupt: if neither slot is readable, or the file is missing.
     """
-    path = f"{directory}/{LIVES_NAME}"
+    path = f"{directory}/{RUN_IDS_NAME}"
     if not file_system.exists(path):
         raise StorageCorrupt(path, 0, "the file that counts the lives of this data directory is missing")
     data = file_system.read(path, 0, 2 * _PLACE)
@@ -91,47 +99,47 @@ def read_lives(file_system: IFileSystem, directory: str) -> LivesRecord:
     return replace(max(found, key=lambda record: record.number), whole=len(found) == 2)
 
 
-def mend_lives(file_system: IFileSystem, directory: str, random_bytes: Callable[[int], bytes]) -> None:
+def repair_run_ids(file_system: IFileSystem, directory: str, random_bytes: Callable[[int], bytes]) -> None:
     """Replace an unreadable file, with a count that is higher than any number of starts.
 
     The number of lives is lost, and other nodes refuse a life that is not later than the ones they know.
     """
     try:
-        read_lives(file_system, directory)
+        read_run_ids(file_system, directory)
     except StorageCorrupt:
-        make_lives(file_system, directory, _BEYOND_ALL + int.from_bytes(random_bytes(4), "little") % _BEYOND_ALL)
+        make_run_ids(file_system, directory, _BEYOND_ALL + int.from_bytes(random_bytes(4), "little") % _BEYOND_ALL)
 
 
-def forget_lives(file_system: IFileSystem, directory: str) -> None:
+def forget_run_ids(file_system: IFileSystem, directory: str) -> None:
     """Delete the lives of other nodes: the directory moves to another cluster, where they mean nothing."""
-    file = LivesFile(file_system, directory)
+    file = RunIdFile(file_system, directory)
     try:
         file.remember({})
     finally:
         file.close()
 
 
-class LivesFile:
+class RunIdFile:
     """The file, open for writing.
 
-    :raises StorageCorrupt: see :func:`read_lives`.
+    :raises StorageCorrupt: see :func:`read_run_ids`.
     """
 
     def __init__(self, file_system: IFileSystem, directory: str) -> None:
-        self.record = read_lives(file_system, directory)
+        self.record = read_run_ids(file_system, directory)
         # The file stays open, so that ``remember`` cannot fail for lack of a file descriptor.
-        self._file = file_system.open(f"{directory}/{LIVES_NAME}")
+        self._file = file_system.open(f"{directory}/{RUN_IDS_NAME}")
 
     def begin(self, random_bytes: Callable[[int], bytes]) -> None:
         """Start a new life durably."""
-        self._replace(self.record.next_life(random_bytes))
+        self._replace(self.record.next_run_id(random_bytes))
 
-    def remember(self, heard: Mapping[bytes, Life]) -> None:
+    def remember(self, heard: Mapping[bytes, RunId]) -> None:
         """Save the lives of other nodes durably. If there is no room for all, the last ones are kept."""
         kept = dict(list(heard.items())[-_MOST_HEARD:])
         self._replace(replace(self.record, number=self.record.number + 1, heard=kept))
 
-    def _replace(self, record: LivesRecord) -> None:
+    def _replace(self, record: RunIdRecord) -> None:
         _write(self._file, record)
         self._file.sync()
         self.record = record
@@ -141,13 +149,13 @@ class LivesFile:
         self._file.close()
 
 
-def _write(file: IFile, record: LivesRecord) -> None:
+def _write(file: IFile, record: RunIdRecord) -> None:
     body = dumps(
         {
             "number": record.number,
-            "count": record.life.count,
-            "ids": record.life.ids,
-            "heard": [[incarnation, *life] for incarnation, life in record.heard.items()],
+            "count": record.run_id.count,
+            "ids": record.run_id.ids,
+            "heard": [[incarnation, *run_id] for incarnation, run_id in record.heard.items()],
         }
     )
     head = _HEAD.pack(_MAGIC, _VERSION, 0, len(body), crc32(body, _VERSION))
@@ -155,7 +163,7 @@ def _write(file: IFile, record: LivesRecord) -> None:
     file.write(record.number % 2 * _PLACE, head + body)
 
 
-def _decode(place: bytes) -> LivesRecord | None:
+def _decode(place: bytes) -> RunIdRecord | None:
     """Return the content of a slot, or None if it cannot be read."""
     if len(place) < _HEAD.size:
         return None
@@ -165,7 +173,7 @@ def _decode(place: bytes) -> LivesRecord | None:
         return None
     try:
         fields: Any = loads(body)
-        heard = {incarnation: Life(count, ids) for incarnation, count, ids in fields["heard"]}
-        return LivesRecord(fields["number"], Life(fields["count"], fields["ids"]), heard)
+        heard = {incarnation: RunId(count, ids) for incarnation, count, ids in fields["heard"]}
+        return RunIdRecord(fields["number"], RunId(fields["count"], fields["ids"]), heard)
     except (CborError, TypeError, ValueError, LookupError):
         return None

@@ -11,7 +11,7 @@ from twisted.trial.unittest import SkipTest, TestCase
 from zope.interface.verify import verifyObject
 
 from ...errors import LogCompacted
-from ...raft import NO_LOG, Entry, EntryKind, HardState, Life, LogId, LogWrite, Member, Membership, RecoveredState
+from ...raft import NO_LOG, Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, RecoveredState, RunId
 from ...storage import ILogStore, IStateMachineStore
 
 if TYPE_CHECKING:
@@ -207,20 +207,20 @@ class LogStoreContract(Base):
     async def test_every_opening_is_another_life(self) -> None:
         """Each opening has a greater count than the one before, and a new random id."""
         store = await self.opened()
-        first = store.life
+        first = store.run_id
         again, _ = await self.reopened(store)
-        self.assertGreater(again.life.count, first.count)
-        self.assertTrue(again.life.continues(first))
-        self.assertNotIn(again.life.ids[:8], (first.ids, bytes(8)))
+        self.assertGreater(again.run_id.count, first.count)
+        self.assertTrue(again.run_id.continues(first))
+        self.assertNotIn(again.run_id.ids[:8], (first.ids, bytes(8)))
 
     @contract_test
     async def test_lives_of_others_are_remembered(self) -> None:
         """The latest known lives of other nodes survive a restart."""
         store = await self.opened()
-        await store.remember({b"a" * 16: Life(3, b"3" * 8), b"b" * 16: Life(1, b"1" * 8)})
-        await store.remember({b"a" * 16: Life(4, b"4" * 8)})
+        await store.remember({b"a" * 16: RunId(3, b"3" * 8), b"b" * 16: RunId(1, b"1" * 8)})
+        await store.remember({b"a" * 16: RunId(4, b"4" * 8)})
         again, _ = await self.reopened(store)
-        self.assertEqual({b"a" * 16: Life(4, b"4" * 8)}, dict(again.heard))
+        self.assertEqual({b"a" * 16: RunId(4, b"4" * 8)}, dict(again.heard))
 
     # Reading and appending
 

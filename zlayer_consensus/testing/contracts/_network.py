@@ -62,10 +62,10 @@ from ...raft import (
     EntryKind,
     HeartbeatReply,
     HeartbeatRequest,
-    Life,
     LogId,
     ReadIndexReply,
     ReadIndexRequest,
+    RunId,
     TimeoutNowReply,
     TimeoutNowRequest,
     VoteReply,
@@ -166,7 +166,7 @@ _ERRORS = (
 _SMALL_RPCS = ("vote", "heartbeat", "timeout-now", "read-index", "identify", "digest", "status")
 _PATIENT = 60.0
 """A time-out that is not supposed to end a call. It only keeps a broken transport from hanging the suite."""
-ENVELOPE = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, Life(3, b"3" * 8 + b"2" * 8), Life(5, b"5" * 8))
+ENVELOPE = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, RunId(3, b"3" * 8 + b"2" * 8), RunId(5, b"5" * 8))
 _REPLY_TO = {type(request): REPLIES[name] for name, request in REQUESTS.items()}
 
 
@@ -341,7 +341,7 @@ class NetworkContract(Base):
     async def test_envelope_of_a_stranger(self) -> None:
         """Who only asks for identities may not know the cluster or the target."""
         address, service = await self.peer()
-        stranger = Envelope(b"", 1, b"1" * 16, 0, b"", Life(1, b"1" * 8))
+        stranger = Envelope(b"", 1, b"1" * 16, 0, b"", RunId(1, b"1" * 8))
         await self.network().call(address, stranger, REQUESTS["identify"], _PATIENT)
         self.assertEqual(service.arrived, [(stranger, REQUESTS["identify"])])
 

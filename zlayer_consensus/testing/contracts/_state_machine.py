@@ -111,7 +111,7 @@ class StateMachineContract(Base):
                 results.append((type(error), error.reason, error.message, error.details))
         return results
 
-    def begin_snapshot(self, machine: IStateMachine) -> tuple[Iterator[bytes], Sequence[StateFile]]:
+    def start_snapshot(self, machine: IStateMachine) -> tuple[Iterator[bytes], Sequence[StateFile]]:
         """Begin a snapshot as a node does; return its pieces, and its files if it has any."""
         return machine.snapshot(self.version), ()
 
@@ -183,7 +183,7 @@ class StateMachineContract(Base):
         machine, expected = self.make_machine(), self.make_machine()
         self.run_commands(machine, before)
         self.run_commands(expected, before)
-        pieces, files = self.begin_snapshot(machine)
+        pieces, files = self.start_snapshot(machine)
         chunks = []
         for index, command in enumerate(after, len(before) + 1):
             self.run_commands(machine, [command], index)
@@ -202,7 +202,7 @@ class StateMachineContract(Base):
         for index, command in enumerate(self.commands(), 1):
             self.run_commands(machine, [command], index)
             restored: Any = self.make_machine()
-            self.restore_into(restored, *self.begin_snapshot(machine))
+            self.restore_into(restored, *self.start_snapshot(machine))
             self.assertEqual(restored.next_timer(), machine.next_timer(), f"after {command!r}")
             timers.add(machine.next_timer())
         self.assertTrue(timers - {None}, "give a command that sets a timer")
@@ -213,7 +213,7 @@ class StateMachineContract(Base):
         machine, expected = self.make_machine(), self.make_machine()
         self.run_commands(expected, self.commands())
         self.run_commands(machine, before)
-        pieces, _ = self.begin_snapshot(machine)
+        pieces, _ = self.start_snapshot(machine)
         next(pieces, None)
         close = getattr(pieces, "close", None)
         if close is not None:
@@ -226,7 +226,7 @@ class StateMachineContract(Base):
         before, after = self.halves()
         machine, restored = self.make_machine(), self.make_machine()
         self.run_commands(machine, before)
-        pieces, files = self.begin_snapshot(machine)
+        pieces, files = self.start_snapshot(machine)
         self.restore_into(restored, list(pieces), files)
         self.assertEqual(self.state_of(restored), self.state_of(machine))
         first = len(before) + 1
@@ -238,7 +238,7 @@ class StateMachineContract(Base):
         before, _ = self.halves()
         machine, other = self.make_machine(), self.make_machine()
         self.run_commands(machine, before)
-        pieces, files = self.begin_snapshot(machine)
+        pieces, files = self.start_snapshot(machine)
         chunks = list(pieces)
         self.run_commands(other, self.commands())
         for _ in range(2):
@@ -254,7 +254,7 @@ class StateMachineContract(Base):
         self.run_commands(other, self.commands())
         self.run_commands(machine, before)
         expected = self.state_of(machine)
-        pieces, files = self.begin_snapshot(other)
+        pieces, files = self.start_snapshot(other)
         rest: Deferred[None] = Deferred()
 
         async def unfinished() -> AsyncIterator[bytes]:
@@ -301,7 +301,7 @@ class StateMachineContract(Base):
             self.assertEqual(digest, _digest(replica))
             self.assertEqual(states.setdefault(digest, state), state, "two states have one digest")
             restored = self.make_machine()
-            pieces, files = self.begin_snapshot(machine)
+            pieces, files = self.start_snapshot(machine)
             self.restore_into(restored, list(pieces), files)
             self.assertEqual(_digest(restored), digest)
 

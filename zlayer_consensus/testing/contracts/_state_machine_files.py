@@ -63,7 +63,7 @@ class StateMachineFilesContract(StateMachineContract):
                 results.append((type(error), error.reason, error.message, error.details))
         return results
 
-    def begin_snapshot(self, machine: Any) -> tuple[Iterator[bytes], Sequence[StateFile]]:
+    def start_snapshot(self, machine: Any) -> tuple[Iterator[bytes], Sequence[StateFile]]:
         """Begin a snapshot, and link its files, as a store does."""
         pieces = machine.snapshot(self.version)
         return pieces, self.link(self.result_of(machine.sealed()))
@@ -94,7 +94,7 @@ class StateMachineFilesContract(StateMachineContract):
         """The commands lead to files: otherwise these tests prove nothing."""
         machine = self.make_machine()
         self.run_commands(machine, self.commands())
-        self.assertNotEqual(self.begin_snapshot(machine)[1], [])
+        self.assertNotEqual(self.start_snapshot(machine)[1], [])
 
     def test_apply_does_not_need_preparation(self) -> None:
         """Preparation is optional, and changes neither results nor the visible state."""
@@ -113,7 +113,7 @@ class StateMachineFilesContract(StateMachineContract):
         named: list[tuple[StateFile, bytes]] = []
         for index, command in enumerate(self.commands(), 1):
             self.run_commands(machine, [command], index)
-            pieces, files = self.begin_snapshot(machine)
+            pieces, files = self.start_snapshot(machine)
             named += [(file, self.content(file)) for file in files]
             pieces.close()  # type: ignore[attr-defined]
         for file, data in named:
@@ -140,7 +140,7 @@ class StateMachineFilesContract(StateMachineContract):
         machine: Any = self.make_machine()
         self.run_commands(machine, before)
         expected = self.state_of(machine)
-        pieces, files = self.begin_snapshot(machine)
+        pieces, files = self.start_snapshot(machine)
         restored: Any = self.make_machine()
         self.restore_into(restored, list(pieces), files)
         pieces.close()  # type: ignore[attr-defined]
@@ -156,11 +156,11 @@ class StateMachineFilesContract(StateMachineContract):
         before, after = self.halves()
         machine = self.make_machine()
         self.run_commands(machine, before)
-        pieces, files = self.begin_snapshot(machine)
+        pieces, files = self.start_snapshot(machine)
         restored, again = self.make_machine(), self.make_machine()
         self.restore_into(restored, list(pieces), files)
         self.run_commands(restored, after, len(before) + 1)
-        pieces, files = self.begin_snapshot(restored)
+        pieces, files = self.start_snapshot(restored)
         self.restore_into(again, list(pieces), files)
         self.assertEqual(self.state_of(again), self.state_of(restored))
 
@@ -168,7 +168,7 @@ class StateMachineFilesContract(StateMachineContract):
         """A snapshot is refused unless it comes with exactly the files that it was made with."""
         machine = self.make_machine()
         self.run_commands(machine, self.commands())
-        pieces, files = self.begin_snapshot(machine)
+        pieces, files = self.start_snapshot(machine)
         chunks = list(pieces)
         for wrong in (files[:-1], [*files, files[0]]):
             try:
@@ -181,7 +181,7 @@ class StateMachineFilesContract(StateMachineContract):
         """A machine can be closed twice, and in the middle of a snapshot."""
         machine: Any = self.make_machine()
         self.run_commands(machine, self.commands())
-        pieces, _ = self.begin_snapshot(machine)
+        pieces, _ = self.start_snapshot(machine)
         next(pieces, None)
         self.result_of(machine.close())
         self.result_of(machine.close())

@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 from typing import ClassVar
 
-from ...raft import NO_LIFE, Life
+from ...raft import NO_RUN_ID, RunId
 from ...storage import IExecutor, ILogStore, IStateMachineStore
-from ..contracts._log_store import Base
 from .._simfs import SimulatedFileSystem
+from ..contracts._log_store import Base
 from ._explore import CrashSubject, Explored, Story, explore_crashes, explore_failures
 from ._logs import GatedExecutor, LogSubject, log_story, outcome
 from ._nodes import NODE_SCRIPTS, NodeSubject, node_story
@@ -110,26 +110,26 @@ class LogStoreCrashContract(_Crashes):
     def test_crashes_of_lives(self) -> None:
         """Each life has a greater count than all before, and the known lives of others are the old or the new ones."""
         files = SimulatedFileSystem()
-        life, heard = NO_LIFE, [dict[bytes, Life]()]
-        moments: list[tuple[SimulatedFileSystem, Life, list[dict[bytes, Life]]]] = []
-        files.before = lambda _operation, _path: moments.append((files.crash(process_only=True), life, heard))
+        run_id, heard = NO_RUN_ID, [dict[bytes, RunId]()]
+        moments: list[tuple[SimulatedFileSystem, RunId, list[dict[bytes, RunId]]]] = []
+        files.before = lambda _operation, _path: moments.append((files.crash(process_only=True), run_id, heard))
         for count in range(1, 4):
             log = self.make_log(files, GatedExecutor())
             outcome(log.open())
-            life, news = log.life, {b"p" * 16: Life(count, b"%08d" % count)}
+            run_id, news = log.run_id, {b"p" * 16: RunId(count, b"%08d" % count)}
             heard = [*heard, news]
             outcome(log.remember(news))
             heard = [news]
             outcome(log.close())
         torn = 0
-        for at, (disk, life, heard) in enumerate(moments):
+        for at, (disk, run_id, heard) in enumerate(moments):
             for _, kept in survivors(disk, self.depth, Random(at)):
                 left = disk.crash(kept)
                 torn += bool(left.torn_files)
                 log = self.make_log(left, GatedExecutor())
                 outcome(log.open())
-                self.assertGreater(log.life.count, life.count)
-                self.assertTrue(log.life.continues(life))
+                self.assertGreater(log.run_id.count, run_id.count)
+                self.assertTrue(log.run_id.continues(run_id))
                 self.assertIn(dict(log.heard), heard)
         self.assertGreater(torn, 0)
 

@@ -45,7 +45,7 @@ class Violation(Exception):
         self.text = text
 
 
-class _Life:
+class _Run:
     """The last known state of a process."""
 
     __slots__ = (
@@ -108,9 +108,9 @@ class Checker:
         """How often the feature levels rose."""
         self.violation: Violation | None = None
         """The first violation. It is kept here because the code under test may swallow the exception."""
-        self._lives: dict[int, _Life] = {}
+        self._run_ids: dict[int, _Run] = {}
         self._taken: dict[int, int] = {}
-        """The last index in the newest snapshot of each node. Unlike ``_lives``, it outlasts a restart."""
+        """The last index in the newest snapshot of each node. Unlike ``_run_ids``, it outlasts a restart."""
         self._leaders: dict[int, int] = {}
         self._reported: dict[int, FeatureLevels] = {}
         """The highest feature levels that each node has ever reported."""
@@ -138,19 +138,19 @@ class Checker:
 
     def started(self, node_id: int) -> None:
         """A process begins."""
-        self._lives[node_id] = _Life()
+        self._run_ids[node_id] = _Run()
         self.mirrors.setdefault(node_id, Mirror())
 
     def died(self, node_id: int) -> None:
         """A process ended, perhaps in the middle of a step."""
-        life, mirror = self._lives.get(node_id), self.mirrors.get(node_id)
-        if life is not None and mirror is not None and life.purging is not None:
+        run_id, mirror = self._run_ids.get(node_id), self.mirrors.get(node_id)
+        if run_id is not None and mirror is not None and run_id.purging is not None:
             # It was purging entries that it committed in this very step. They will be gone when it starts again.
             latest = mirror.latest
             memberships = [self.configs[position] for position in latest.configs[-1:]]
-            memberships += [life.membership] if life.membership is not None else []
-            self._commit(node_id, life.commit, life.purging.index, latest.state.term, tuple(memberships))
-        self._lives.pop(node_id, None)
+            memberships += [run_id.membership] if run_id.membership is not None else []
+            self._commit(node_id, run_id.commit, run_id.purging.index, latest.state.term, tuple(memberships))
+        self._run_ids.pop(node_id, None)
 
     def repaired(self, node_id: int, start: RecoveredState) -> None:
         """The damaged log of a node was cut short and repaired: it may have lost entries and votes.
@@ -183,7 +183,7 @@ class Checker:
 
     def written(self, node_id: int, write: LogWrite) -> LogWrite:
         """A node asks for a write."""
-        if node_id not in self._lives:  # it died in the middle of this step, and nothing reaches its disk any more
+        if node_id not in self._run_ids:  # it died in the middle of this step, and nothing reaches its disk any more
             return write
         mirror = self.mirrors[node_id]
         latest = mirror.latest
@@ -198,7 +198,7 @@ class Checker:
         for entry in write.entries:
             if entry.kind == EntryKind.CONFIG and entry.id not in self.configs:
                 self.configs[entry.id] = Membership.decode(entry.payload)
-                self._lives[node_id].configured = entry.id
+                self._run_ids[node_id].configured = entry.id
                 news = news or bool(entry.term)
             self._match(node_id, entry, latest.term_at(entry.index - 1))
         if news and self.on_configuration is not None:
@@ -216,7 +216,7 @@ class Checker:
 
     def durable(self, node_id: int, write: LogWrite) -> None:
         """A write was acknowledged."""
-        if node_id in self._lives:
+        if node_id in self._run_ids:
             self._require("durability", self.mirrors[node_id].completed(write), f"node {node_id}")
             if write.hard_state is not None and write.hard_state.voted_for == node_id:
                 self.evidence.voted(write.hard_state.term, node_id, node_id)
@@ -232,7 +232,7 @@ class Checker:
 
     def purged(self, node_id: int, upto: LogId) -> None:
         """A node purges entries."""
-        self._lives[node_id].purging = upto  # checked later: the commit may belong to the same step
+        self._run_ids[node_id].purging = upto  # checked later: the commit may belong to the same step
 
     # The messages
 
@@ -327,11 +327,11 @@ class Checker:
 
     def applied(self, node_id: int, index: int, restored: bool) -> None:
         """A state machine applied a command or a timer, or was restored from a snapshot."""
-        life = self._lives[node_id]
-        if not restored and index <= life.machine:
-            raise self.violated("apply order", f"node {node_id} applies {index} after {life.machine}")
-        life.machine = index
-        self.received += restored and life.role is not None
+        run_id = self._run_ids[node_id]
+        if not restored and index <= run_id.machine:
+            raise self.violated("apply order", f"node {node_id} applies {index} after {run_id.machine}")
+        run_id.machine = index
+        self.received += restored and run_id.role is not None
 
     # The feature levels
 
@@ -351,59 +351,59 @@ class Checker:
     # The nodes
 
     def _own_commit(self, node_id: int) -> int:
-        life = self._lives.get(node_id)
-        return life.commit if life else 0
+        run_id = self._run_ids.get(node_id)
+        return run_id.commit if run_id else 0
 
     def observe(self, node_id: int, inside: Inside) -> None:
         """Look at a node after a step."""
         core = inside.core
         if core is None or not inside.running:
             return  # a stopped core still takes input, but nothing of it is written or sent
-        life = self._lives[node_id]
+        run_id = self._run_ids[node_id]
         if inside.diverged:
             raise self.violated("digests", f"node {node_id} says that the members' states differ, and they do not")
         term, commit, applied, role = core.term, core.commit, inside.applied, core.role
-        if term < life.term or commit < life.commit or applied < life.applied:
-            before = (life.term, life.commit, life.applied)
+        if term < run_id.term or commit < run_id.commit or applied < run_id.applied:
+            before = (run_id.term, run_id.commit, run_id.applied)
             raise self.violated("monotone", f"node {node_id} fell from {before} to {(term, commit, applied)}")
-        if commit > life.commit:
+        if commit > run_id.commit:
             if role is Role.LEADER and core.term_at(commit) not in (term, None):
                 text = (
                     f"node {node_id} leads term {term} and commits {commit} of term {core.term_at(commit)} by counting"
                 )
                 raise self.violated("commit of its own term", text)
             # In the same step it may have appended further configurations, and committed with one of them alone.
-            since = life.newest[0].index if life.newest else 0
+            since = run_id.newest[0].index if run_id.newest else 0
             further = [self.configs[each] for each in self.mirrors[node_id].latest.configs if each.index > since]
-            memberships = (life.membership or core.membership, *further, core.membership)
+            memberships = (run_id.membership or core.membership, *further, core.membership)
             known = {peer for peer, each in core.progress().items() if each.repair} if self._ghosts else set()
-            self._commit(node_id, life.commit, commit, term, memberships, known)
-        former = life.membership
-        self._configuration(node_id, life, core)
-        new = role is Role.LEADER and (life.role is not Role.LEADER or term != life.term)
+            self._commit(node_id, run_id.commit, commit, term, memberships, known)
+        former = run_id.membership
+        self._configuration(node_id, run_id, core)
+        new = role is Role.LEADER and (run_id.role is not Role.LEADER or term != run_id.term)
         if new:
             self._elected(node_id, term)
             wrong = self.evidence.elected(term, node_id, (former or core.membership, core.membership))
             self._require("election by a quorum", wrong, f"node {node_id}")
         if role is Role.LEADER and (new or core.membership is not former):
             self.evidence.leads(term, node_id, core.membership)
-        if life.purging is not None:
-            if life.purging.index > commit:
-                text = f"node {node_id} purges up to {life.purging}, and commits up to {commit}"
+        if run_id.purging is not None:
+            if run_id.purging.index > commit:
+                text = f"node {node_id} purges up to {run_id.purging}, and commits up to {commit}"
                 raise self.violated("purge", text)
-            self.mirrors[node_id].purged(life.purging)
-            life.purging = None
-        life.term, life.commit, life.applied, life.role = term, commit, applied, role
+            self.mirrors[node_id].purged(run_id.purging)
+            run_id.purging = None
+        run_id.term, run_id.commit, run_id.applied, run_id.role = term, commit, applied, role
         self._order(node_id, core, applied, inside.installing)
         if transfer := inside.transfer():
-            self._transfer(node_id, life, core, *transfer)
+            self._transfer(node_id, run_id, core, *transfer)
 
-    def _transfer(self, node_id: int, life: _Life, core: RaftCore, transfer: object, now: float, limit: float) -> None:
+    def _transfer(self, node_id: int, run_id: _Run, core: RaftCore, transfer: object, now: float, limit: float) -> None:
         """Check that a leader aborts an overdue transfer, because it refuses proposals meanwhile (H-90)."""
-        if transfer is not life.transfer[0]:
-            life.transfer = transfer, now + limit
+        if transfer is not run_id.transfer[0]:
+            run_id.transfer = transfer, now + limit
         # After a pause, other inputs may come before the tick that is due.
-        elif now > life.transfer[1] and (core.next_wake or now) > now:
+        elif now > run_id.transfer[1] and (core.next_wake or now) > now:
             text = f"node {node_id} is still transferring leadership to node {core.transferring} after {limit:g} s"
             raise self.violated("liveness", text)
 
@@ -424,22 +424,22 @@ class Checker:
             raise self.violated("order of indexes", text)
         self._taken[node_id] = taken
 
-    def _configuration(self, node_id: int, life: _Life, core: RaftCore) -> None:
+    def _configuration(self, node_id: int, run_id: _Run, core: RaftCore) -> None:
         """Check that the newest configuration in the log is in effect, and that a snapshot has that of its index."""
-        if life.configured is not None:
-            configured, life.configured = life.configured, None
+        if run_id.configured is not None:
+            configured, run_id.configured = run_id.configured, None
             wrong = self._change(configured, self.mirrors[node_id].latest.configs, core) if configured.term else ""
             self._require("membership change", wrong, f"node {node_id} appends configuration {configured}")
         newest = self.mirrors[node_id].latest.configs[-1:]
-        if core.membership is not life.membership or newest != life.newest:
-            life.membership, life.newest = core.membership, newest
+        if core.membership is not run_id.membership or newest != run_id.newest:
+            run_id.membership, run_id.newest = core.membership, newest
             if newest and core.membership != self.configs[newest[0]]:
                 text = f"node {node_id} goes by {core.membership}, and {newest[0]} is {self.configs[newest[0]]}"
                 raise self.violated("configuration in effect", text)
         snapshot = core.snapshot
-        if snapshot is not life.snapshot and snapshot is not None:
-            self.snapshots += life.role is not None  # otherwise the node has just started with this snapshot
-            life.snapshot = snapshot
+        if snapshot is not run_id.snapshot and snapshot is not None:
+            self.snapshots += run_id.role is not None  # otherwise the node has just started with this snapshot
+            run_id.snapshot = snapshot
             found = [each for each in self._committed_configs if each.index <= snapshot.last.index]
             if found and snapshot.membership != self.configs[found[-1]]:
                 text = f"node {node_id} has {snapshot.membership} at {snapshot.last}, and {found[-1]} is another one"

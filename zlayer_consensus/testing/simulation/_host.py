@@ -15,7 +15,7 @@ from ...application import Application
 from ...config import ConsensusConfig
 from ...errors import DomainError
 from ...kv._machine import KeyValueMachineBase
-from ...node import Change, ConsensusNode, InitialMember, PieceSizes, SnapshotRestored
+from ...node import Change, ChunkSizes, ConsensusNode, InitialMember, SnapshotRestored
 from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor
 from .._disk import Disk
 from .._inside import Inside
@@ -26,11 +26,11 @@ from ._checker import Checker
 from ._context import Context
 from ._executor import SimulatedExecutor
 from ._ledger import Ledger
+from ._observed_log_store import WatchedLogStore
 from ._quorums import Quorums
 from ._replica import Replica
 from ._scenario import Scenario
 from ._time import ProcessClock
-from ._observed_log_store import WatchedLogStore
 
 __all__ = ["LATENESS", "LOG", "OPERATIONS", "STATE", "Fuse", "Host", "Process", "node_at"]
 
@@ -457,7 +457,7 @@ class Process:
             clock=self.clock,
             wall_clock=host.wall_clock,
             random=self.random,
-            pieces=PieceSizes(
+            pieces=ChunkSizes(
                 apply_bytes=knobs.apply_bytes,
                 batch_entries=knobs.batch_entries,
                 batch_bytes=knobs.batch_bytes,

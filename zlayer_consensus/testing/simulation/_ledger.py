@@ -17,8 +17,8 @@ from ..._encoding._plain import PlainCodec
 from ...errors import ConversionError, DomainError
 from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, IStateMachineFiles, StateFile
 from .._in_place import RULE, InPlaceCheck
-from ..contracts._state_machine import apply_as_nodes_do, restore_snapshot
 from .._simfs import SimulatedFileSystem
+from ..contracts._state_machine import apply_as_nodes_do, restore_snapshot
 from ._actions import Action, Propose, ask
 from ._checker import Checker
 from ._scenario import Scenario, Version

@@ -8,7 +8,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from ...raft import Entry, Life, LogId, LogWrite, RecoveredState
+from ...raft import Entry, LogId, LogWrite, RecoveredState, RunId
 from ...storage import DiskSpace, FileLogStore, Identity, ILogStore, ScrubStep
 from ._checker import Checker
 
@@ -35,12 +35,12 @@ class WatchedLogStore:
         self._inner.identity = value
 
     @property
-    def life(self) -> Life:
+    def run_id(self) -> RunId:
         """See :class:`~zlayer_consensus.storage.ILogStore`."""
-        return self._inner.life
+        return self._inner.run_id
 
     @property
-    def heard(self) -> Mapping[bytes, Life]:
+    def heard(self) -> Mapping[bytes, RunId]:
         """See :class:`~zlayer_consensus.storage.ILogStore`."""
         return self._inner.heard
 
@@ -65,7 +65,7 @@ class WatchedLogStore:
 
         return self._inner.clear_repair().addCallback(cleared)
 
-    def remember(self, heard: Mapping[bytes, Life]) -> Deferred[None]:
+    def remember(self, heard: Mapping[bytes, RunId]) -> Deferred[None]:
         """See :meth:`~zlayer_consensus.storage.ILogStore.remember`."""
         return self._inner.remember(heard)
 

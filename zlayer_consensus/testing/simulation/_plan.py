@@ -9,13 +9,13 @@ import attrs
 
 from ...config import ConsensusConfig
 from ...kv._snapshot import BLOCK_ITEMS
-from ...node import PieceSizes
+from ...node import ChunkSizes
 
 __all__ = ["APART", "BUFFER_BYTES", "KINDS", "WHOLE", "Fault", "Knobs", "Plan"]
 
 BUFFER_BYTES = 256 << 10
 """The default of :class:`~zlayer_consensus.storage.FileStateMachine`."""
-PIECES = PieceSizes()
+PIECES = ChunkSizes()
 WHOLE: dict[str, int] = {
     **attrs.asdict(PIECES, filter=attrs.filters.exclude("encode_step_seconds")),  # that follows from disk_latency
     "block_items": BLOCK_ITEMS,

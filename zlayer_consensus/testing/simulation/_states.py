@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, NamedTuple
 
-from ..._encoding.typed._compare import contents
 from ..._encoding._plain import MAPPINGS, shown
+from ..._encoding.typed._compare import contents
 from ...storage import FunctionStateMachine, IStateDigest, IStateTimers
 
 __all__ = ["Summary", "difference", "short", "summarize"]

@@ -183,7 +183,7 @@ class Workload:
             error = result.value
             assert error is not None
             if isinstance(error, DomainError) and task.effect:
-                self._carried_out(task, attempt, None, error)
+                self._executed(task, attempt, None, error)
             else:
                 kind, code = self._classify(error, task, attempt.process)
                 if kind == "refused":
@@ -196,7 +196,7 @@ class Workload:
             index, value = result if isinstance(result, Applied) else (None, result)
             value = attempt.process.version.client_result(value)
             # A repeated command of a session has an entry of its own, at which it is not applied again.
-            result = self._carried_out(task, attempt, None if task.session else index, value) or None, value
+            result = self._executed(task, attempt, None if task.session else index, value) or None, value
         if kind == "ok" and (task.session or task.name == "register"):
             self._working.used(task.session or result, attempt.since_ms)
         if kind == "ok" and not task.effect and task.name != "register":
@@ -224,7 +224,7 @@ class Workload:
             raise self._checker.violated("sessions", f"{task.name} of a session of its own: {error}")
         return "refused", error.code
 
-    def _carried_out(self, task: Task, attempt: Attempt, index: int | None, value: Any) -> int:
+    def _executed(self, task: Task, attempt: Attempt, index: int | None, value: Any) -> int:
         """A node says that a command was applied. Check this, and that repeated commands get the same answer (H-82).
 
         :returns: the index at which it was applied; 0 if that is ambiguous.

@@ -11,16 +11,6 @@ from ._calm import Calm
 from ._checker import Checker
 from ._cluster import Cluster
 from ._context import Context
-from .faults._catalogue import Faults
-from .faults._application import ApplicationFaults
-from .faults._changes import ChangeFaults
-from .faults._copies import CopyFaults
-from .faults._disk import DiskFaults
-from .faults._members import MemberFaults
-from .faults._network import NetworkFaults
-from .faults._process import ProcessFaults
-from .faults._repair import Operator
-from .faults._non_members import StrangerFaults
 from ._host import Host, Process
 from ._ledger import Ledger
 from ._plan import Plan
@@ -31,6 +21,16 @@ from ._trace import Line, Recorder
 from ._traffic import Traffic
 from ._working_time import WorkingTime
 from ._workload import Workload
+from .faults._application import ApplicationFaults
+from .faults._catalogue import Faults
+from .faults._changes import ChangeFaults
+from .faults._copies import CopyFaults
+from .faults._disk import DiskFaults
+from .faults._members import MemberFaults
+from .faults._network import NetworkFaults
+from .faults._non_members import NonMemberFaults
+from .faults._process import ProcessFaults
+from .faults._repair import Operator
 
 __all__ = ["World"]
 
@@ -85,7 +85,7 @@ class World:
         copies = CopyFaults(context, cluster, quorums, disks)
         members = MemberFaults(context, cluster, quorums)
         changes = ChangeFaults(context, cluster, network, quorums, members)
-        strangers = StrangerFaults(context, cluster, network, checker)
+        strangers = NonMemberFaults(context, cluster, network, checker)
         around = ApplicationFaults(context, cluster, scenario, workload, working)
         self.faults = Faults(processes, links, disks, copies, members, changes, strangers, around)
         self._calm = Calm(context, cluster, network, traffic, quorums, checker, workload, working)

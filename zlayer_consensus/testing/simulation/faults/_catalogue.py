@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
+from .._plan import Fault
 from ._application import ApplicationFaults
 from ._changes import ChangeFaults
 from ._copies import CopyFaults
 from ._disk import DiskFaults
 from ._members import MemberFaults
 from ._network import NetworkFaults
+from ._non_members import NonMemberFaults
 from ._process import ProcessFaults
-from ._non_members import StrangerFaults
-from .._plan import Fault
 
 __all__ = ["Faults"]
 
@@ -32,7 +32,7 @@ class Faults:
         copies: CopyFaults,
         members: MemberFaults,
         changes: ChangeFaults,
-        strangers: StrangerFaults,
+        strangers: NonMemberFaults,
         application: ApplicationFaults,
     ) -> None:
         self.kinds: dict[str, Callable[[Random], None]] = {

@@ -8,9 +8,9 @@ from random import Random
 from ..._memory_network import MemoryNetwork
 from .._cluster import Cluster
 from .._context import Context
-from ._members import MemberFaults
 from .._host import Host, Process
 from .._quorums import Quorums
+from ._members import MemberFaults
 
 __all__ = ["ChangeFaults"]
 

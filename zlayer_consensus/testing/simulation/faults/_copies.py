@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from random import Random
 
-from ....storage.log.run_ids import read_lives
+from ....storage.log.run_ids import read_run_ids
 from ..._simfs import SimulatedFileSystem
 from .._cluster import Cluster
 from .._context import Context
-from ._disk import DiskFaults
 from .._host import LOG, Host
 from .._quorums import Quorums
+from ._disk import DiskFaults
 
 __all__ = ["CopyFaults"]
 
@@ -35,7 +35,7 @@ class CopyFaults:
         Either may be the first to start, and to speak to the others.
         """
         host = self._disks.lossy(random)
-        if host is None or host.when_down is not None or not self._all_know(host, of_its_life=False):
+        if host is None or host.when_down is not None or not self._all_know(host, of_its_run=False):
             return
         host.kill()
         twin = self._cluster.add_host(founder=False)
@@ -79,10 +79,10 @@ class CopyFaults:
         self._context.trace(what, text)
         host.expects.add("directory_outdated")
 
-    def _all_know(self, host: Host, *, of_its_life: bool = True) -> bool:
+    def _all_know(self, host: Host, *, of_its_run: bool = True) -> bool:
         """Return whether all other members know a running one as a member, and no change is under way.
 
-        :param of_its_life: whether they must have recorded its present life durably, too.
+        :param of_its_run: whether they must have recorded its present life durably, too.
         """
         quorums, process = self._quorums, host.process
         if (
@@ -93,10 +93,10 @@ class CopyFaults:
             or quorums.changes_under_way()
         ):
             return False
-        incarnation, life = process.log_store.identity.incarnation, process.log_store.life
+        incarnation, run_id = process.log_store.identity.incarnation, process.log_store.run_id
         members = {node_id for config in quorums.possible() for node_id in config.members} - {host.node_id}
         disks = [self._cluster.hosts[node_id].files.crash("none") for node_id in members]
         if not all(disk.exists(LOG) for disk in disks):
             return False
-        heard = [read_lives(disk, LOG).heard.get(incarnation) for disk in disks]
-        return all(each == life if of_its_life else each is not None for each in heard)
+        heard = [read_run_ids(disk, LOG).heard.get(incarnation) for disk in disks]
+        return all(each == run_id if of_its_run else each is not None for each in heard)

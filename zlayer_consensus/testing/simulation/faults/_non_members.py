@@ -14,10 +14,10 @@ from ....raft import (
     NO_LOG,
     AppendRequest,
     HeartbeatRequest,
-    Life,
     LogId,
     RaftCore,
     Role,
+    RunId,
     TimeoutNowRequest,
     VoteRequest,
 )
@@ -27,7 +27,7 @@ from .._cluster import Cluster
 from .._context import Context
 from .._host import Process
 
-__all__ = ["StrangerFaults"]
+__all__ = ["NonMemberFaults"]
 
 _STRANGER = 1000
 """The id of the stranger. No run has so many nodes."""
@@ -35,7 +35,7 @@ _LEFT = 100_000
 """How many terms are left after ``last_terms``. No run needs more."""
 
 
-class StrangerFaults:
+class NonMemberFaults:
     """Sends messages to running nodes, around the network. Nobody gets the replies."""
 
     def __init__(self, context: Context, cluster: Cluster, network: MemoryNetwork, checker: Checker) -> None:
@@ -102,7 +102,7 @@ class StrangerFaults:
                 self._envelope(target, random),
                 sender_id=identity.node_id,
                 sender_incarnation=identity.incarnation,
-                sender_life=sender.log_store.life,
+                sender_run_id=sender.log_store.run_id,
             )
             target.clock.enter(self._send, target, envelope, request)
 
@@ -132,8 +132,8 @@ class StrangerFaults:
         return [process for process in processes if process is not None and process.ready and process.inside.core]
 
     def _envelope(self, process: Process, random: Random) -> Envelope:
-        mine, life = process.log_store.identity, Life(1, random.randbytes(8))
-        return Envelope(mine.cluster_id, _STRANGER, random.randbytes(16), mine.node_id, mine.incarnation, life)
+        mine, run_id = process.log_store.identity, RunId(1, random.randbytes(8))
+        return Envelope(mine.cluster_id, _STRANGER, random.randbytes(16), mine.node_id, mine.incarnation, run_id)
 
     def _send(self, process: Process, envelope: Envelope, request: RpcRequest) -> None:
         _ = process.node.handle(envelope, request).addErrback(lambda failure: failure.trap(ConsensusError))
@@ -158,6 +158,6 @@ def _offences(process: Process, core: RaftCore, random: Random) -> Iterator[tupl
         yield {}, HeartbeatRequest(core.term, 0, 1)
     if core.term_at(core.commit):
         yield {}, AppendRequest(core.term + 1, 1, 0, LogId(core.term + 1, core.commit), (), 0)
-    yield {"target_life": process.log_store.life.next(b"stranger")}, HeartbeatRequest(core.term + 1, 0, 1)
+    yield {"target_run_id": process.log_store.run_id.next(b"stranger")}, HeartbeatRequest(core.term + 1, 0, 1)
     if process.inside.applied and (digests := process.node.metrics().digest) is not None:
         yield {}, DigestRequest(digests.kind, process.inside.applied, b"false")

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from ....errors import CannotRepair, NoLog, StorageCorrupt, StorageFailed
 from ....offline.inspect_log import examine_log, start_of
-from ....offline.repair import carry_out, finish_interrupted, interrupted, locked
+from ....offline.repair import execute, finish_interrupted, interrupted, locked
 from ....offline.repair_plan import plan_repair
 from ..._simfs import Interrupted
 from .._checker import Checker
@@ -69,7 +69,7 @@ class Operator:
             plan = plan_repair(files, LOG, STATE, self._cluster_id(host))
             if plan.sole_voter:
                 return False  # no other member could complete the log and remove the mark
-            carry_out(files, LOG, STATE, plan, host.random.randbytes)
+            execute(files, LOG, STATE, plan, host.random.randbytes)
         return True
 
     def _cluster_id(self, host: Host) -> bytes:

@@ -1,0 +1,192 @@
+"""A node's validated configuration, and the error for a setting that is wrong."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from ...config import ConsensusConfig
+from ...errors import ConfigError
+from ._advertised import is_for_this_machine
+from ._clients import Clients
+
+if TYPE_CHECKING:
+    from ...tls import ListenerTls, PeerTls
+
+__all__ = [
+    "MISSING",
+    "BackupConfig",
+    "ConfigFileError",
+    "ConfiguredMember",
+    "LogConfig",
+    "NodeConfig",
+    "Sources",
+    "StorageConfig",
+]
+MISSING: Any = object()
+
+
+class ConfigFileError(ConfigError):
+    """A setting breaks a rule. Its text is one line: file or environment variable, key, value, rule."""
+
+    def __init__(self, path: str, key: str, value: object, rule: str) -> None:
+        shown = "" if value is MISSING else f" = {_shown(value)}"
+        super().__init__(key, None if value is MISSING else value, rule)
+        # A quoted key can hold anything; the line stays one line.
+        printable = json.dumps(key[:200], ensure_ascii=False)[1:-1]
+        self.args = (f"{path}: {printable}{shown}: {rule}" if key else f"{path}: {rule}",)
+        self.path = path
+
+
+@attrs.frozen
+class Sources:
+    """Where the settings come from.
+
+    :param path: the configuration file, as the user gave it.
+    :param variables: the environment variable for each key that one has set, by dotted key.
+    """
+
+    path: str
+    variables: Mapping[str, str] = attrs.field(factory=dict)
+
+    def of(self, key: str) -> str:
+        """Return the file or the variable that a setting, or a part of it, comes from."""
+        return self.variables.get(key.partition("[")[0], self.path)
+
+    def overrides(self) -> str:
+        """Return which variables set which keys, as one line; empty if none does."""
+        return ", ".join(f"{key} by {variable}" for key, variable in self.variables.items())
+
+
+@attrs.frozen
+class ConfiguredMember:
+    """One member in ``cluster.members``. Its id is 0 if the file has none; a new cluster needs all ids."""
+
+    node_id: int
+    peer_address: str
+    client_address: str
+    name: str
+
+
+@attrs.frozen(kw_only=True)
+class StorageConfig:
+    """The settings of the file stores.
+
+    :param segment_bytes: size of one segment file of the log. Purging frees whole segments.
+    :param reserve_bytes: size of the file that is reserved for the log when the disk is full.
+    :param values: where the key-value store keeps its values: ``memory`` or ``disk``.
+    :param quota_bytes: the memory from which on the key-value store accepts no more puts.
+    """
+
+    segment_bytes: int = 16 << 20
+    reserve_bytes: int = 4 << 20
+    values: str = "memory"
+    quota_bytes: int = 1 << 30
+
+
+@attrs.frozen(kw_only=True)
+class LogConfig:
+    """The settings of the log.
+
+    :param level: the lowest level that is logged.
+    :param format: ``text``, or ``json`` for one JSON object per line.
+    """
+
+    level: str = "info"
+    format: str = "text"
+
+
+@attrs.frozen(kw_only=True)
+class BackupConfig:
+    """When and where to take backups.
+
+    :param directory: absolute path of the directory.
+    :param every_minutes: how often, counted from midnight UTC.
+    :param keep: how many backups are kept.
+    """
+
+    directory: str
+    every_minutes: int = 1440
+    keep: int = 7
+
+
+@attrs.frozen(kw_only=True)
+class NodeConfig:
+    """The validated content of one node's configuration file.
+
+    :param sources: the file, and the environment variables that take precedence over it.
+    :param node_id: this node's id, or 0 if the file has none.
+    :param name: this node's name, or empty if the file has none.
+    :param data_dir: absolute path of the data directory.
+    :param application: ``kv`` or ``package.module:attribute``.
+    :param transport: how this node calls its peers; one of ``TRANSPORTS``.
+    :param peer_endpoint, client_endpoint: Twisted endpoint descriptions to listen on.
+    :param peer_address, client_address: ``host:port`` at which others reach this node. The endpoint and the address
+        for clients are empty if an embedded node has no listener for them.
+    :param allow_anonymous: whether everybody may do anything, even from another machine.
+    :param allowed_hosts: other DNS names at which clients reach this node.
+    :param members: the initial members. Later their addresses help to find members that have moved.
+    :param join: peer addresses of running members, or empty if the node bootstraps the cluster.
+    :param existing: whether the cluster exists, so that a node without data never begins one.
+    :param first_start_errors: errors that prevent a node's first start with this file. They do not matter once the data
+        directory has the node's identity.
+    :param consensus: the settings of the Raft member.
+    :param storage: the settings of the stores.
+    :param backup: when and where the node takes backups; None if it takes none by itself.
+    :param clients: the clients that the node knows; None if everybody may do anything.
+    :param log: the settings of the log.
+    :param peer_tls, client_tls: certificates and keys of both listeners; None if a listener does not use TLS.
+    :param warnings: settings that work in unusual networks only; one line each, with file, key, value and reason.
+    """
+
+    sources: Sources
+    node_id: int
+    name: str
+    data_dir: str
+    application: str
+    transport: str
+    peer_endpoint: str
+    client_endpoint: str
+    peer_address: str
+    client_address: str
+    allow_anonymous: bool
+    allowed_hosts: tuple[str, ...]
+    members: tuple[ConfiguredMember, ...]
+    join: tuple[str, ...]
+    existing: bool
+    first_start_errors: tuple[ConfigFileError, ...]
+    consensus: ConsensusConfig
+    storage: StorageConfig
+    backup: BackupConfig | None
+    clients: Clients | None
+    log: LogConfig
+    peer_tls: PeerTls | None = None
+    client_tls: ListenerTls | None = None
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def certificates(self) -> dict[str, ListenerTls]:
+        """The TLS of each listener that uses it, by ``peer`` and ``client``."""
+        found = {"peer": self.peer_tls, "client": self.client_tls}
+        return {name: tls for name, tls in found.items() if tls is not None}
+
+    @property
+    def exposure(self) -> str:
+        """A warning if tokens travel between machines without encryption; otherwise empty.
+
+        It is no error, because a proxy or a tunnel may encrypt them.
+        """
+        local = not self.client_endpoint or is_for_this_machine(self.client_endpoint)
+        if self.clients is None or self.client_tls is not None or local:
+            return ""
+        reason = "clients send their tokens unencrypted; name a certificate in [tls.client]"
+        return f"{self.sources.of('listen.client')}: listen.client = {_shown(self.client_endpoint)}: {reason}"
+
+
+def _shown(value: object) -> str:
+    """Return a value as TOML shows it, on one line, shortened."""
+    text = json.dumps(value, ensure_ascii=False, default=str)
+    return text if len(text) <= 80 else text[:77] + "..."

@@ -1,0 +1,78 @@
+"""TLS for a program that calls a node's client listener."""
+
+from __future__ import annotations
+
+from OpenSSL import SSL, crypto
+from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
+
+from ..errors import ConfigError
+from ._chains import (
+    read_certificates,
+    trust,
+)
+from ._connection import HandshakeFailed, TlsConnection, wrap_endpoint
+from ._context import is_ip_address, is_valid_for, make_context, verify_certificate
+from ._files import WatchedFiles
+from ._identity import describe
+from ._revocation import Revocations
+
+__all__ = ["ClientTls"]
+
+
+class ClientTls:
+    """TLS for the clients of a cluster, with files that may be replaced while it is in use.
+
+    Each node has to show a certificate for the host name or IP address at which it is called.
+
+    :param authority: path of the certificates of one or more authorities, from which the nodes' certificates have to
+        come; empty for the authorities that the system trusts.
+    :param certificate, key: paths of the client's own certificate and of its private key, if the nodes ask for one.
+    :param crl: path of the certificate revocation lists of the authorities; empty if there are none.
+    :raises ConfigError: if a file cannot be used. Its field is ``authority``, ``certificate``, ``key`` or ``crl``.
+    """
+
+    def __init__(self, authority: str = "", certificate: str = "", key: str = "", crl: str = "") -> None:
+        if bool(certificate) != bool(key):
+            raise ConfigError("certificate", certificate, "needs a key, and a key needs a certificate")
+        if crl and not authority:
+            raise ConfigError("crl", crl, "needs the authority that has signed it")
+        self.files = authority, certificate, key, crl
+        """The paths of authority, certificate, key and revocation list."""
+        self._context = WatchedFiles((authority, certificate, key), self._load)
+        self._revocations = Revocations(crl, lambda: read_certificates("authority", authority), [authority])
+
+    def connect(self, endpoint: IStreamClientEndpoint, host: str, reactor: IReactorTime) -> IStreamClientEndpoint:
+        """Return an endpoint for TLS connections through ``endpoint`` to a host.
+
+        :param host: the name or IP address that the other side's certificate must have. Otherwise the connection fails
+            with :exc:`HandshakeFailed`.
+        """
+
+        def begin() -> TlsConnection:
+            self._context.refresh()
+            self._revocations.refresh()
+            connection = TlsConnection(self._context.content, host)
+            if not is_ip_address(host):
+                connection.set_tlsext_host_name(host.encode("idna"))
+            return connection
+
+        return wrap_endpoint(begin, endpoint, reactor)
+
+    def _load(self) -> SSL.Context:
+        authority, certificate, key, _ = self.files
+        context = (
+            make_context(read_certificates("certificate", certificate), certificate, key) if key else make_context()
+        )
+        if authority:
+            trust(context.get_cert_store(), read_certificates("authority", authority))
+        else:
+            context.set_default_verify_paths()
+        context.set_verify(SSL.VERIFY_PEER, self._check)
+        return context
+
+    def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
+        found = verify_certificate(self._revocations, connection, certificate, error, depth, ok)
+        assert isinstance(connection, TlsConnection)
+        if depth == 0 and not is_valid_for(found, connection.wanted):
+            raise HandshakeFailed(f"the certificate of {describe(found)} is not for {connection.wanted}")
+        return True
