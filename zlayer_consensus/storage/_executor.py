@@ -55,8 +55,8 @@ class ThreadExecutor:
     def __init__(self, reactor: Any, name: str) -> None:
         self._reactor = reactor
         self._calls: SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...], Deferred[Any]] | None] = SimpleQueue()
-        # A daemon thread, so that neither a hanging disk nor a missing stop() keeps the process alive.
-        self._thread = Thread(target=self._work, name=name, daemon=True)
+        self._name = name
+        self._started = False
         self._stopped = False
 
     def run(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
@@ -66,8 +66,11 @@ class ThreadExecutor:
         """
         if self._stopped:
             raise RuntimeError("the executor was stopped")
-        if self._thread.ident is None:  # not before: a process that becomes a daemon would lose it
-            self._thread.start()
+        if not self._started:
+            # Not created earlier: twistd forks after it has made the service, and since Python 3.13 a Thread object
+            # from before a fork cannot be started. It is a daemon thread, so that a hanging disk cannot block the exit.
+            Thread(target=self._work, name=self._name, daemon=True).start()
+            self._started = True
         done: Deferred[_T] = Deferred()
         self._calls.put((call, args, done))
         return done
@@ -83,7 +86,7 @@ class ThreadExecutor:
 
     def stop(self) -> Deferred[None]:
         """See :meth:`IExecutor.stop`."""
-        if self._stopped or self._thread.ident is None:
+        if self._stopped or not self._started:
             self._stopped = True
             return succeed(None)
         last = self.run(_nothing)
