@@ -66,7 +66,7 @@ def _defined_in(module: Any) -> list[str]:
 def places() -> dict[str, list[str]]:
     """Return under which names the pages document things by themselves."""
     found: dict[str, list[str]] = {}
-    for page in Path(__file__).parent.glob("*.rst"):
+    for page in Path(__file__).parent.rglob("*.rst"):
         module = ""
         for directive, name, options in _DIRECTIVES.findall(page.read_text(encoding="utf-8")):
             if directive == "currentmodule":

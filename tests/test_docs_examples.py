@@ -29,7 +29,7 @@ EXAMPLES = DOCS / "examples"
 class PagesTests(SynchronousTestCase):
     def test_each_example_stands_in_a_page_word_for_word(self) -> None:
         """A code host shows the pages as they are, and leaves out what they include."""
-        pages = "".join(page.read_text(encoding="utf-8") for page in DOCS.glob("*.rst"))
+        pages = "".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.rst"))
         self.assertNotIn("literalinclude::", pages)
         for example in [*EXAMPLES.iterdir(), *(DOCS.parent / "examples").iterdir()]:
             if example.is_file():
@@ -37,7 +37,7 @@ class PagesTests(SynchronousTestCase):
                 self.assertTrue(f".. code-block:: python\n\n{code}" in pages, example.name)
 
     def test_every_path_that_a_page_names_is_there(self) -> None:
-        for page in DOCS.glob("*.rst"):
+        for page in DOCS.rglob("*.rst"):
             text = page.read_text(encoding="utf-8")
             for path in re.findall(
                 r"``((?!docs/_build/)(?:docs|examples|tests|zlayer_consensus)/[a-z0-9_./-]+)``", text

@@ -111,7 +111,7 @@ def fragments() -> Iterator[tuple[str, int, CodeType]]:
 
     Each comes with its page and line.
     """
-    for page in sorted(DOCS.glob("*.rst")):
+    for page in sorted(DOCS.rglob("*.rst")):
         text = page.read_text(encoding="utf-8")
         for block in re.finditer(r"^\.\. code-block:: python\n((?:\n|   .*\n)+)", text, re.MULTILINE):
             code = textwrap.dedent(block[1]).strip()

@@ -137,7 +137,7 @@ class TidyTests(SynchronousTestCase):
     def test_nothing_installs_the_project_by_its_name(self) -> None:
         """It is on no package index, so anybody could register that name."""
         by_name = re.compile(r"\binstall\b[^\n`]* [\"']?zlayer[-_]consensus(?![-\w]| in /srv)")
-        for path in [ROOT / "README.md", *DOCS.glob("*.rst"), *DOCS.glob("deploy/*"), *PACKAGE.rglob("*.py")]:
+        for path in [ROOT / "README.md", *DOCS.rglob("*.rst"), *DOCS.glob("deploy/*"), *PACKAGE.rglob("*.py")]:
             self.assertNotRegex(path.read_text(encoding="utf-8"), by_name, path.name)
 
     def test_public_things_have_docstrings(self) -> None:

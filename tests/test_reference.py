@@ -24,7 +24,7 @@ def conf() -> dict[str, Any]:
 class ReferenceTests(SynchronousTestCase):
     def test_every_package_has_its_place(self) -> None:
         """There, ``public`` documents what no page has taken."""
-        pages = "".join(page.read_text(encoding="utf-8") for page in DOCS.glob("*.rst"))
+        pages = "".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.rst"))
         packages = [package for package, names in conf()["public_names"]().items() if names]
         self.assertEqual(sorted(re.findall(r"^\.\. public:: (\S+)$", pages, re.MULTILINE)), sorted(packages))
 

@@ -23,7 +23,7 @@ from zlayer_consensus.cli import program
 
 from . import DOCS, ROOT
 
-PAGES = {"README": ROOT / "README.md", **{path.stem: path for path in DOCS.glob("*.rst")}}
+PAGES = {"README": ROOT / "README.md", **{path.stem: path for path in DOCS.rglob("*.rst")}}
 ELSEWHERE = re.compile(r"\b(docker|kubectl|make|m pip|m venv|ssh -L|tests\.\w+|zlayer_consensus\.testing\.\w+)\b")
 """What needs more than these machines, or takes minutes."""
 FAILED = "(failed)"

@@ -21,7 +21,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seeds", type=_positive, default=500, help="seeds for each (default: 500)")
     parser.add_argument("--jobs", type=_positive, default=1, help="processes (default: 1)")
     parser.add_argument("--timeout", type=_positive, default=3600, help="seconds for each (default: 3600)")
-    parser.add_argument("--rst", action="store_true", help="write the results into docs/mutants.rst")
+    parser.add_argument("--rst", action="store_true", help="write the results into docs/internals/mutants.rst")
     parser.add_argument("--list", action="store_true", help="only show what there is")
     options = parser.parse_args(arguments)
     try:

@@ -1,4 +1,4 @@
-"""What the runs have shown, as lines and as the table in docs/mutants.rst."""
+"""What the runs have shown, as lines and as the table in docs/internals/mutants.rst."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ._runner import ROOT, Result
 
 __all__ = ["DOCUMENT", "MARKER", "line", "summary", "write_table"]
 
-DOCUMENT = ROOT / "docs" / "mutants.rst"
+DOCUMENT = ROOT / "docs" / "internals" / "mutants.rst"
 MARKER = ".. What follows is written by ``python -m tests.mutants --rst``.\n"
 
 

@@ -612,7 +612,7 @@ class DocumentationTests(SynchronousTestCase):
     """The page on the wire protocol describes what is here, not what was."""
 
     def setUp(self) -> None:
-        self.page = (DOCS / "wire-protocol.rst").read_text(encoding="utf-8")
+        self.page = (DOCS / "internals" / "wire-protocol.rst").read_text(encoding="utf-8")
 
     def test_every_message_is_described(self) -> None:
         for endpoint in ENDPOINTS.values():

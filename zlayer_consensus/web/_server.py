@@ -1,4 +1,4 @@
-"""An HTTP/1 server connection that enforces the limits of its site. ``docs/http-server.rst`` draws its states.
+"""An HTTP/1 server connection that enforces the limits of its site. ``docs/internals/http-server.rst`` has its states.
 
 twisted.web's own connection reads a body of any size before it looks for the resource, restarts its timeout with every
 byte, and serves all pipelined requests in one turn of the event loop.

@@ -589,7 +589,7 @@ class FormatTests(Case):
         """The bytes in the documentation."""
         self.apply(Put(b"greeting", b"hello"))
         self.settle()
-        text = (DOCS / "value-files.rst").read_text()
+        text = (DOCS / "internals" / "value-files.rst").read_text()
         rows = re.findall(r"^   0000[0-9a-f]{4}  ((?:[0-9a-f]{2} {1,2})+)", text, re.MULTILINE)
         self.assertEqual(self.files.read(f"{VALUES}/1.values", 0, 1000), bytes.fromhex("".join(rows)))
 

@@ -1,4 +1,4 @@
-"""What an opening of the file log store decides: the table in docs/storage-format.rst, and sweeps of damage."""
+"""Opening the file log store: the table in docs/internals/storage-format.rst, and sweeps of damage."""
 
 from __future__ import annotations
 

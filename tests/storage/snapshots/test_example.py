@@ -1,4 +1,4 @@
-"""The worked example of docs/snapshot-format.rst: the shipped code makes those bytes, and reads them."""
+"""The worked example of docs/internals/snapshot-format.rst: the shipped code makes those bytes, and reads them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zlayer_consensus.types import declare_raft_types
 
 from ... import DOCS
 
-PAGE = DOCS / "snapshot-format.rst"
+PAGE = DOCS / "internals" / "snapshot-format.rst"
 HEX = re.compile(r"^ +((?:(?:[0-9a-f]{2})+ ?)+)", re.MULTILINE)
 
 

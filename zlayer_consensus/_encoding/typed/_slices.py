@@ -1,8 +1,8 @@
 """Encodes and decodes a value of any size in steps of a few milliseconds.
 
 The value is written as a sequence of records. A small value is a single run. A large container or instance is opened,
-its items follow in runs, and it is closed; an item that is large itself is opened in turn. ``docs/snapshot-format.rst``
-has the format.
+its items follow in runs, and it is closed; an item that is large itself is opened in turn.
+``docs/internals/snapshot-format.rst`` has the format.
 
 Where the records begin depends on the declared types. So each record comes with its part of the value's encoding as a
 single CBOR item, which does not: that is what a digest covers.

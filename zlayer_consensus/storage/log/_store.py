@@ -1,4 +1,4 @@
-"""The log store on files: life cycle and group commit. docs/storage-format.rst describes the files."""
+"""The log store on files: life cycle and group commit. docs/internals/storage-format.rst describes the files."""
 
 from __future__ import annotations
 

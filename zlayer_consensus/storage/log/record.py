@@ -1,4 +1,4 @@
-"""The format of one record: the unit of writing, syncing and checking. docs/storage-format.rst describes it.
+"""The format of one record: the unit of writing, syncing and checking. docs/internals/storage-format.rst describes it.
 
 Only pure functions over bytes: files, segments and the rules of the log are in other modules.
 """

@@ -96,7 +96,7 @@ def replay(file_system: IFileSystem, segment: Segment, index: LogIndex, *, grows
     """Apply every record of the index's active segment, and return the end of the segment.
 
     An invalid record is *torn* if it is the last one and at least one of its sectors was never written. A torn record
-    was never acknowledged. Anything else is damage (see the table in docs/storage-format.rst).
+    was never acknowledged. Anything else is damage (see the table in docs/internals/storage-format.rst).
 
     :param grows: whether a running node may write to the segment meanwhile.
     :raises StorageCorrupt: if the segment is damaged.

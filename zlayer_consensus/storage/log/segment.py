@@ -1,6 +1,6 @@
 """The format of a segment file's header and seal, and the state that is kept in memory for a segment.
 
-docs/storage-format.rst describes both. A segment is a file of fixed size: header, records, zeros.
+docs/internals/storage-format.rst describes both. A segment is a file of fixed size: header, records, zeros.
 """
 
 from __future__ import annotations

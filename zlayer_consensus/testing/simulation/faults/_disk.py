@@ -182,7 +182,7 @@ class DiskFaults:
 
         :param whole: whether everything on the disk is durable. Otherwise unfinished files are left alone, and so is
             the segment that is being written: damage to its last record can look like the remains of a crash
-            (docs/storage-format.rst).
+            (docs/internals/storage-format.rst).
         """
         files = [(path, size) for path, size in host.files.files() if size]
         logs = [file for file in files if file[0].endswith(".seg")]
