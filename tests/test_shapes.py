@@ -65,6 +65,15 @@ class ShapeTests(SynchronousTestCase):
             self.assertEqual(again, shape)
             self.assertEqual(changes(again, shape, "request"), [])
 
+    def test_an_enum_is_described_once(self) -> None:
+        color = members(A=1, B=2)
+        kinds = [node[0] for node in codec(record(a=color, b=list[color], c=color | None)).shape]  # type: ignore[valid-type]
+        self.assertEqual(kinds.count("enum"), 1)
+
+    def test_the_value_of_an_enum_keeps_the_order_of_its_keys(self) -> None:
+        color = members(A={"b": 1, "a": 2})
+        self.assertEqual(codec(color).misfit(color.A, codec(color).shape), "")
+
     def test_it_is_the_same_in_another_process(self) -> None:
         program = "from tests.test_shapes import *; print(every_shape())"
         environment = {**os.environ, "PYTHONHASHSEED": "4711"}

@@ -73,6 +73,7 @@ class _Builder:
 
     def __init__(self, configure: Configure | None) -> None:
         self._records: dict[Any, Record] = {}
+        self._enums: dict[type, Choice] = {}
         self._unfinished: list[tuple[Record, list[_Declared], str]] = []
         converter = self._converter = cattrs.Converter(forbid_extra_keys=True)
         converter.register_structure_hook_factory(lambda _: True, lambda kind: _OwnHook(self, kind))
@@ -121,7 +122,8 @@ class _Builder:
         if isinstance(kind, type) and issubclass(kind, enum.Flag):
             return Flags(kind, {name: each.value for name, each in kind.__members__.items()})
         if isinstance(kind, type) and issubclass(kind, enum.Enum):
-            return Choice("enum", {name: (each, _member_wire(each)) for name, each in kind.__members__.items()})
+            members = {name: (each, _member_wire(each)) for name, each in kind.__members__.items()}
+            return self._enums.setdefault(kind, Choice("enum", members))  # one form, so that a shape has it once
         if origin is defaultdict:
             raise TypeError("its factory would be lost; use a dict and its setdefault")
         raise TypeError("use an attrs class or a dataclass")

@@ -23,6 +23,7 @@ from .._plain import (
     Read,
     Walk,
     Write,
+    dumps,
     make_container,
     open_container,
     shown,
@@ -224,7 +225,7 @@ class Choice(Form):
 
     def describe(self, position: _Position) -> list[Any]:
         """See :meth:`Form.describe`."""
-        return [self._kind, {name: _cbor.dumps(self._members[name][1]) for name in sorted(self._members)}]
+        return [self._kind, {name: dumps(self._members[name][1]) for name in sorted(self._members)}]
 
 
 class Flags(Form):
@@ -492,15 +493,15 @@ def _call(hook: Callable[[Any], Any], value: Any) -> Any:
 def shape_of(form: Form) -> Shape:
     """Return the shape of a form."""
     nodes: Shape = []
-    records: dict[Form, int] = {}
+    shared: dict[Form, int] = {}
 
     def position(each: Form) -> int:
-        if each in records:
-            return records[each]
+        if each in shared:
+            return shared[each]
         at = len(nodes)
         nodes.append([])
-        if isinstance(each, Record):
-            records[each] = at
+        if isinstance(each, Record | Choice):
+            shared[each] = at
         nodes[at] = each.describe(position)
         return at
 
