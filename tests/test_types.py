@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import enum
+import functools
 import math
 import uuid
 import zoneinfo
@@ -602,6 +603,36 @@ class ConstructorTests(SynchronousTestCase):
         changed = kind()
         changed.x = 1
         self.assert_checked(kind, kind(), changed)
+
+    def test_attribute_that_is_no_field(self) -> None:
+        @dataclasses.dataclass
+        class Unannotated:
+            n: int
+            x = 0
+
+        @dataclasses.dataclass
+        class Derived:
+            n: int
+
+            def __post_init__(self) -> None:
+                self.x = self.n
+
+        for kind in (Unannotated, Derived):
+            changed = kind(0)
+            changed.x = 1
+            self.assert_checked(kind, kind(0), changed)
+
+    def test_a_cached_property_may_be_lost(self) -> None:
+        @dataclasses.dataclass
+        class Cached:
+            n: int
+
+            @functools.cached_property
+            def double(self) -> int:
+                return 2 * self.n
+
+        value = Cached(1)
+        self.assertEqual((value.double, come_back(Cached, value).double), (2, 2))
 
     def test_argument_that_is_no_field(self) -> None:
         kind = holder(dataclasses.InitVar[int])

@@ -218,6 +218,12 @@ class LargeTests(SynchronousTestCase):
         many[-1].by_name.clear()
         self.assertIn(f"state[0][{len(many) - 1}].by_name: 0 items", self.refused(many, list[Indexed]))
 
+    def test_an_attribute_that_is_not_a_field_is_named(self) -> None:
+        for count in (1, MANY):
+            team: Any = Team(dict(enumerate(jobs(count))))
+            team.next_id = 7
+            self.assertIn("state[0].next_id: it is not saved", self.refused(team, Team))
+
 
 class DigestTests(SynchronousTestCase):
     def test_new_fields_with_their_defaults_do_not_change_it(self) -> None:

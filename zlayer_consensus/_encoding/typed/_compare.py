@@ -49,10 +49,25 @@ def _compare(before: Any, after: Any, active: set[int]) -> Iterator[None]:
                 yield from _compare(item, other, active)
             except Problem as problem:
                 raise problem.inside(f".{step}" if _fields(kind) is not None else f"[{shown(step)}]") from None
+        yield from _compare_other_attributes(before, after, active)
         active.remove(id(before))
     # Times in different zones may compare equal, and NaN never does.
     elif kind not in (set, frozenset) and not (repr(before) == repr(after) if kind in _INEXACT else before == after):
         raise Problem(f"{shown(before)} would come back as {shown(after)}")
+
+
+def _compare_other_attributes(before: Any, after: Any, active: set[int]) -> Iterator[None]:
+    """Compare the attributes that are not fields. They are not encoded, so only the constructor can restore them."""
+    kind = type(before)
+    for name, item in list(getattr(before, "__dict__", {}).items()):
+        is_cache = isinstance(getattr(kind, name, None), functools.cached_property)
+        if name in (_fields(kind) or ()) or name.endswith("__") or is_cache:
+            continue
+        try:
+            yield from _compare(item, getattr(after, name), active)
+        except (Problem, AttributeError):
+            advice = f"declare {name} as a field of {type_name(kind)}, with a type annotation"
+            raise Problem(f"it is not saved, and would be lost; {advice}").inside(f".{name}") from None
 
 
 _INEXACT = frozenset(SCALARS) - _EXACT

@@ -362,6 +362,7 @@ class Record(Form):
         self.kind = kind
         self.mutable = mutable
         self.unsure = unsure
+        self._has_dict = "__dict__" in dir(kind)
         self.define(())
 
     def define(self, fields: Iterable[Field]) -> None:
@@ -372,8 +373,13 @@ class Record(Form):
             (name, form.write, *((default.value, default.wire, repr(default.wire)) if default else _NO_DEFAULT))
             for name, _, form, default in self.fields.values()
         ]
+        self._names = frozenset(self.fields)
         self._readers = {name: (argument, form.read) for name, argument, form, _ in self.fields.values()}
         self._needed = [field for field in self.fields.values() if not (field.default and field.default.implied)]
+
+    def may_change(self, value: Any) -> bool:
+        """Return whether an instance may come back changed: by its constructor, or without some attribute."""
+        return self.unsure or (self._has_dict and not self._names.issuperset(value.__dict__))
 
     def write(self, value: Any, depth: int, walk: Walk) -> Any:
         """See :data:`~.Write`."""
@@ -382,7 +388,7 @@ class Record(Form):
         walk.add(len(self._writers), depth)
         if self.mutable:
             walk.mutable.append(id(value))
-        if self.unsure:
+        if self.may_change(value):
             walk.unsure = True
         fields = {}
         depth += 1

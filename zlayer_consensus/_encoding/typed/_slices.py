@@ -188,7 +188,7 @@ class Writer:
         if tag is not None:
             shell = {tag: shell}
         yield Step(_record(_OPEN, dumps([*key, shell])), b"".join(map(dumps, key)) + _opening(shell, count))
-        if self._checks and isinstance(form, Record) and form.unsure:
+        if self._checks and isinstance(form, Record) and form.may_change(value):
             items = _come_back(form, value, items)
         yield from items
         yield Step(_record(_CLOSE))
