@@ -180,7 +180,7 @@ def _check(waits: _Waits[_T], waiter: Deferred[Any], value: _T) -> None:
             return
         if isawaitable(outcome):
             raise TypeError(f"a condition must return its result at once, not {outcome!r}")
-    except Exception:  # the caller's own function, and so the caller's own exception
+    except BaseException:  # the caller's own function, and so the caller's own exception
         outcome = Failure()
     if waiter in waits:  # the condition itself may have ended the wait
         del waits[waiter]

@@ -22,7 +22,7 @@ _REFUSAL = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)
 _MOST_SAID = 240
 """The most characters of an error's text. They fit into the space that a leader's reply reserves for each outcome."""
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
-_OF_THE_MACHINE = (MemoryError, RecursionError, OSError, SystemExit, StorageError, InvariantBroken)
+_OF_THE_MACHINE = (MemoryError, RecursionError, OSError, StorageError, InvariantBroken)
 """Errors that are caused by the machine on which a command runs, and not by the command."""
 
 
@@ -101,7 +101,7 @@ def _unavailable(index: int, error: Exception) -> ResultUnavailable:
     return ResultUnavailable(index, describe(error))
 
 
-def refusal_for(error: Exception | SystemExit, around: BaseException | None) -> DomainError | None:
+def refusal_for(error: BaseException, around: BaseException | None) -> DomainError | None:
     """Return an exception of ``apply`` as a result, for applications whose exceptions are results.
 
     None if the exception, or one of its causes, may come from this machine, so that other nodes may not have it.
@@ -114,9 +114,9 @@ def refusal_for(error: Exception | SystemExit, around: BaseException | None) -> 
         if id(each) in seen:
             continue
         seen.add(id(each))
-        if isinstance(each, _OF_THE_MACHINE):
+        if isinstance(each, _OF_THE_MACHINE) or not isinstance(each, Exception):
             return None
-        pending += [each.__cause__, each.__context__, *getattr(each, "exceptions", ())]
+        pending += [each.__cause__, each.__context__, *(each.exceptions if isinstance(each, ExceptionGroup) else ())]
     return DomainError(type(error).__name__, _bounded(_text(error)))
 
 

@@ -211,7 +211,7 @@ class Applier(Part):
                 result = machine.on_timer(ApplyContext(entry.index, state.time_ms, state.elapsed_ms, state.version))
                 if self._observers.subscribers:
                     self._change = TimerFired(entry.index, result)
-        except (Exception, SystemExit) as error:  # as in _execute
+        except BaseException as error:  # as in _execute
             raise self._failed(entry, "a timer", error) from error
         finally:
             state.applying = False
@@ -245,7 +245,7 @@ class Applier(Part):
             result = state.machine.apply(command, context)
         except DomainError as error:
             return self._refused(entry, command, error)  # a result like any other
-        except (Exception, SystemExit) as error:  # the reactor would only log an exit, and the node would stand still
+        except BaseException as error:  # the reactor would only log it, and the entry would be applied again
             return self._refused(entry, command, self._refusal(entry, payload, error))
         finally:
             state.applying = False
@@ -258,7 +258,7 @@ class Applier(Part):
             self._change = CommandApplied(entry.index, command, None, error)
         return error, True
 
-    def _refusal(self, entry: Entry, payload: bytes, error: Exception | SystemExit) -> DomainError:
+    def _refusal(self, entry: Entry, payload: bytes, error: BaseException) -> DomainError:
         """Return an exception as a domain error, if the application declares its exceptions to be results.
 
         :raises ApplyFailed: if it does not. The applied index does not move then (H-81), because the state may be half

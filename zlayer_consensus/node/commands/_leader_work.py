@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from inspect import CORO_RUNNING, getcoroutinestate
 from typing import Any, Generic
@@ -130,7 +131,9 @@ class LeaderWork(Part):
             try:
                 await self._work(leadership)
                 return
-            except Exception as error:  # whatever the application raises
+            except GeneratorExit:
+                raise
+            except BaseException as error:  # whatever the application raises
                 if not self._is_expected(error, leadership):
                     self._tasks.failed_once(self._name, Failure())
             if leadership is not self._leadership:
@@ -143,7 +146,8 @@ class LeaderWork(Part):
             error = error.subFailure.value
         run_id = self._run_id
         leads = leadership is self._leadership and self._core.takes_proposals and run_id.running and not run_id.leaving
-        return not leads and isinstance(error, CancelledError | ConsensusError)
+        # Work that waits in Deferred.fromFuture gets the cancellation of asyncio.
+        return not leads and isinstance(error, CancelledError | asyncio.CancelledError | ConsensusError)
 
     def _cancel(self, refusal: ConsensusError) -> None:
         leadership, self._leadership = self._leadership, None

@@ -146,7 +146,7 @@ class Reads(Part):
                 continue
             try:
                 value = index if read.action is None else self.call(read.action)
-            except Exception:
+            except BaseException:
                 read.errback(Failure())  # the caller's own function, and so the caller's own exception
             else:
                 read.callback(value)

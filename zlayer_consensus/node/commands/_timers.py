@@ -78,7 +78,7 @@ class Timers(Part):
         try:
             due_ms = self._machine.next_timer()
             still_due = due_ms is not None and due_ms <= self._elapsed_ms
-        except Exception:  # nothing is in the log yet, so the node can go on; the next change may end the failure
+        except BaseException:  # nothing is in the log yet, so the node can go on; the next change may end the failure
             self._tasks.failed(_TASK, Failure())
             return
         if not still_due:
