@@ -134,6 +134,10 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [32] * 3)
 
+    def test_a_command_without_a_version_is_refused(self) -> None:
+        node = self.replace(1, Application(lambda: Counter(1), command_version=lambda command: None))  # type: ignore[arg-type, return-value]
+        self.failureResultOf(node.propose(["divide", 2]), CommandTooNew)
+
     def test_a_snapshot_is_written_for_the_version_of_the_cluster(self) -> None:
         node = self.restart(1, 2)
         self.cluster.result(self.propose(1, "add", 1))

@@ -85,6 +85,8 @@ class Release:
             return
         try:
             needed = self._command_version(command)
+            if not isinstance(needed, int):
+                raise TypeError(f"command_version has returned {needed!r}")
         except Exception as error:  # whatever the application raises
             raise CommandTooNew(f"version {self.version} does not know it: {describe(error)}") from error
         if needed > version:
