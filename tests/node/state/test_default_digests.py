@@ -12,6 +12,7 @@ from zlayer_consensus import Application, ApplyContext, ConsensusNode
 from zlayer_consensus.network import DigestRequest
 from zlayer_consensus.node import DigestMetrics
 from zlayer_consensus.storage import MemStateMachine
+from zlayer_consensus.testing import Cluster
 
 from ...kits.node_cluster import NodeCluster, envelope_from, log_lines, parts
 from ...kits.slow_states import SlowMachine, run_by_turns
@@ -331,6 +332,22 @@ class UpgradeTests(UpgradeTestCase):
         self.begin(1)
         self.replace(1, GUARDED)
         self.cluster.until(lambda: self.levels() == {"1.2"}, seconds=3)
+
+    def test_a_single_node_can_go_back_if_the_new_version_fails_in_a_long_replay(self) -> None:
+        def fail_late(state: Count, step: int) -> None:
+            cluster.clock.rightNow += 0.002
+            state.value += step
+            if state.value == 1000:
+                raise KeyError("defect")
+
+        with Cluster(FIRST, 1) as cluster:
+            cluster.wait(cluster.node().propose_many([1] * 1000))
+            with self.assertRaises(KeyError):
+                cluster.restart(1, Application(Count(), fail_late, version=2))
+                cluster.advance(10)
+            cluster.restart(1, FIRST)
+            self.assertEqual(cluster.read(lambda state: state.value), 1000)
+        self.flushLoggedErrors(KeyError)
 
     def test_a_change_that_is_not_guarded_raises_the_alarm_and_can_be_rolled_back(self) -> None:
         self.begin()

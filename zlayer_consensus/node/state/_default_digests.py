@@ -147,8 +147,9 @@ class DefaultDigests(Digests):
         if not core.leads or len(core.membership.members) == 1:
             self._alarm = ""
             self._regular_at = now + self._config.digest_interval
-            if core.leads and core.rise_waits_since is not None:  # there is nobody to differ from
-                core.states_agree(core.rise_waits_since + 1)
+            if core.leads and core.rise_waits_since is not None:
+                # There is nobody to differ from. But the new version may still fail at an entry that it replays.
+                core.states_agree(min(core.rise_waits_since, self._state.index) + 1)
         elif self._comparing is None and self._hashing is None:
             regular = now >= self._regular_at
             if regular:
