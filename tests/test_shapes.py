@@ -72,7 +72,7 @@ class ShapeTests(SynchronousTestCase):
 
     def test_the_value_of_an_enum_keeps_the_order_of_its_keys(self) -> None:
         color = members(A={"b": 1, "a": 2})
-        self.assertEqual(codec(color).misfit(color.A, codec(color).shape), "")
+        self.assertEqual(codec(color).find_incompatibility(color.A, codec(color).shape), "")
 
     def test_it_is_the_same_in_another_process(self) -> None:
         program = "from tests.test_shapes import *; print(every_shape())"
@@ -111,9 +111,9 @@ class CompatibleTests(SynchronousTestCase):
         before, after = codec(old), codec(new)
         self.assertEqual(after.encode(values[1]), before.encode(values[0]))
         self.assertEqual(after.decode(before.encode(values[0])), values[1])
-        self.assertEqual(after.misfit(values[1], before.shape), "")
-        self.assertEqual(after.misfit(too_new, before.shape), path)
-        self.assertEqual(after.misfit(too_new, after.shape), "")
+        self.assertEqual(after.find_incompatibility(values[1], before.shape), "")
+        self.assertEqual(after.find_incompatibility(too_new, before.shape), path)
+        self.assertEqual(after.find_incompatibility(too_new, after.shape), "")
         self.assertRaises(ConversionError, before.decode, after.encode(too_new))
 
     def test_a_field_with_a_constant_default(self) -> None:
@@ -177,7 +177,7 @@ class CompatibleTests(SynchronousTestCase):
 
     def test_every_value_fits_its_own_shape(self) -> None:
         for kind, value in [*KINDS_AND_VALUES, (Any, {1: (2,)}), (bytes, b"\xff")]:
-            self.assertEqual(codec(kind).misfit(value, codec(kind).shape), "", kind)
+            self.assertEqual(codec(kind).find_incompatibility(value, codec(kind).shape), "", kind)
 
 
 class IncompatibleTests(SynchronousTestCase):
@@ -225,7 +225,7 @@ class IncompatibleTests(SynchronousTestCase):
         self.assertIn(Change("request has another value for C", False), between(old, new))
 
     def test_values_do_not_fit(self) -> None:
-        self.assertEqual(codec(Any).misfit(1, codec(bytes).shape), "request")
-        self.assertEqual(codec(bytes).misfit(b"", codec(Any).shape), "request")
+        self.assertEqual(codec(Any).find_incompatibility(1, codec(bytes).shape), "request")
+        self.assertEqual(codec(bytes).find_incompatibility(b"", codec(Any).shape), "request")
         new = record(key=int)
-        self.assertEqual(codec(new).misfit(new(key=1), codec(Hit).shape), "request.key (int)")
+        self.assertEqual(codec(new).find_incompatibility(new(key=1), codec(Hit).shape), "request.key (int)")

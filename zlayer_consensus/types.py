@@ -40,7 +40,7 @@ class RaftTypes(Generic[Request, Response]):
         self.decode_request: Callable[[bytes], Request] = request_codec.decode
         self.encode_response: Callable[[Response], bytes] = response_codec.encode
         self.decode_response: Callable[[bytes], Response] = response_codec.decode
-        self.own_response = response_codec.own
+        self.own_response = response_codec.copy
 
     def __repr__(self) -> str:
         return f"RaftTypes(request={self.request!r}, response={self.response!r})"

@@ -444,7 +444,7 @@ def _function_states() -> list[bytes]:
     machine, found = _function_machine(), []
     machine.state = _Board(("me", 1), {1: _Board(notes={"a": {1, 2}}), 2: _Board()}, deque([Counter("ab"), [1.5]], 3))
     for most in (1, 4, 100):
-        with mock.patch.object(_slices, "MOST_VALUES", most):
+        with mock.patch.object(_slices, "MAX_STEP_VALUES", most):
             found.append(b"".join(machine.snapshot()))
     return found
 

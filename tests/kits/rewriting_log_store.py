@@ -31,13 +31,13 @@ class RewritingLogStore:
     :param without: the step that is left out: ``sync``, ``sync_dir``, ``replace``, ``truncate`` or ``wait``.
     """
 
-    place = _HOME
+    location = _HOME
     full = needs_purge = False
 
     def __init__(self, files: IFileSystem, executor: IExecutor, without: str = "") -> None:
         self.identity = Identity(1, b"i" * 16)
         self.run_id = NO_RUN_ID
-        self.heard: Mapping[bytes, RunId] = {}
+        self.known_run_ids: Mapping[bytes, RunId] = {}
         self._files = files
         self._executor = executor
         self._without = without
@@ -60,7 +60,7 @@ class RewritingLogStore:
             self._state, self._purged = HardState(*plain["state"]), LogId(*plain["purged"])
             self.identity = Identity(1, b"i" * 16, plain["cluster"], plain["origin"])
             self.run_id = RunId(*plain["run_id"])
-            self.heard = {incarnation: RunId(*run_id) for incarnation, run_id in plain["heard"].items()}
+            self.known_run_ids = {incarnation: RunId(*run_id) for incarnation, run_id in plain["heard"].items()}
         # In earnest, the id is random.
         self.run_id = self.run_id.next((self.run_id.count + 1).to_bytes(8, "big"))
         # What is there may be in the cache alone.
@@ -85,7 +85,7 @@ class RewritingLogStore:
             "cluster": self.identity.cluster_id,
             "origin": self.identity.origin,
             "run_id": list(self.run_id),
-            "heard": {incarnation: list(run_id) for incarnation, run_id in self.heard.items()},
+            "heard": {incarnation: list(run_id) for incarnation, run_id in self.known_run_ids.items()},
         }
         if self._without == "replace" and files.exists(_FILE):
             file = files.open(_FILE)
@@ -121,9 +121,9 @@ class RewritingLogStore:
 
         return self._run(change)
 
-    def remember(self, heard: Mapping[bytes, RunId]) -> Deferred[None]:
+    def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
         """See ILogStore."""
-        self.heard = dict(heard)
+        self.known_run_ids = dict(known_run_ids)
         return self._executor.run(self._save)
 
     def clear_repair(self) -> Deferred[None]:

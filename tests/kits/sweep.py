@@ -101,7 +101,7 @@ class Sweep:
         start = files.crash("all")
         names: dict[Content, str] = {}
         for path, _ in files.files():
-            if kind_of(path) != "run_ids":  # it says everything twice; test_lives_file.py damages it
+            if kind_of(path) != "run_ids":  # it says everything twice; test_run_ids.py damages it
                 names.setdefault(start._file("names", path), path)
         self._sizes = {path: files.size(path) for path in names.values()}
         self._read = {path: bytearray(size) for path, size in self._sizes.items()}

@@ -460,11 +460,11 @@ class ReplacedStateTests(SynchronousTestCase):
     def test_restored_twice_in_a_row(self) -> None:
         """Nothing of either old state goes in one step: a million keys at once would stop the loop for 0.1 s."""
         machine, nothing = self.filled(b"old"), list(KeyValueMachine().snapshot())
-        expected = self.steps(self.filled(b"old")._store.dismantle())
+        expected = self.steps(self.filled(b"old")._store.free_in_steps())
         self.assertGreater(expected, 2 * len(nothing))
         for _ in range(2):
             restored_into(machine, nothing)
-        self.assertGreaterEqual(self.steps(machine._debris), expected - 2 * len(nothing))
+        self.assertGreaterEqual(self.steps(machine._cleanup_steps), expected - 2 * len(nothing))
 
     def test_replaced(self) -> None:
         """The old state goes while the new one comes: little of it is left at the end, of its history neither."""
@@ -480,7 +480,7 @@ class ReplacedStateTests(SynchronousTestCase):
         self.successResultOf(restore_snapshot(machine, chunks()))
         self.assertEqual(len(machine), 4000)
         self.assertEqual(machine.get(b"key 000000").value, b"new")  # type: ignore[union-attr]
-        self.assertEqual(self.steps(machine._debris), 0)
+        self.assertEqual(self.steps(machine._cleanup_steps), 0)
         self.assertEqual((len(history), list(history.gone(b"", None))), (0, []))
 
 

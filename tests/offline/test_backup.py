@@ -103,7 +103,7 @@ class FileTests(SynchronousTestCase):
         self.assertEqual((b"c" * 16, "a name", "kv"), (backup.header.cluster_id, backup.header.cluster_name, "kv"))
         self.assertEqual((self.parts.manifest, len(self.data)), (backup.header.manifest, backup.size))
         found = [b"", b"", b""]
-        for part, offset, data in backup.pieces():
+        for part, offset, data in backup.chunks():
             self.assertEqual(offset, len(found[part]))
             found[part] += data
         self.assertEqual(list(self.parts.parts), found)

@@ -18,7 +18,7 @@ from tests.kits.repair import change_identity, damage_of, identity_of, save_snap
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.errors import CannotRecover, NoLog, RecoveryInterrupted, StorageCorrupt, StorageLocked
 from zlayer_consensus.offline.recover import RecoveryPlan, join_new_cluster, plan_recovery
-from zlayer_consensus.offline.survivors import Holdings, digest_of, survey
+from zlayer_consensus.offline.survivors import Survey, digest_of, survey
 from zlayer_consensus.raft import (
     MAX_TERM,
     AddLearner,
@@ -55,7 +55,7 @@ class Node:
     node_id: int
     disk: SimulatedFileSystem = field(default_factory=SimulatedFileSystem)
 
-    def survey(self) -> Holdings:
+    def survey(self) -> Survey:
         return survey(self.disk, DIRECTORY, DIRECTORY)
 
     def join(self, plan: RecoveryPlan, seed: object = 0) -> bool:
@@ -255,8 +255,8 @@ class SurveyTests(SynchronousTestCase):
         self.assertEqual((LogId(2, 40), LogId(1, 10), HardState(7, 3, 25)), (found.last, found.purged, found.state))
         self.assertEqual((28, 28, frozenset(IDS)), (found.committed, found.snapshot, found.ids | frozenset(IDS)))
         self.assertEqual([1, 1, 2, None, None], [found.term_at(at) for at in (10, 30, 31, 9, 41)])
-        self.assertEqual(found, Holdings.from_plain(found.to_plain()))
-        self.assertRaises(ValueError, Holdings.from_plain, {"node_id": 1})
+        self.assertEqual(found, Survey.from_plain(found.to_plain()))
+        self.assertRaises(ValueError, Survey.from_plain, {"node_id": 1})
 
     def test_a_log_that_yields_to_a_received_snapshot(self) -> None:
         """S-17: what counts is the snapshot."""
@@ -270,19 +270,19 @@ class SurveyTests(SynchronousTestCase):
         """Also if the digest fits: only a :exc:`ValueError` comes of it."""
         whole = make(1, (1, 20), commit=10).survey()
         plain = whole.to_plain()
-        self.assertEqual(whole, Holdings.from_json(whole.to_json()))
+        self.assertEqual(whole, Survey.from_json(whole.to_json()))
         wrong: tuple[Any, ...] = (None, -1, 1 << 70, "x", [], {}, [None], [[1]], [[1, 2, 3]], 7)
         for key, value in itertools.product(plain, wrong):
             body = {**plain, key: value}
             with contextlib.suppress(ValueError):
-                Holdings.from_json(json.dumps({"survey": body, "sha256": digest_of(body)})).term_at(10)
+                Survey.from_json(json.dumps({"survey": body, "sha256": digest_of(body)})).term_at(10)
         for key in plain:
             body = {name: value for name, value in plain.items() if name != key}
             with self.assertRaises(ValueError):
-                Holdings.from_plain(body)
+                Survey.from_plain(body)
         for text in ("", "7", "[]", "{}", '{"survey": {}}'):
             with self.assertRaises(ValueError):
-                Holdings.from_json(text)
+                Survey.from_json(text)
 
     def test_damage_is_refused(self) -> None:
         node = make(1, (1, 200), commit=25)

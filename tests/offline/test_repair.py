@@ -125,7 +125,7 @@ class LogDamageTests(RepairTestCase):
                     last = self.cut_at(path, record.position)
                     plan = self.repaired(scene, 1, last)
                     self.assertEqual(path, plan.cut)
-                    self.assertGreater(plan.traces.last, last)
+                    self.assertGreater(plan.traces.last_index, last)
 
     def test_a_misdirected_record(self) -> None:
         """S-05."""
@@ -237,7 +237,7 @@ class LogDamageTests(RepairTestCase):
         start, found, _ = start_node(disk)
         self.assertEqual((LogId(1, 20), HardState(2, 1, 10)), (start.last, start.hard_state))
         self.assertEqual(list(entries(1, 20)), list(found.values()))
-        self.assertEqual((30, 25), (plan.traces.last, plan.traces.commit))
+        self.assertEqual((30, 25), (plan.traces.last_index, plan.traces.commit_index))
 
     def test_an_operation_that_no_log_has(self) -> None:
         """Of a record that breaks a rule at its second operation, the first has no effect either."""
@@ -298,7 +298,7 @@ class SnapshotDamageTests(RepairTestCase):
         self.refuses(scene.disk)
         plan = self.repaired(scene, 101, 100)
         self.assertEqual(LogId(1, 100), plan.last)
-        self.assertEqual(300, plan.traces.last)
+        self.assertEqual(300, plan.traces.last_index)
 
     def test_the_only_one(self) -> None:
         """With the beginning of the log nothing is lost; without it, nothing is left but who the node is."""

@@ -22,7 +22,7 @@ from zlayer_consensus._encoding.typed import _slices, codec_for
 from zlayer_consensus.errors import ConversionError
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
 
-MANY = 3 * _slices.MOST_VALUES
+MANY = 3 * _slices.MAX_STEP_VALUES
 
 
 @dataclasses.dataclass
@@ -69,7 +69,7 @@ def digest(machine: FunctionStateMachine) -> bytes:
 
 @contextmanager
 def steps_of(values: int) -> Iterator[None]:
-    with mock.patch.object(_slices, "MOST_VALUES", values):
+    with mock.patch.object(_slices, "MAX_STEP_VALUES", values):
         yield
 
 

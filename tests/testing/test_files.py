@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.kv.disk._compaction import Compactor
 from zlayer_consensus.kv.disk._files import _Open
-from zlayer_consensus.kv.disk._log import NamedFiles, ValueLog
+from zlayer_consensus.kv.disk._log import PinnedFiles, ValueLog
 from zlayer_consensus.storage import StateFile
 from zlayer_consensus.testing.simulation import run_seed, values_on_disk
 
@@ -29,7 +29,7 @@ class SimulatedFilesTests(SynchronousTestCase):
         for kind, name in (
             (ValueLog, "load"),
             (ValueLog, "take"),
-            (NamedFiles, "sealed"),
+            (PinnedFiles, "sealed"),
             (Compactor, "_move"),
             (ValueLog, "adopt"),
         ):
@@ -66,13 +66,13 @@ class SimulatedFilesTests(SynchronousTestCase):
 
     def test_files_that_go_too_early_are_found(self) -> None:
         """The snapshot that is being taken needs them still."""
-        self.patch(NamedFiles, "release", lambda names: None)
-        pins = NamedFiles.__init__
+        self.patch(PinnedFiles, "release", lambda names: None)
+        pins = PinnedFiles.__init__
 
         def unpinned(names: Any, log: Any, files: Any) -> None:
             pins(names, log, files)
             for file in files:
                 file.pins -= 1
 
-        self.patch(NamedFiles, "__init__", unpinned)
+        self.patch(PinnedFiles, "__init__", unpinned)
         self.assertIn("/state/files/", self.found("/state/files/"))

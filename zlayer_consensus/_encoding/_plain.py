@@ -101,7 +101,7 @@ class Walk:
     :param limit: the size above which the conversion ends with :class:`TooLarge`.
     """
 
-    __slots__ = ("limit", "mutable", "size", "unsure")
+    __slots__ = ("limit", "mutable", "needs_round_trip", "size")
 
     def __init__(self, limit: float = math.inf) -> None:
         self.limit = limit
@@ -109,7 +109,7 @@ class Walk:
         """A measure of the work: the number of items and fields, with a surcharge for long text and bytes."""
         self.mutable: list[int] = []
         """The ids of the mutable objects."""
-        self.unsure = False
+        self.needs_round_trip = False
         """Whether code of the application takes part, so that only decoding shows whether the value comes back."""
 
     def add(self, size: int, depth: int = 0) -> None:
@@ -171,7 +171,7 @@ class PlainCodec:
         except _cbor.CborError as error:
             raise ConversionError(self._what, "plain value", str(error)) from error
 
-    def own(self, value: Any) -> Any:
+    def copy(self, value: Any) -> Any:
         """Return a deep copy that the caller may keep and change.
 
         :raises ConversionError: if it cannot be encoded.

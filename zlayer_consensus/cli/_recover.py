@@ -16,7 +16,7 @@ from ..offline.inspect_log import list_segments
 from ..offline.inspect_snapshots import list_snapshots
 from ..offline.recover import RecoveryPlan, join_new_cluster, plan_recovery
 from ..offline.repair import interrupted
-from ..offline.survivors import Holdings, survey
+from ..offline.survivors import Survey, survey
 from ..storage import RealFileSystem
 from ._exit import CommandFailed
 from ._files import write_new_file
@@ -33,7 +33,7 @@ _DECLINED = "nothing was changed"
 # Survivors
 
 
-def look(directory: DataDirectory, out: Output) -> Holdings:
+def look(directory: DataDirectory, out: Output) -> Survey:
     """Read and verify a survivor's data; return what it holds.
 
     :raises CommandFailed: if the node is running, or its data is damaged.
@@ -58,14 +58,14 @@ def look(directory: DataDirectory, out: Output) -> Holdings:
         ) from error
 
 
-def read_survey(path: str) -> Holdings:
+def read_survey(path: str) -> Survey:
     """Read the output of a survey.
 
     :raises CommandFailed: if it is another kind of file, or was modified.
     """
     try:
         with open(path, encoding="utf-8") as file:
-            return Holdings.from_json(file.read())
+            return Survey.from_json(file.read())
     except ValueError as error:
         raise CommandFailed(
             f"{path} is not the output of zconsensus recover survey: {error}", ExitCode.CONFIGURATION
@@ -88,7 +88,7 @@ def read_plan(path: str) -> RecoveryPlan:
 
 
 def make_plan(
-    survivors: Sequence[Holdings], lost: frozenset[int], out: Output, *, repaired: bool, yes: bool
+    survivors: Sequence[Survey], lost: frozenset[int], out: Output, *, repaired: bool, yes: bool
 ) -> RecoveryPlan | None:
     """Make a plan, show it, and ask for confirmation; return None if the user declines.
 
@@ -111,7 +111,7 @@ def make_plan(
     return plan if typed(question, members, yes) else None
 
 
-def _survivor_fields(each: Holdings) -> dict[str, Any]:
+def _survivor_fields(each: Survey) -> dict[str, Any]:
     return {
         "node_id": each.node_id,
         "cluster_id": each.identity.cluster_id.hex(),

@@ -22,8 +22,8 @@ Event = tuple[int, bytes, bytes | None, bytes | None]
 """Revision, key, record before, record after. A record is None if the key did not exist. A plain tuple, because the
 garbage collector can stop tracking it."""
 
-_EVENTS_A_STEP: Final = 512
-"""Events that :meth:`History.dismantle` frees in one step, which takes a fraction of a millisecond."""
+_EVENTS_PER_STEP: Final = 512
+"""Events that :meth:`History.free_in_steps` frees in one step, which takes a fraction of a millisecond."""
 _EVENT_OVERHEAD: Final = 200
 """Approximate memory overhead of an event, in bytes, besides its key and its old record."""
 
@@ -126,8 +126,8 @@ class History:
         events = self._of_key.get(key)
         if events is None:
             return now
-        place = bisect_right(events, revision, key=_revision)
-        return events[place][2] if place < len(events) else now
+        position = bisect_right(events, revision, key=_revision)
+        return events[position][2] if position < len(events) else now
 
     def gone(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterate over the deleted keys that still have events."""
@@ -140,14 +140,14 @@ class History:
         """
         if revision <= self.compacted:
             raise LookupError(f"the events up to revision {self.compacted} were dropped")
-        place = bisect_right(self._events, revision - 1, key=_revision)
-        return islice(self._events, place, None)
+        position = bisect_right(self._events, revision - 1, key=_revision)
+        return islice(self._events, position, None)
 
     def all(self) -> list[Event]:
         """Return all events, oldest first."""
         return list(self._events)
 
-    def befores(self, key: bytes) -> Iterator[bytes]:
+    def past_records(self, key: bytes) -> Iterator[bytes]:
         """Iterate over a key's past records, which are dropped with their events."""
         return (event[2] for event in self._of_key.get(key, ()) if event[2] is not None)
 
@@ -158,13 +158,13 @@ class History:
             if old in event[2:]:
                 revision, _, before, after = event
                 moved = (revision, key, new if before == old else before, new if after == old else after)
-                events[number] = self._events[self._place(event)] = moved
+                events[number] = self._events[self._position(event)] = moved
 
-    def _place(self, event: Event) -> int:
-        place = bisect_left(self._events, event[0], key=_revision)
-        while self._events[place] is not event:
-            place += 1
-        return place
+    def _position(self, event: Event) -> int:
+        position = bisect_left(self._events, event[0], key=_revision)
+        while self._events[position] is not event:
+            position += 1
+        return position
 
     def prepend(self, event: Event) -> None:
         """Add an event that is older than all others, while loading a snapshot. Call :meth:`loaded` at the end."""
@@ -186,13 +186,13 @@ class History:
         for events in self._of_key.values():
             events.reverse()
 
-    def dismantle(self) -> Iterator[None]:
+    def free_in_steps(self) -> Iterator[None]:
         """Free the events in small steps, even if something still refers to this object."""
         while self._events:
-            for _ in range(min(_EVENTS_A_STEP, len(self._events))):
+            for _ in range(min(_EVENTS_PER_STEP, len(self._events))):
                 _ = self._of_key.pop(self._events.popleft()[1], None)
             yield
-        yield from self._gone.dismantle()
+        yield from self._gone.free_in_steps()
 
 
 def _revision(event: Event) -> int:

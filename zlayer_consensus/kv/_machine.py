@@ -69,7 +69,7 @@ class KeyValueMachineBase:
         """The log index of the last applied command."""
         self.puts = self.deletes = self.ranges = self.txns = 0
         """How many operations of each kind were carried out since the start, those in transactions included."""
-        self._debris: Iterator[None] = iter(())
+        self._cleanup_steps: Iterator[None] = iter(())
 
     @property
     def revision(self) -> int:
@@ -120,7 +120,7 @@ class KeyValueMachineBase:
         :raises DomainError: if the command is refused. Every replica refuses it for the same reason.
         :raises UnknownCommand: if the command is from a later version. The node stops.
         """
-        next(self._debris, None)
+        next(self._cleanup_steps, None)
         try:
             result = self._execute(self._decode(command))
         except BaseException as error:
@@ -147,7 +147,7 @@ class KeyValueMachineBase:
 
     def _clear_away(self, store: Store) -> None:
         # Freed in small steps, in apply or while a snapshot is loaded: freeing a million keys at once blocks for 0.1 s.
-        self._debris = chain(self._debris, store.dismantle())
+        self._cleanup_steps = chain(self._cleanup_steps, store.free_in_steps())
 
     # --- commands
 
@@ -274,7 +274,7 @@ class KeyValueMachine(KeyValueMachineBase):
         """Replace the state with a snapshot. The old state is freed while the new one loads, to limit memory use."""
         self._adopt(Store(*self._history), 0)
         store = Store(*self._history)
-        loader = SnapshotLoader(store, _Inline(), self._debris)
+        loader = SnapshotLoader(store, _Inline(), self._cleanup_steps)
         async for chunk in chunks:
             loader.write(chunk)
         self._adopt(store, loader.finish())

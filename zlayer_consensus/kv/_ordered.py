@@ -15,8 +15,8 @@ __all__ = ["OrderedMap"]
 
 _LEAF: Final = 340
 """Maximum number of keys in a leaf: the capacity of a dict with 512 slots. Half of them fit in 256 slots."""
-_LEAVES_A_STEP: Final = 4
-"""Leaves that :meth:`OrderedMap.dismantle` frees in one step, which takes a fraction of a millisecond."""
+_LEAVES_PER_STEP: Final = 4
+"""Leaves that :meth:`OrderedMap.free_in_steps` frees in one step, which takes a fraction of a millisecond."""
 
 Leaf = dict[bytes, bytes]
 
@@ -36,72 +36,74 @@ class OrderedMap:
     def __len__(self) -> int:
         return self._count
 
-    def _place(self, key: bytes) -> int:
+    def _position(self, key: bytes) -> int:
         """Return the place of the leaf to which a key belongs."""
         return bisect_right(self._bounds, key) - 1
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
-        return self._leaves[self._place(key)].get(key)
+        return self._leaves[self._position(key)].get(key)
 
     def set(self, key: bytes, value: bytes) -> None:
         """Set the value of a key."""
-        place = self._place(key)
-        leaf = self._leaves[place]
+        position = self._position(key)
+        leaf = self._leaves[position]
         before = len(leaf)
         leaf[key] = value
         if len(leaf) != before:
             self._count += 1
             if len(leaf) > _LEAF:
-                self._split(place, key)
+                self._split(position, key)
 
-    def _split(self, place: int, added: bytes) -> None:
-        leaf = self._leaves[place]
+    def _split(self, position: int, added: bytes) -> None:
+        leaf = self._leaves[position]
         keys = sorted(leaf)
         # If keys are added in ascending order, the leaves stay full.
         middle = len(keys) - 1 if keys[-1] == added else len(keys) // 2
-        self._bounds.insert(place + 1, keys[middle])
-        self._leaves[place : place + 1] = [{key: leaf[key] for key in part} for part in (keys[:middle], keys[middle:])]
+        self._bounds.insert(position + 1, keys[middle])
+        self._leaves[position : position + 1] = [
+            {key: leaf[key] for key in part} for part in (keys[:middle], keys[middle:])
+        ]
 
     def remove(self, key: bytes) -> None:
         """Remove a key, which must exist."""
-        place = self._place(key)
-        leaf = self._leaves[place]
+        position = self._position(key)
+        leaf = self._leaves[position]
         del leaf[key]
         self._count -= 1
-        if place and len(leaf) < _LEAF // 4:
-            self._merge(place)
+        if position and len(leaf) < _LEAF // 4:
+            self._merge(position)
 
-    def _merge(self, place: int) -> None:
+    def _merge(self, position: int) -> None:
         """Move the remaining keys of a leaf to the previous one, if they fit."""
-        before, leaf = self._leaves[place - 1 : place + 1]
+        before, leaf = self._leaves[position - 1 : position + 1]
         if leaf and len(before) + len(leaf) > _LEAF // 2:
             return
-        del self._bounds[place]
-        self._leaves[place - 1 : place + 1] = [{**before, **leaf} if leaf else before]
+        del self._bounds[position]
+        self._leaves[position - 1 : position + 1] = [{**before, **leaf} if leaf else before]
 
     def items(
         self, start: bytes = b"", end: bytes | None = None, *, after: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the keys and values in [start, end). With ``after``, ``start`` itself is left out."""
-        first = self._place(start)
-        for place in range(first, len(self._leaves)):
-            if end is not None and self._bounds[place] >= end:
+        first = self._position(start)
+        for position in range(first, len(self._leaves)):
+            if end is not None and self._bounds[position] >= end:
                 return
-            leaf = self._leaves[place]
+            leaf = self._leaves[position]
             keys = sorted(leaf)
             low = 0
-            if place == first:
+            if position == first:
                 low = bisect_right(keys, start) if after else bisect_left(keys, start)
             for number in range(low, len(keys) if end is None else bisect_left(keys, end)):
                 key = keys[number]
                 yield key, leaf[key]
 
-    def dismantle(self) -> Iterator[None]:
+    def free_in_steps(self) -> Iterator[None]:
         """Free the contents in small steps: freeing a million keys at once takes 0.1 s."""
         self._count = 0
         while len(self._leaves) > 1:
-            keep = max(1, len(self._leaves) - _LEAVES_A_STEP)
+            keep = max(1, len(self._leaves) - _LEAVES_PER_STEP)
             del self._bounds[keep:], self._leaves[keep:]
             yield
         self._leaves[0] = {}

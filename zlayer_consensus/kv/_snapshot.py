@@ -31,7 +31,7 @@ IN_FILES: Final = 2
 _BLOCK_BYTES: Final = 64 << 10
 BLOCK_ITEMS: Final = 512
 """Maximum number of keys in a block. Loading a block takes at most 2 to 3 ms, even if the keys are small."""
-_PIECE_BYTES: Final = 256 << 10
+_CHUNK_BYTES: Final = 256 << 10
 
 _KEY: Final = struct.Struct("<II")  # length of the key, length of the record
 _EVENT: Final = struct.Struct("<QII")  # revision, length of the key, length of the old record plus 1, or 0 for none
@@ -97,15 +97,15 @@ class Snapshot(Iterator[bytes]):
         self._aside = OrderedMap()
         """The old records of keys after the cursor that have changed since; empty if the key did not exist."""
         store.observe(self._set_aside)
-        self._pieces = self._generate()
+        self._chunks = self._generate()
 
     def __next__(self) -> bytes:
-        return next(self._pieces)
+        return next(self._chunks)
 
     def close(self) -> None:
         """Cancel the snapshot, if it is not complete, and release its data. Idempotent."""
         self._store.unobserve(self._set_aside)
-        self._pieces.close()
+        self._chunks.close()
         self._aside = OrderedMap()
         self._events.clear()
         if self._files is not None:
@@ -186,12 +186,12 @@ def _merge(now: Iterator[tuple[bytes, bytes]], then: Iterator[tuple[bytes, bytes
 
 
 def _cut(block: bytes) -> Iterator[bytes]:
-    if len(block) <= _PIECE_BYTES:
+    if len(block) <= _CHUNK_BYTES:
         yield block
         return
-    last = (len(block) - 1) // _PIECE_BYTES * _PIECE_BYTES
-    for at in range(0, last, _PIECE_BYTES):
-        yield b"+" + block[at : at + _PIECE_BYTES]
+    last = (len(block) - 1) // _CHUNK_BYTES * _CHUNK_BYTES
+    for at in range(0, last, _CHUNK_BYTES):
+        yield b"+" + block[at : at + _CHUNK_BYTES]
     yield b"-" + block[last:]
 
 
@@ -200,13 +200,13 @@ class SnapshotLoader:
 
     :param store: the empty store.
     :param reading: converts the records of the snapshot.
-    :param debris: frees the old state, one step per chunk, so that memory use does not grow.
+    :param cleanup_steps: frees the old state, one step per chunk, so that memory use does not grow.
     """
 
-    def __init__(self, store: Store, reading: Reading, debris: Iterator[None]) -> None:
+    def __init__(self, store: Store, reading: Reading, cleanup_steps: Iterator[None]) -> None:
         self._store = store
         self._reading = reading
-        self._debris = debris
+        self._cleanup_steps = cleanup_steps
         self._partial: list[bytes] = []
         self._header: dict[str, Any] | None = None
         self._end: dict[str, Any] | None = None
@@ -219,7 +219,7 @@ class SnapshotLoader:
         """
         if self._end is not None:
             raise ValueError("the snapshot continues after its end")
-        next(self._debris, None)
+        next(self._cleanup_steps, None)
         mark = chunk[:1]
         if mark == b"+":
             self._partial.append(chunk[1:])

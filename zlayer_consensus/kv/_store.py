@@ -172,18 +172,18 @@ class Store:
 
         :raises DomainError: with the reason ``too_many_keys``. In this case, no key of the range was deleted.
         """
-        doomed: list[bytes] = []
+        keys: list[bytes] = []
         for key, _ in self.items(start, end):
-            if len(doomed) + self._pending >= MAX_DELETED_KEYS:
+            if len(keys) + self._pending >= MAX_DELETED_KEYS:
                 raise DomainError(
                     "too_many_keys",
                     f"one command deletes at most {MAX_DELETED_KEYS} keys; delete the range in parts",
                     {"limit": MAX_DELETED_KEYS},
                 )
-            doomed.append(key)
-        for key in doomed:
+            keys.append(key)
+        for key in keys:
             self.delete(key)
-        return len(doomed)
+        return len(keys)
 
     def commit(self) -> None:
         """Commit the changes of a command as one revision."""
@@ -261,12 +261,12 @@ class Store:
 
     # --- values that are moved
 
-    def holding(self, key: bytes) -> Iterator[bytes]:
+    def records_of(self, key: bytes) -> Iterator[bytes]:
         """Iterate over all records of a key: the current one, and the past ones in the history."""
         record = self._records.get(key)
         if record is not None:
             yield record
-        yield from self.history.befores(key)
+        yield from self.history.past_records(key)
 
     def move(self, key: bytes, old: bytes, new: bytes) -> None:
         """Replace the record ``old`` by ``new``, which differs only in the location of its value.
@@ -281,7 +281,7 @@ class Store:
         self.history.move(key, old, new)
         self.values.drop(key, old)
 
-    def dismantle(self) -> Iterator[None]:
+    def free_in_steps(self) -> Iterator[None]:
         """Free everything in small steps. The store must not be used afterwards."""
-        yield from self.history.dismantle()
-        yield from self._records.dismantle()
+        yield from self.history.free_in_steps()
+        yield from self._records.free_in_steps()

@@ -85,7 +85,7 @@ class Replies:
 def _own(index: int, error: DomainError) -> ConsensusError:
     """Return a refusal that shares nothing with the state machine."""
     try:
-        return DomainError(*_REFUSAL.own(_parts(error)))
+        return DomainError(*_REFUSAL.copy(_parts(error)))
     except Exception as problem:  # a subclass may raise anything
         return _unavailable(index, problem)
 

@@ -49,7 +49,7 @@ class Release:
         self.initial_state: bytes = getattr(machine, "encode_initial_state", bytes)()
         """Empty if the state is not declared."""
         self._command_version = command_version
-        self._misfit = types.request_codec.misfit
+        self._misfit = types.request_codec.find_incompatibility
 
     def check_cluster(self, recorded: Membership) -> None:
         """Check that this release can take part in a cluster with a committed configuration.

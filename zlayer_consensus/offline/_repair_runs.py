@@ -39,16 +39,16 @@ class Traces:
 
     :param term, vote: the highest term of a hard state, and the vote in this term; 0 if there is none.
     :param entry_term: the highest term of an entry.
-    :param commit: the highest commit, reset or purge position.
-    :param last: the highest index at which the log has ended.
+    :param commit_index: the highest commit, reset or purge position.
+    :param last_index: the highest index at which the log has ended.
     :param cluster: the cluster of the last header. In a new cluster, terms of hard states begin anew.
     """
 
     term: int = 0
     vote: int = 0
     entry_term: int = 0
-    commit: int = 0
-    last: int = 0
+    commit_index: int = 0
+    last_index: int = 0
     cluster: bytes = b""
 
     def state(self, state: HardState) -> None:
@@ -57,7 +57,7 @@ class Traces:
             self.term, self.vote = state.term, state.voted_for
         elif state.term == self.term:
             self.vote = self.vote or state.voted_for
-        self.commit = max(self.commit, state.commit)
+        self.commit_index = max(self.commit_index, state.commit)
 
     def header(self, header: SegmentHeader) -> None:
         """Include the header of a segment. Segments come in order."""
@@ -69,8 +69,8 @@ class Traces:
     def end(self, last: LogId, commit: int = 0) -> None:
         """Include a position at which the log has ended, and a commit index."""
         self.entry_term = max(self.entry_term, last.term)
-        self.last = max(self.last, last.index)
-        self.commit = max(self.commit, commit)
+        self.last_index = max(self.last_index, last.index)
+        self.commit_index = max(self.commit_index, commit)
 
 
 @dataclass
@@ -142,7 +142,7 @@ class _Finder:
             self._end(run, damage)
             self._cut(run, segment)
             self._note(run)
-            self._look_behind(segment, following, is_newest)
+            self._scan_after_damage(segment, following, is_newest)
             return
         self._check(run, segment, tail, following, is_newest)
         self._note(run)
@@ -199,7 +199,7 @@ class _Finder:
         part.header = broken.header
         run.index = index
 
-    def _look_behind(self, broken: Segment, following: SegmentFile | None, is_newest: bool) -> None:
+    def _scan_after_damage(self, broken: Segment, following: SegmentFile | None, is_newest: bool) -> None:
         """Read the records after a damaged one, and start another run there.
 
         No run is started if the record itself is intact, but breaks a rule or does not continue the previous one. It

@@ -25,7 +25,7 @@ BACKUP_MAGIC = b"ZLBACKUP"
 _FORMAT = 1
 _HEAD = struct.Struct("<8sII32s")
 _MAX_BODY = 32 << 20
-_PIECE = 1 << 20
+_CHUNK_BYTES = 1 << 20
 _CLUSTER_BYTES = 16
 
 
@@ -96,7 +96,7 @@ class BackupFile:
         self._head = head + body
 
     def verify(self, advance: Callable[[int], None] = lambda _size: None) -> None:
-        """Read the parts, and check all digests and the framing of the chunks. Call it before :meth:`pieces`.
+        """Read the parts, and check all digests and the framing of the chunks. Call it before :meth:`chunks`.
 
         :param advance: called with the number of bytes read since the last call.
         :raises BackupDamage: if the file is damaged or incomplete.
@@ -126,7 +126,7 @@ class BackupFile:
         if end != whole.digest():
             raise BackupDamage("the checksum of the file does not match")
 
-    def pieces(self) -> Iterator[tuple[int, int, bytes]]:
+    def chunks(self) -> Iterator[tuple[int, int, bytes]]:
         """Iterate over the parts in pieces: the number of the part, the offset in it, and the data.
 
         :raises BackupDamage: if the file ends too early.
@@ -139,7 +139,7 @@ class BackupFile:
     def _read_part(self, size: int) -> Iterator[tuple[int, bytes]]:
         offset = 0
         while offset < size:
-            data = self._file.read(min(_PIECE, size - offset))
+            data = self._file.read(min(_CHUNK_BYTES, size - offset))
             if not data:
                 raise BackupDamage("it ends too early")
             yield offset, data

@@ -29,7 +29,7 @@ from ..storage.log.record import (
     mark_position,
     parse_header,
 )
-from ..storage.log.recovery import Findings, Layout, beginnings, examine
+from ..storage.log.recovery import Findings, Layout, examine, leftover_segments
 from ..storage.log.run_ids import read_run_ids
 from ..storage.log.scan import Window
 from ..storage.log.segment import (
@@ -54,7 +54,7 @@ __all__ = [
     "start_of",
 ]
 
-_PIECE = 1 << 20
+_CHUNK_BYTES = 1 << 20
 _ZERO_SECTOR = bytes(SECTOR)
 
 
@@ -141,7 +141,7 @@ def examine_log(files: IFileSystem, directory: str) -> tuple[Identity, Findings]
     identity = read_identity(files, directory)
     if identity is None:
         if files.exists(layout.wal):
-            beginnings(files, layout)
+            leftover_segments(files, layout)
         raise NoLog(f"{directory} holds no log")
     read_run_ids(files, directory)
     return identity, examine(files, layout, identity)
@@ -267,7 +267,7 @@ def scan_records(
         Use it for a segment that is still being written.
     """
     size, salt = segment.size, segment.salt
-    window = Window(files, path, size, _PIECE)
+    window = Window(files, path, size, _CHUNK_BYTES)
     chain = segment.chain if start == SEGMENT_HEADER else None
     at = start
     while at + SECTOR <= size:
@@ -284,7 +284,7 @@ def scan_records(
                 continue
             found = ScannedRecord(at, following - at, None, None, "there are unwritten sectors before written ones")
         if found.problem and again(at):
-            window = Window(files, path, size, _PIECE)
+            window = Window(files, path, size, _CHUNK_BYTES)
             continue
         if not found.size:
             following = _next_header(window, at + SECTOR, size, salt)

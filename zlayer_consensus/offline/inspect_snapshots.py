@@ -13,7 +13,7 @@ from ..storage.interfaces import Manifest
 from ..storage.snapshots.files import SnapshotDirectory
 from ..storage.snapshots.parts import verify_part
 
-__all__ = ["SnapshotFile", "former_takes", "list_snapshots", "verify_parts"]
+__all__ = ["SnapshotFile", "list_snapshots", "older_generations", "verify_parts"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,13 +69,13 @@ def list_snapshots(files: IFileSystem, directory: str) -> tuple[list[SnapshotFil
     return found, leftovers
 
 
-def former_takes(files: IFileSystem, directory: str, position: LogId) -> Iterator[SnapshotFile]:
+def older_generations(files: IFileSystem, directory: str, position: LogId) -> Iterator[SnapshotFile]:
     """Iterate over the older, superseded takes of a snapshot at a position that are still readable, latest first.
 
     They contain the same state as the current take. If that is gone, one of them becomes the current one.
     """
     store = SnapshotDirectory(files, directory)
-    for path in store.former_takes(files.list(store.root), position):
+    for path in store.older_generations(files.list(store.root), position):
         try:
             yield SnapshotFile(path, position, store.load(position, path))
         except StorageCorrupt:

@@ -14,14 +14,14 @@ from typing import Any
 from .._encoding import _cbor
 from ..errors import CannotRecover
 from ..raft import MAX_TERM, Entry, EntryKind, HardState, LogId, LogWrite, Membership, RecoveredState, has_quorum
-from ..storage.consistency import log_must_yield
+from ..storage.consistency import log_needs_reset
 from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity, Manifest
 from ..storage.log._writer import LogWriter
 from ..storage.log.recovery import Layout
 from .inspect_log import examine_log, start_of
 from .inspect_snapshots import list_snapshots
-from .survivors import Holdings, digest_of
+from .survivors import Survey, digest_of
 
 __all__ = ["RecoveryPlan", "join_new_cluster", "plan_recovery"]
 
@@ -46,7 +46,7 @@ class RecoveryPlan:
     """
 
     new_cluster: bytes
-    survivors: tuple[Holdings, ...]
+    survivors: tuple[Survey, ...]
     base: int
     lost: tuple[int, ...]
     term: int
@@ -63,11 +63,11 @@ class RecoveryPlan:
         return Membership.decode(self.entries[1].payload) if self.entries else self.of_base.membership
 
     @property
-    def of_base(self) -> Holdings:
+    def of_base(self) -> Survey:
         """The survey of the base."""
         return self.of(self.base)
 
-    def of(self, node_id: int) -> Holdings:
+    def of(self, node_id: int) -> Survey:
         """Return the survey of a survivor."""
         return next(each for each in self.survivors if each.node_id == node_id)
 
@@ -116,7 +116,7 @@ class RecoveryPlan:
             entries = tuple(Entry.decode(bytes.fromhex(raw)) for raw in body["entries"])
             if len(entries) not in (0, 2):
                 raise ValueError("it is not a recovery plan")
-            survivors = tuple(Holdings.from_plain(each) for each in body["survivors"])
+            survivors = tuple(Survey.from_plain(each) for each in body["survivors"])
             new_cluster = bytes.fromhex(body["new_cluster"])
             return cls(new_cluster, survivors, body["base"], tuple(body["lost"]), body["term"], entries)
         except (KeyError, TypeError, RecursionError) as error:
@@ -124,7 +124,7 @@ class RecoveryPlan:
 
 
 def plan_recovery(
-    survivors: Sequence[Holdings],
+    survivors: Sequence[Survey],
     lost: frozenset[int],
     *,
     new_cluster: bytes,
@@ -162,7 +162,7 @@ def plan_recovery(
         raise CannotRecover("there is an entry of the highest possible term; make a new cluster from a backup")
     ordered = tuple(sorted(survivors, key=lambda each: each.node_id))
     gone = tuple(sorted(lost))
-    if _is_whole(survivors, base):
+    if _has_healthy_majority(survivors, base):
         return RecoveryPlan(new_cluster, ordered, base.node_id, gone, term, ())
     _check_marks(survivors, repaired)
     _check_others(survivors, base)
@@ -183,14 +183,14 @@ def plan_recovery(
     return RecoveryPlan(new_cluster, ordered, base.node_id, gone, term, entries)
 
 
-def _base_of(survivors: Sequence[Holdings]) -> Holdings:
+def _base_of(survivors: Sequence[Survey]) -> Survey:
     knows = max(survivors, key=lambda each: each.committed)
     position = knows.committed, knows.term_at(knows.committed)
     able = [each for each in survivors if (position[0], each.term_at(position[0])) == position]
     return max(able, key=lambda each: (each.last, each.committed, -each.node_id))
 
 
-def _check_same_cluster(survivors: Sequence[Holdings]) -> None:
+def _check_same_cluster(survivors: Sequence[Survey]) -> None:
     ids = [each.node_id for each in survivors]
     twice = {each for each in ids if ids.count(each) > 1}
     if twice:
@@ -208,7 +208,7 @@ def _check_same_cluster(survivors: Sequence[Holdings]) -> None:
         raise CannotRecover("they belong to different clusters: " + ", ".join(sorted(each.hex() for each in clusters)))
 
 
-def _check_members(survivors: Sequence[Holdings], old: Membership) -> None:
+def _check_members(survivors: Sequence[Survey], old: Membership) -> None:
     if not old.members:
         raise CannotRecover("the survivors have no configuration: nothing was ever committed, or it was lost")
     for each in survivors:
@@ -221,7 +221,7 @@ def _check_members(survivors: Sequence[Holdings], old: Membership) -> None:
             )
 
 
-def _check_lost(survivors: Sequence[Holdings], old: Membership, lost: frozenset[int]) -> None:
+def _check_lost(survivors: Sequence[Survey], old: Membership, lost: frozenset[int]) -> None:
     ids = {each.node_id for each in survivors}
     known = set(old.members).union(*(each.membership.members for each in survivors))
     missing = known - ids - old.tombstones
@@ -243,7 +243,7 @@ def _check_lost(survivors: Sequence[Holdings], old: Membership, lost: frozenset[
         )
 
 
-def _check_marks(survivors: Sequence[Holdings], repaired: bool) -> None:
+def _check_marks(survivors: Sequence[Survey], repaired: bool) -> None:
     marked = [each.node_id for each in survivors if each.identity.repair]
     if marked and not repaired:
         raise CannotRecover(
@@ -252,7 +252,7 @@ def _check_marks(survivors: Sequence[Holdings], repaired: bool) -> None:
         )
 
 
-def _is_whole(survivors: Sequence[Holdings], base: Holdings) -> bool:
+def _has_healthy_majority(survivors: Sequence[Survey], base: Survey) -> bool:
     """Return whether the healthy survivors are a majority, and only lack terms.
 
     :raises CannotRecover: if they do not even lack terms.
@@ -269,7 +269,7 @@ def _is_whole(survivors: Sequence[Holdings], base: Holdings) -> bool:
     return True
 
 
-def _check_others(survivors: Sequence[Holdings], base: Holdings) -> None:
+def _check_others(survivors: Sequence[Survey], base: Survey) -> None:
     others = {each.node_id for each in survivors} - {base.node_id}
     for each in survivors:
         # A member uses the old configuration until it has received the new one from the base.
@@ -281,7 +281,7 @@ def _check_others(survivors: Sequence[Holdings], base: Holdings) -> None:
 
 
 def _audit(
-    survivors: Sequence[Holdings], base: Holdings, lost: frozenset[int], new_cluster: bytes, time_ms: int, tool: str
+    survivors: Sequence[Survey], base: Survey, lost: frozenset[int], new_cluster: bytes, time_ms: int, tool: str
 ) -> bytes:
     return _cbor.dumps(
         {
@@ -386,4 +386,4 @@ def _is_done(
 
 def _reset_of(start: RecoveredState, manifest: Manifest | None) -> LogId | None:
     """Return the position to reset the log to, if a crash has prevented the reset to a received snapshot (S-17)."""
-    return manifest.point.last if manifest is not None and log_must_yield(start, manifest) else None
+    return manifest.point.last if manifest is not None and log_needs_reset(start, manifest) else None

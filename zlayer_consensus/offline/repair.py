@@ -31,7 +31,7 @@ from .repair_plan import RepairPlan
 
 __all__ = ["RepairOutcome", "discard", "execute", "finish_interrupted", "interrupted", "locked"]
 
-_PIECE = 1 << 20
+_CHUNK_BYTES = 1 << 20
 _NEW_SEGMENT = 64 << 10
 """Size of the new last segment. The node creates the next one with the configured size."""
 _ID_BYTES = 16
@@ -190,10 +190,10 @@ class _Repair:
         if files.exists(layout.reserve):
             _duplicate(files, layout.reserve, f"{layout.repaired}/{posixpath.basename(layout.reserve)}")
         if run is None:
-            self._begin_anew(identity)
+            self._create_empty_log(identity)
         elif run.resumed:
-            self._begin_anew(identity)
-            self._write_anew(identity, run)
+            self._create_empty_log(identity)
+            self._copy_entries(identity, run)
         else:
             kept = run.index.segments[:-1] if self._plan.cut else run.index.segments
             unsealed = self._unsealed()
@@ -204,7 +204,7 @@ class _Repair:
                     _duplicate(files, segment.path, f"{layout.repaired}/{posixpath.basename(segment.path)}")
             if self._plan.cut:
                 self._write_cut(run.index.active, run.index.summary)
-                self._go_on(identity, run.index.active, run.index.summary)
+                self._create_next_segment(identity, run.index.active, run.index.summary)
         files.sync_dir(layout.repaired)
         files.sync_dir(layout.directory)
         if files.exists(layout.wal):
@@ -223,14 +223,14 @@ class _Repair:
             raise InvariantBroken(f"{segment.path} has no room for its seal after offset {segment.end}")
         with_file = self._create(segment_name(header.seq, header.last.index + 1), header.size)
         try:
-            for at in range(0, segment.end, _PIECE):
-                with_file.write(at, self._files.read(segment.path, at, min(_PIECE, segment.end - at)))
+            for at in range(0, segment.end, _CHUNK_BYTES):
+                with_file.write(at, self._files.read(segment.path, at, min(_CHUNK_BYTES, segment.end - at)))
             with_file.write(segment.end, seal)
             with_file.sync()
         finally:
             with_file.close()
 
-    def _go_on(self, identity: Identity, last: Segment, summary: Summary) -> None:
+    def _create_next_segment(self, identity: Identity, last: Segment, summary: Summary) -> None:
         """Create the next segment. Its first record has the new term, vote and commit index."""
         plan = self._plan
         operations: list[Purge | SetState] = [Purge(plan.purge)] if plan.purge is not None else []
@@ -241,7 +241,7 @@ class _Repair:
         record, _ = encode_record(BATCH, payload, 0, index + 1, index, SEGMENT_HEADER, header.salt, header.chain)
         self._write_new(header, record)
 
-    def _begin_anew(self, identity: Identity) -> None:
+    def _create_empty_log(self, identity: Identity) -> None:
         """Create the only segment of an empty log that continues the snapshot."""
         plan = self._plan
         taken = [_sequence(path) for path in plan.dropped]
@@ -251,12 +251,12 @@ class _Repair:
         summary = Summary(last, last, state, last.index)
         self._write_new(self._header(identity, max(taken, default=0) + 1, summary, 0, 0), b"")
 
-    def _write_anew(self, identity: Identity, run: Run) -> None:
+    def _copy_entries(self, identity: Identity, run: Run) -> None:
         """Copy the entries after a damaged record to the new log, because a segment must be valid from its start."""
         files, layout = self._files, Layout(self._layout.directory, posixpath.basename(self._layout.repaired))
         reserve = files.size(layout.reserve) if files.exists(layout.reserve) else 0
         size = run.index.segments[0].header.size
-        writer = LogWriter(files, layout, identity.node_id, self._random_bytes, size, reserve, _PIECE, 0)
+        writer = LogWriter(files, layout, identity.node_id, self._random_bytes, size, reserve, _CHUNK_BYTES, 0)
         _, start = writer.open()
         try:
             entries: list[Entry] = []
@@ -264,7 +264,7 @@ class _Repair:
             for entry in walk_entries(files, run.index, start.last.index + 1, run.index.last.index):
                 entries.append(entry)
                 waiting += len(entry.raw)
-                if waiting >= _PIECE:
+                if waiting >= _CHUNK_BYTES:
                     writer.commit([LogWrite(entries=tuple(entries))])
                     self._advance(waiting)
                     entries, waiting = [], 0
@@ -352,8 +352,8 @@ def _duplicate(files: IFileSystem, path: str, target: str) -> None:
     except StorageFailed:
         file = files.create(target)
     try:
-        for at in range(0, files.size(path), _PIECE):
-            file.write(at, files.read(path, at, _PIECE))
+        for at in range(0, files.size(path), _CHUNK_BYTES):
+            file.write(at, files.read(path, at, _CHUNK_BYTES))
         file.sync()
     finally:
         file.close()

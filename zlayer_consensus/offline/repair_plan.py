@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from ..errors import CannotRepair, NoLog, StorageCorrupt, StorageError, WrongIdentity
 from ..raft import NO_LOG, HardState, LogId, Membership, SnapshotPoint
-from ..storage.consistency import check_owner, log_must_yield
+from ..storage.consistency import check_owner, log_needs_reset
 from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity
 from ..storage.log.identity import IDENTITY_NAME, read_identity
@@ -18,7 +18,7 @@ from ..storage.log.scan import walk_entries
 from ..storage.log.segment import SEGMENT_HEADER, NewerFormat, decode_header
 from ._repair_runs import Run, Traces, find_runs
 from .inspect_log import SegmentFile, list_segments, start_of
-from .inspect_snapshots import SnapshotFile, former_takes, list_snapshots, verify_parts
+from .inspect_snapshots import SnapshotFile, list_snapshots, older_generations, verify_parts
 
 __all__ = ["RepairPlan", "plan_repair"]
 
@@ -123,7 +123,7 @@ class _Planner:
         self._refuse_newer(listed)
         identity, identity_damaged = self._identity(listed)
         self._run_ids()
-        good = self._belonging(listed, identity)
+        good = self._own_segments(listed, identity)
         newest = max((each.seq for each in listed), default=0)
         runs = find_runs(self._files, good, newest, self._traces, self._advance)
         snapshot, bad_snapshots = self._snapshots()
@@ -206,7 +206,7 @@ class _Planner:
         former = tuple(each for each in clusters if each != mine)
         return Identity(headers[-1].node_id, headers[-1].incarnation, mine, former=former)
 
-    def _belonging(self, listed: list[SegmentFile], identity: Identity) -> list[SegmentFile]:
+    def _own_segments(self, listed: list[SegmentFile], identity: Identity) -> list[SegmentFile]:
         """Return the readable segments that belong to this node; record all others as damage."""
         known = (identity.cluster_id, *identity.former)
         good: dict[int, SegmentFile | None] = {}
@@ -249,8 +249,8 @@ class _Planner:
             self._damage.append(damage)
             bad.append(each)
             if each.position is not None:
-                former = former_takes(self._files, self._snapshots_at, each.position)
-                newest = next((take for take in former if self._verify(take) is None), newest)
+                former = older_generations(self._files, self._snapshots_at, each.position)
+                newest = next((generation for generation in former if self._verify(generation) is None), newest)
         return newest, bad
 
     def _verify(self, snapshot: SnapshotFile) -> StorageCorrupt | None:
@@ -278,7 +278,7 @@ class _Planner:
         for run in reversed(runs):
             if _continues(run.index, _position(snapshot)):
                 return run
-            if run.damage is None and self._yields(run, snapshot):
+            if run.damage is None and self._needs_reset(run, snapshot):
                 return run
         return None
 
@@ -306,27 +306,27 @@ class _Planner:
             if run.damage is not None and run.index.active.header.seq >= since:
                 found.append(run.damage)
         if not found and (chosen is None or purge is not None):
-            found.append(self._misfit(runs, snapshot))
+            found.append(self._mismatch_error(runs, snapshot))
         return found
 
-    def _yields(self, run: Run, snapshot: SnapshotFile | None) -> bool:
+    def _needs_reset(self, run: Run, snapshot: SnapshotFile | None) -> bool:
         """Return whether a crash has prevented the reset to a received snapshot. The next opening does it (S-17)."""
         index = run.index
         if snapshot is None or index.purged.index < index.needed:
             return False
         try:
-            return log_must_yield(start_of(index), snapshot.manifest, self._layout.wal)
+            return log_needs_reset(start_of(index), snapshot.manifest, self._layout.wal)
         except StorageCorrupt:
             return False
 
-    def _misfit(self, runs: list[Run], snapshot: SnapshotFile | None) -> StorageCorrupt:
+    def _mismatch_error(self, runs: list[Run], snapshot: SnapshotFile | None) -> StorageCorrupt:
         if not runs:
             return StorageCorrupt(self._layout.wal, 0, "all segments of the log are missing")
         index, path = runs[-1].index, runs[-1].paths[0]
         if index.purged.index < index.needed:
             return StorageCorrupt(path, 0, "the previous segment is missing", index.purged.index + 1, index.needed)
         try:
-            log_must_yield(start_of(index), None if snapshot is None else snapshot.manifest, self._layout.wal)
+            log_needs_reset(start_of(index), None if snapshot is None else snapshot.manifest, self._layout.wal)
         except StorageCorrupt as damage:
             return damage
         return StorageCorrupt(path, 0, "the log does not continue the newest snapshot")

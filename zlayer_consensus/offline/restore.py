@@ -121,7 +121,7 @@ def _make(
     files.mkdir(directory)
     point = replace(backup.header.manifest.point, membership=membership)
     _save_snapshot(files, directory, point, backup, advance)
-    _begin_log(files, directory, identity, point, random_bytes)
+    _create_log(files, directory, identity, point, random_bytes)
     files.sync_dir(directory)
 
 
@@ -132,7 +132,7 @@ def _save_snapshot(
     _done(store.open())
     try:
         receiver = store.receiver(replace(backup.header.manifest, point=point))
-        for part, offset, data in backup.pieces():
+        for part, offset, data in backup.chunks():
             _done(receiver.write(part, offset, data))
             advance(len(data))
         _done(receiver.publish())
@@ -146,7 +146,7 @@ def _no_command(_state: object, _command: object) -> None:
     raise AssertionError("a restore applies no commands")
 
 
-def _begin_log(
+def _create_log(
     files: IFileSystem, directory: str, identity: Identity, point: SnapshotPoint, random_bytes: Callable[[int], bytes]
 ) -> None:
     """Create an empty log that continues the snapshot. The identity is written last: it marks the log as complete."""

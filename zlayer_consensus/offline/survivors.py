@@ -10,7 +10,7 @@ from typing import Any
 
 from ..errors import StorageCorrupt
 from ..raft import HardState, LogId, Membership
-from ..storage.consistency import log_must_yield
+from ..storage.consistency import log_needs_reset
 from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity
 from ..storage.log.index import LogIndex
@@ -20,13 +20,13 @@ from ._repair_runs import Traces, find_runs
 from .inspect_log import list_segments_in, start_of
 from .repair_plan import plan_repair
 
-__all__ = ["Holdings", "digest_of", "survey"]
+__all__ = ["Survey", "digest_of", "survey"]
 
 _Counter = Callable[[int], None]
 
 
 @dataclass(frozen=True)
-class Holdings:
+class Survey:
     """The data of one survivor.
 
     :param identity: the identity of the member.
@@ -74,7 +74,7 @@ class Holdings:
         return json.dumps({"survey": body, "sha256": digest_of(body)}, separators=(",", ":"))
 
     @classmethod
-    def from_json(cls, text: str) -> Holdings:
+    def from_json(cls, text: str) -> Survey:
         """Read a survey that :meth:`to_json` has written.
 
         :raises ValueError: if the text is not a survey, or was changed.
@@ -112,7 +112,7 @@ class Holdings:
         }
 
     @classmethod
-    def from_plain(cls, plain: dict[str, Any]) -> Holdings:
+    def from_plain(cls, plain: dict[str, Any]) -> Survey:
         """Read the plain values that :meth:`to_plain` has returned.
 
         :raises ValueError: if they are not a survey.
@@ -177,7 +177,7 @@ def membership_of(plain: dict[str, Any]) -> Membership:
     return Membership.from_plain({**plain, "members": members, "schema": bytes.fromhex(plain["schema"])})
 
 
-def survey(files: IFileSystem, directory: str, snapshots: str, advance: _Counter = lambda _size: None) -> Holdings:
+def survey(files: IFileSystem, directory: str, snapshots: str, advance: _Counter = lambda _size: None) -> Survey:
     """Read and verify all data of a stopped member.
 
     :param snapshots: the directory of the state machine.
@@ -202,13 +202,13 @@ def survey(files: IFileSystem, directory: str, snapshots: str, advance: _Counter
     committed, elapsed_ms = index.committed, 0
     if point is not None:
         committed, elapsed_ms = max(committed, point.last.index), point.elapsed_ms
-        if log_must_yield(start, manifest):
+        if log_needs_reset(start, manifest):
             # The next start of the node resets the log to the snapshot.
             membership, last, purged, terms = point.membership, point.last, point.last, ()
     if last.index > purged.index:
         [newest] = walk_entries(files, index, last.index, last.index)
         elapsed_ms = newest.elapsed_ms
-    return Holdings(
+    return Survey(
         found.identity, last, purged, state, committed, 0 if point is None else point.last.index, terms, elapsed_ms,
         membership, frozenset(ids), _cut_off(files, directory, found.identity),
     )  # fmt: skip
@@ -221,7 +221,7 @@ def _cut_off(files: IFileSystem, directory: str, identity: Identity) -> tuple[in
         listed = list_segments_in(files, Layout(directory).cut_by(identity.repair))
         whole = [each for each in listed if each.header is not None and not each.problem]
         find_runs(files, whole, whole[-1].seq if whole else 0, traces, lambda _size: None)
-    return traces.last, min(traces.last, traces.commit)
+    return traces.last_index, min(traces.last_index, traces.commit_index)
 
 
 def _memberships(files: IFileSystem, index: LogIndex) -> list[Membership]:

@@ -8,7 +8,7 @@ from ..errors import StorageCorrupt, WrongIdentity
 from ..raft import RecoveredState, is_default_name
 from .interfaces import Identity, Manifest
 
-__all__ = ["check_node", "check_owner", "log_must_yield"]
+__all__ = ["check_node", "check_owner", "log_needs_reset"]
 
 
 def check_node(identity: Identity, node_id: int, name: str, path: str = "the log") -> None:
@@ -28,7 +28,7 @@ def check_node(identity: Identity, node_id: int, name: str, path: str = "the log
         raise WrongIdentity(path, "node", str(node_id), str(identity.node_id))
 
 
-def log_must_yield(start: RecoveredState, manifest: Manifest | None, log: str = "the log") -> bool:
+def log_needs_reset(start: RecoveredState, manifest: Manifest | None, log: str = "the log") -> bool:
     """Return whether the log has to be reset to the snapshot.
 
     This is necessary after a crash between receiving a snapshot and resetting the log (S-17).

@@ -25,11 +25,11 @@ __all__ = ["DiskSpace", "IFile", "IFileLock", "IFileSystem", "RealFileSystem"]
 
 _T = TypeVar("_T")
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
-_NONE_LEFT = frozenset({errno.EMFILE, errno.ENFILE})
+_NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE})
 """The limit of open files of the process or the system is reached. The disk itself is fine."""
-_AGAIN_SECONDS = 0.05
-_LINE_EVERY = 60.0
-_UNABLE = frozenset({errno.EINVAL, errno.ENOSYS, errno.ENOTSUP})
+_RETRY_SECONDS = 0.05
+_LOG_INTERVAL = 60.0
+_UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOSYS, errno.ENOTSUP})
 """Errors of a file system that cannot reserve space."""
 _ZEROS = bytes(1 << 20)
 
@@ -180,16 +180,16 @@ def _open(path: str, flags: int) -> int:
     try:
         fd = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     except OSError as error:
-        raise (_odd() if error.errno == errno.ENXIO else error) from None
+        raise (_not_regular_file() if error.errno == errno.ENXIO else error) from None
     mode = os.fstat(fd).st_mode
     # For a directory, the read that follows fails with a clearer error.
     if stat.S_ISREG(mode) or stat.S_ISDIR(mode):
         return fd
     os.close(fd)
-    raise _odd()
+    raise _not_regular_file()
 
 
-def _odd() -> OSError:
+def _not_regular_file() -> OSError:
     return OSError(errno.EINVAL, "it is not a regular file")
 
 
@@ -215,9 +215,9 @@ def _write_all(fd: int, data: bytes, offset: int) -> None:
 def _write_zeros(fd: int, offset: int, size: int) -> None:
     end = offset + size
     while offset < end:
-        piece = _ZEROS[: end - offset]
-        _write_all(fd, piece, offset)
-        offset += len(piece)
+        chunk = _ZEROS[: end - offset]
+        _write_all(fd, chunk, offset)
+        offset += len(chunk)
 
 
 @implementer(IFile)
@@ -255,17 +255,17 @@ class _RealFile:
                 _allocate(self._fd, end, size)
                 return
         except OSError as error:
-            if error.errno not in _UNABLE:
+            if error.errno not in _UNSUPPORTED:
                 raise
         _write_zeros(self._fd, end, size)
 
     def sync(self) -> None:
-        begun = time.perf_counter()
+        started = time.perf_counter()
         try:
             _sync_fd(self._fd)
         except OSError as error:
             raise _translate("sync", self.path, error) from error
-        self._syncs.add(time.perf_counter() - begun)
+        self._syncs.add(time.perf_counter() - started)
 
     def close(self) -> None:
         if self._fd < 0:
@@ -307,7 +307,7 @@ class RealFileSystem:
         self._waits = waits
         self.syncs = Histogram()
         """How long the syncs of files take."""
-        self._next_line = 0.0
+        self._next_log_time = 0.0
 
     def _opened(self, call: Callable[..., _T], path: str, *args: int) -> _T:
         """Make a call that needs a file descriptor, and retry it until there is one."""
@@ -315,15 +315,15 @@ class RealFileSystem:
             try:
                 return call(path, *args)
             except OSError as error:
-                if error.errno not in _NONE_LEFT or not self._waits():
+                if error.errno not in _NO_DESCRIPTORS or not self._waits():
                     raise
-                self._tell(path, error)
-            time.sleep(_AGAIN_SECONDS)
+                self._log_retry(path, error)
+            time.sleep(_RETRY_SECONDS)
 
-    def _tell(self, path: str, error: OSError) -> None:
+    def _log_retry(self, path: str, error: OSError) -> None:
         now = time.monotonic()
-        if now >= self._next_line:
-            self._next_line = now + _LINE_EVERY
+        if now >= self._next_log_time:
+            self._next_log_time = now + _LOG_INTERVAL
             self._log.error(
                 "Cannot open {path} ({error}). The node retries, and its storage waits until it succeeds. Too many "
                 "files or connections are open, or the limit of open files is too low",
@@ -364,12 +364,12 @@ class RealFileSystem:
                 data = os.pread(fd, size, offset)
                 if len(data) == size or not data:
                     return data
-                pieces = [data]
+                chunks = [data]
                 got = len(data)
                 while got < size and (data := os.pread(fd, size - got, offset + got)):
-                    pieces.append(data)
+                    chunks.append(data)
                     got += len(data)
-                return b"".join(pieces)
+                return b"".join(chunks)
             finally:
                 os.close(fd)
 

@@ -147,12 +147,12 @@ class ILogStore(Interface):
     when the reserve is used up, too. Before that the store is ``full``, so that the node can write less in time.
     """
 
-    place: str = Attribute("Where the log is, for people: the absolute path of its directory, or ``memory``.")
+    location: str = Attribute("Where the log is, for people: the absolute path of its directory, or ``memory``.")
     identity: Identity = Attribute("The :class:`Identity`; known once ``open`` has fired.")
     run_id: RunId = Attribute(
         "The life that ``open`` has begun. It is durable when ``open`` fires, even on a full disk."
     )
-    heard: Mapping[bytes, RunId] = Attribute("What ``remember`` saved last before ``open``, or less.")
+    known_run_ids: Mapping[bytes, RunId] = Attribute("What ``save_run_ids`` saved last before ``open``, or less.")
     full: bool = Attribute(
         "Whether the disk is full: a write found no space, or less is free than ``space`` was told to keep (S-10). The "
         "store then writes to its reserve. Changes during ``open``, a write or ``space``."
@@ -178,7 +178,7 @@ class ILogStore(Interface):
     def clear_repair() -> Deferred[None]:
         """Clear ``identity.repair`` durably. Does nothing if it is empty."""
 
-    def remember(heard: Mapping[bytes, RunId]) -> Deferred[None]:
+    def save_run_ids(known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
         """Save the newest known life of each node, by incarnation. Durable before any write that is started later."""
 
     def write(write: LogWrite) -> Deferred[None]:
@@ -469,7 +469,7 @@ class IStateMachineStore(Interface):
     """Keeps an application's snapshots. After a restart, the state is the newest snapshot plus the log behind it."""
 
     machine: IStateMachine = Attribute("The application.")
-    held: int = Attribute("Bytes of disk space that are reserved for snapshots.")
+    reserved_bytes: int = Attribute("Bytes of disk space that are reserved for snapshots.")
 
     def open() -> Deferred[Manifest | None]:
         """Find the newest snapshot, and delete unfinished ones. The state itself is not read yet.
@@ -494,7 +494,7 @@ class IStateMachineStore(Interface):
     def reclaim() -> Deferred[None]:
         """Free disk space: delete all snapshots except the newest and those being read."""
 
-    def hold(size: int, keep: int) -> Deferred[None]:
+    def reserve_space(size: int, keep: int) -> Deferred[None]:
         """Reserve up to ``size`` bytes of disk space for the next snapshot, so that no other program takes it (S-10).
 
         :param keep: the next snapshot uses the reserved space once fewer than ``keep`` bytes are free.

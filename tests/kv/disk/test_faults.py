@@ -236,7 +236,7 @@ class PrepareTests(Case):
         waiting = self.machine.prepare(encode(Txn(conditions)))
         assert waiting is not None
         self.settled(waiting)
-        self.assertEqual([len(value) for value in self.machine._beginnings.values()], [3])
+        self.assertEqual([len(value) for value in self.machine._prefixes.values()], [3])
         self.assertEqual(self.machine._fetched, {})
 
     def test_what_decides_without_the_disk_comes_first(self) -> None:

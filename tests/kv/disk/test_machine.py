@@ -132,7 +132,7 @@ class BrokenMachineTests(SynchronousTestCase):
     def test_machine_that_lets_files_go_too_early(self) -> None:
         class Broken(FileKeyValueMachine):
             def sealed(self) -> Deferred[Any]:
-                named: Any = self._named
+                named: Any = self._pinned
                 sealed = super().sealed()
                 named.release()
                 return sealed

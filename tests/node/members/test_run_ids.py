@@ -228,7 +228,7 @@ class LivesTests(NodeTestCase):
     def test_stranger_stops_nobody(self) -> None:
         """It can name whatever life it wants, of the receiver or of itself. Nothing is written, and little is kept."""
         later = self.lead._log_store.run_id.next(b"x" * 8)
-        self.patch(self.lead._log_store, "remember", self.fail)
+        self.patch(self.lead._log_store, "save_run_ids", self.fail)
         for n in range(1000):
             stranger = {"sender_id": 100 + n, "sender_incarnation": n.to_bytes(16, "big")}
             self.failureResultOf(self.message(**stranger, target_run_id=later), DirectoryOutdated)

@@ -16,12 +16,12 @@ from zlayer_consensus.storage import FileLogStore, InlineExecutor
 from zlayer_consensus.testing import SimulatedFileSystem
 
 DIRECTORY = "/data"
-LIVES = f"{DIRECTORY}/lives"
+RUN_IDS = f"{DIRECTORY}/run_ids"
 COPY = 8192
 """Bytes of each of the two copies."""
 
 
-class LivesFileTests(SynchronousTestCase):
+class RunIdFileTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.random = Random(1)
 
@@ -37,24 +37,24 @@ class LivesFileTests(SynchronousTestCase):
             reserve_bytes=16 << 10,
         )
 
-    def live(self, files: SimulatedFileSystem, heard: dict[bytes, RunId] | None = None) -> FileLogStore:
+    def start(self, files: SimulatedFileSystem, heard: dict[bytes, RunId] | None = None) -> FileLogStore:
         """Start on a disk, and stop; return the store, which knows its life."""
         store = self.store(files)
         self.successResultOf(store.open())
         if heard is not None:
-            self.successResultOf(store.remember(heard))
+            self.successResultOf(store.save_run_ids(heard))
         self.successResultOf(store.close())
         return store
 
     def test_damage_of_one_copy_costs_no_life(self) -> None:
         """Whichever byte it is: the next life is later than all before, and is known as theirs."""
         files = SimulatedFileSystem()
-        run_ids = [self.live(files).run_id for _ in range(3)]
+        run_ids = [self.start(files).run_id for _ in range(3)]
         for copy in range(2):
             for offset in range(copy * COPY, copy * COPY + 200, 7):
                 damaged = files.crash("all")
-                damaged.corrupt(LIVES, offset, bytes([damaged.read(LIVES, offset, 1)[0] ^ 0x10]))
-                later = [self.live(damaged).run_id for _ in range(2)]
+                damaged.corrupt(RUN_IDS, offset, bytes([damaged.read(RUN_IDS, offset, 1)[0] ^ 0x10]))
+                later = [self.start(damaged).run_id for _ in range(2)]
                 for run_id in run_ids:
                     self.assertTrue(later[0].continues(run_id))
                     self.assertLess(run_id.count, later[0].count)
@@ -63,54 +63,54 @@ class LivesFileTests(SynchronousTestCase):
     def test_without_a_count_nothing_starts(self) -> None:
         """A start that guessed would be refused by the others, or would let a copy in."""
         files = SimulatedFileSystem()
-        self.live(files)
-        files.corrupt(LIVES, 30, b"\xff")
-        files.corrupt(LIVES, COPY + 30, b"\xff")
+        self.start(files)
+        files.corrupt(RUN_IDS, 30, b"\xff")
+        files.corrupt(RUN_IDS, COPY + 30, b"\xff")
         error = self.failureResultOf(self.store(files).open(), StorageCorrupt).value
-        self.assertEqual(LIVES, error.path)
+        self.assertEqual(RUN_IDS, error.path)
         self.assertRaises(StorageCorrupt, examine_log, files, DIRECTORY)
-        files.remove(LIVES)
+        files.remove(RUN_IDS)
         error = self.failureResultOf(self.store(files).open(), StorageCorrupt).value
-        self.assertEqual(LIVES, error.path)
+        self.assertEqual(RUN_IDS, error.path)
 
     def test_a_repair_makes_a_count_that_is_greater_than_any(self) -> None:
         """What the others know of this directory is older then, and its lives are accepted."""
         files = SimulatedFileSystem()
-        known = [self.live(files).run_id for _ in range(5)][-1]
-        files.corrupt(LIVES, 0, bytes(2 * COPY))
+        known = [self.start(files).run_id for _ in range(5)][-1]
+        files.corrupt(RUN_IDS, 0, bytes(2 * COPY))
         files.mkdir(f"{DIRECTORY}/snap")
         plan = plan_repair(files, DIRECTORY, DIRECTORY, b"c" * 16)
-        self.assertEqual([LIVES], [getattr(damage, "path", "") for damage in plan.damage])
+        self.assertEqual([RUN_IDS], [getattr(damage, "path", "") for damage in plan.damage])
         self.assertFalse(plan.marks or plan.rewrites_log)
         execute(files, DIRECTORY, DIRECTORY, plan, self.random.randbytes)
-        self.assertTrue(self.live(files).run_id.continues(known))
+        self.assertTrue(self.start(files).run_id.continues(known))
         self.assertFalse(plan_repair(files, DIRECTORY, DIRECTORY).needed)
 
     def test_a_full_disk_does_not_hinder_a_life(self) -> None:
         """S-10: the space for it was taken when the directory was made."""
         files = SimulatedFileSystem()
-        first = self.live(files).run_id
+        first = self.start(files).run_id
         files.capacity = files.used()
         heard = {b"%016d" % node: RunId(1 << 40, b"i" * 8) for node in range(80)}
-        self.assertEqual(first.count + 1, self.live(files, heard).run_id.count)
-        self.assertEqual(heard, self.live(files).heard)
+        self.assertEqual(first.count + 1, self.start(files, heard).run_id.count)
+        self.assertEqual(heard, self.start(files).known_run_ids)
 
     def test_more_others_than_there_is_room_for(self) -> None:
         """The last ones are kept. What is lost costs detection, nothing else."""
         files = SimulatedFileSystem()
         heard = {b"%016d" % node: RunId(1 << 40, b"i" * 8) for node in range(1000)}
-        self.live(files, heard)
-        kept = dict(self.live(files).heard)
+        self.start(files, heard)
+        kept = dict(self.start(files).known_run_ids)
         self.assertEqual(dict(list(heard.items())[-len(kept) :]), kept)
         self.assertGreater(len(kept), 50)
 
     def test_copies_go_their_own_ways(self) -> None:
         """However often either is started: neither's lives pass for the other's."""
         original = SimulatedFileSystem()
-        shared = [self.live(original).run_id for _ in range(3)][-1]
+        shared = [self.start(original).run_id for _ in range(3)][-1]
         copy = original.crash("all")
-        one = [self.live(original).run_id for _ in range(2)]
-        other = [self.live(copy).run_id for _ in range(5)]
+        one = [self.start(original).run_id for _ in range(2)]
+        other = [self.start(copy).run_id for _ in range(5)]
         for mine in one:
             self.assertTrue(mine.continues(shared))
             for its in other:
@@ -120,26 +120,26 @@ class LivesFileTests(SynchronousTestCase):
     def test_recovered_directory_counts_on_and_has_heard_of_nothing(self) -> None:
         """In the new cluster it may be the one that is right, whatever was said in the old one."""
         files = SimulatedFileSystem()
-        store = self.live(files, {b"p" * 16: RunId(3, b"i" * 8)})
+        store = self.start(files, {b"p" * 16: RunId(3, b"i" * 8)})
         writer = self.store(files)._writer
         identity, _ = writer.open()
         writer.move(replace(identity, cluster_id=b"n" * 16, former=(b"o" * 16,)), HardState())
         writer.close(True)
-        recovered = self.live(files)
-        self.assertEqual({}, recovered.heard)
+        recovered = self.start(files)
+        self.assertEqual({}, recovered.known_run_ids)
         self.assertEqual(store.run_id.count + 1, recovered.run_id.count)
 
     def test_tools_do_not_live(self) -> None:
         """To look at a directory counts nothing."""
         files = SimulatedFileSystem()
-        first = self.live(files).run_id
-        before = files.read(LIVES, 0, 2 * COPY)
+        first = self.start(files).run_id
+        before = files.read(RUN_IDS, 0, 2 * COPY)
         examine_log(files, DIRECTORY)
-        self.assertEqual(before, files.read(LIVES, 0, 2 * COPY))
-        self.assertEqual(first.count + 1, self.live(files).run_id.count)
+        self.assertEqual(before, files.read(RUN_IDS, 0, 2 * COPY))
+        self.assertEqual(first.count + 1, self.start(files).run_id.count)
 
 
-class LifeTests(SynchronousTestCase):
+class RunIdTests(SynchronousTestCase):
     """Which life may follow which."""
 
     def test_continues(self) -> None:

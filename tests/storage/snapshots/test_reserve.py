@@ -20,8 +20,8 @@ class ReserveTests(Case):
         self.kept: FileStateMachine = self.opened(self.files)
 
     def hold(self, size: int, keep: int = 0) -> int:
-        self.successResultOf(self.kept.hold(size, keep))
-        held = self.kept.held
+        self.successResultOf(self.kept.reserve_space(size, keep))
+        held = self.kept.reserved_bytes
         self.assertEqual(held, self.files.size(RESERVE) if self.files.exists(RESERVE) else 0)
         return held
 
@@ -34,7 +34,7 @@ class ReserveTests(Case):
 
     def test_it_holds_what_it_can(self) -> None:
         """It leaves what is to stay free; the first time it takes half of what is left, at the least."""
-        self.assertEqual(0, self.kept.held)
+        self.assertEqual(0, self.kept.reserved_bytes)
         self.assertEqual(100, self.hold(100))
         self.assertEqual(50, self.hold(50))
         self.room(1000)
@@ -54,7 +54,7 @@ class ReserveTests(Case):
         self.room(0)
         for index in (6, 7, 8, 9, 10):  # two are kept
             self.save(self.kept, point(index), pieces)
-            self.assertLess(self.kept.held, 60 * KIB)
+            self.assertLess(self.kept.reserved_bytes, 60 * KIB)
             self.successResultOf(self.kept.reclaim())
         self.assertGreater(self.hold(60 * KIB), 50 * KIB)
         self.assertEqual(pieces, self.load(self.kept.reader()))
@@ -62,7 +62,7 @@ class ReserveTests(Case):
     def test_it_is_left_alone_while_there_is_space(self) -> None:
         self.hold(60 * KIB, keep=10 * KIB)
         self.save(self.kept, point(5), (b"x" * 1000,) * 40)
-        self.assertEqual(60 * KIB, self.kept.held)
+        self.assertEqual(60 * KIB, self.kept.reserved_bytes)
 
     def test_it_is_there_at_the_next_start(self) -> None:
         """A start on a full disk must not give away what it will need."""
@@ -70,7 +70,7 @@ class ReserveTests(Case):
         self.room(0)
         self.successResultOf(self.kept.close())
         self.kept = self.opened(self.files)
-        self.assertEqual(60 * KIB, self.kept.held)
+        self.assertEqual(60 * KIB, self.kept.reserved_bytes)
         self.save(self.kept, point(5), (b"x" * 1000,) * 40)
 
     def test_somebody_removed_it(self) -> None:
@@ -79,7 +79,7 @@ class ReserveTests(Case):
         self.files.remove(RESERVE)
         self.room(1000)
         self.save(self.kept, point(5), (b"x" * 100,))
-        self.assertEqual((0, False), (self.kept.held, self.files.exists(RESERVE)))
+        self.assertEqual((0, False), (self.kept.reserved_bytes, self.files.exists(RESERVE)))
         self.files.capacity = None
         self.hold(70 * KIB)
         self.assertEqual(70 * KIB, self.files.size(RESERVE))
@@ -97,11 +97,11 @@ class ReserveTests(Case):
         self.assertGreater(len(crashes), 50)
         for files in crashes:
             store = self.opened(files)
-            self.assertLessEqual(store.held, 60 * KIB)
+            self.assertLessEqual(store.reserved_bytes, 60 * KIB)
             self.assertIn(self.load(store.reader())[0][:3], (b"old", b"xxx"))
 
     def test_memory_holds_nothing(self) -> None:
         store = MemStateMachine({}, lambda state, command: None)
         self.successResultOf(store.open())
-        self.successResultOf(store.hold(1000, 0))
-        self.assertEqual(0, store.held)
+        self.successResultOf(store.reserve_space(1000, 0))
+        self.assertEqual(0, store.reserved_bytes)

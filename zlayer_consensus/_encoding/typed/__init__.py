@@ -16,7 +16,7 @@ from .._plain import CBOR_DEPTH, PlainCodec, Problem, Walk, dumps
 from .._shapes import Shape
 from ._compare import compare
 from ._declared import Configure, declared_name, form_of, is_class_type
-from ._forms import ANY, form_of_shape, place_of, shape_of, type_name
+from ._forms import ANY, form_of_shape, path_of_problem, shape_of, type_name
 from ._state import StateCodec
 
 __all__ = ["Codec", "Configure", "StateCodec", "codec_for", "is_class_type"]
@@ -44,7 +44,7 @@ class Codec(Protocol):
         :raises ConversionError: if ``data`` is anything else.
         """
 
-    def own(self, value: Any) -> Any:
+    def copy(self, value: Any) -> Any:
         """Return a deep copy that the caller may keep and change, as if the value had been encoded and decoded.
 
         An immutable value is returned itself.
@@ -52,7 +52,7 @@ class Codec(Protocol):
         :raises ConversionError: if it cannot be encoded.
         """
 
-    def misfit(self, value: Any, old_shape: Shape) -> str:
+    def find_incompatibility(self, value: Any, old_shape: Shape) -> str:
         """Return the path of what code with ``old_shape`` could not decode in ``value``; empty if it can decode it.
 
         A path such as ``request.cost`` names a field. ``request (Reset)`` names a member of a union, enum or literal.
@@ -78,12 +78,12 @@ class BytesCodec:
         """Return ``data``."""
         return data
 
-    def own(self, value: Any) -> bytes:
+    def copy(self, value: Any) -> bytes:
         """Return ``value``, which must be bytes."""
         return self.encode(value)
 
-    def misfit(self, value: Any, old_shape: Shape) -> str:
-        """See :meth:`Codec.misfit`."""
+    def find_incompatibility(self, value: Any, old_shape: Shape) -> str:
+        """See :meth:`Codec.find_incompatibility`."""
         self.encode(value)
         return "" if old_shape == _RAW else self._what
 
@@ -93,9 +93,9 @@ class UndeclaredCodec(PlainCodec):
 
     shape = shape_of(ANY)
 
-    def misfit(self, value: Any, old_shape: Shape) -> str:
-        """See :meth:`Codec.misfit`."""
-        return _misfit(self.encode(value), old_shape, self._what)
+    def find_incompatibility(self, value: Any, old_shape: Shape) -> str:
+        """See :meth:`Codec.find_incompatibility`."""
+        return _find_incompatibility(self.encode(value), old_shape, self._what)
 
 
 class TypedCodec:
@@ -119,16 +119,16 @@ class TypedCodec:
         """See :meth:`Codec.encode`."""
         walk = Walk()
         data = self._dumps(self._write(value, walk))
-        if walk.unsure:
-            self._come_back(value, data)
+        if walk.needs_round_trip:
+            self._check_round_trip(value, data)
         return data
 
-    def own(self, value: Any) -> Any:
-        """See :meth:`Codec.own`."""
+    def copy(self, value: Any) -> Any:
+        """See :meth:`Codec.copy`."""
         walk = Walk()
         wire = self._write(value, walk)
-        if walk.unsure:
-            return self._come_back(value, self._dumps(wire))
+        if walk.needs_round_trip:
+            return self._check_round_trip(value, self._dumps(wire))
         if self._max_items is not None and walk.size * _ITEMS_PER_VALUE > self._max_items:
             self._dumps(wire)
         return self._form.read(wire) if walk.mutable else value
@@ -142,9 +142,9 @@ class TypedCodec:
         except _cbor.CborError as error:
             raise self._error(str(error)) from error
 
-    def misfit(self, value: Any, old_shape: Shape) -> str:
-        """See :meth:`Codec.misfit`."""
-        return _misfit(self.encode(value), old_shape, self._what)
+    def find_incompatibility(self, value: Any, old_shape: Shape) -> str:
+        """See :meth:`Codec.find_incompatibility`."""
+        return _find_incompatibility(self.encode(value), old_shape, self._what)
 
     def _write(self, value: Any, walk: Walk) -> Any:
         try:
@@ -161,7 +161,7 @@ class TypedCodec:
                 raise self._error(str(error)) from None
         return data
 
-    def _come_back(self, value: Any, data: bytes) -> Any:
+    def _check_round_trip(self, value: Any, data: bytes) -> Any:
         """Return what ``data`` decodes to, which must not differ from ``value``."""
         after = self.decode(data)
         try:
@@ -177,13 +177,13 @@ class TypedCodec:
         return ConversionError(self._what, self._name, problem)
 
 
-def _misfit(data: bytes, old_shape: Shape, what: str) -> str:
+def _find_incompatibility(data: bytes, old_shape: Shape, what: str) -> str:
     if old_shape == _RAW:
         return what
     try:
         form_of_shape(old_shape).read(_cbor.loads(data, max_depth=CBOR_DEPTH))
     except Problem as problem:
-        return place_of(problem, what)
+        return path_of_problem(problem, what)
     return ""
 
 

@@ -105,8 +105,8 @@ class _Builder:
 
     def _own_form(self, kind: Any, path: str, tagged: bool) -> Form:
         origin, arguments = _class_of(kind), typing.get_args(kind)
-        if (meant := _meant(kind)) is not kind:
-            return self.form(meant, path, tagged=tagged)
+        if (unaliased := _unalias(kind)) is not kind:
+            return self.form(unaliased, path, tagged=tagged)
         if kind is Any:
             return ANY
         if kind in SCALARS:
@@ -138,9 +138,9 @@ class _Builder:
                 return Optional(form)
         scalars = [_bare(each) for each in members if _bare(each) in SCALARS]
         classes = [each for each in members if _bare(each) not in SCALARS]
-        strange = [_full_name(each) for each in classes if not is_class_type(_class_of(_bare(each)))]
-        if strange:
-            raise TypeError(f"{', '.join(strange)} cannot be told apart in a union: wrap it in a class")
+        unsupported = [_full_name(each) for each in classes if not is_class_type(_class_of(_bare(each)))]
+        if unsupported:
+            raise TypeError(f"{', '.join(unsupported)} cannot be told apart in a union: wrap it in a class")
         if len({_class_of(_bare(each)).__name__ for each in classes}) != len(classes):
             raise TypeError("two classes of a union have the same name, which is their tag")
         return Union(scalars, {_class_of(_bare(each)): self.form(each, path) for each in classes})
@@ -159,7 +159,9 @@ class _Builder:
 
     def _record(self, kind: Any, path: str) -> Form:
         origin = _class_of(kind)
-        record = self._records[kind] = Record(origin, mutable=_is_mutable(origin), unsure=not _only_stores(origin))
+        record = self._records[kind] = Record(
+            origin, mutable=_is_mutable(origin), needs_round_trip=not _only_stores(origin)
+        )
         hints, variables = typing.get_type_hints(origin, include_extras=True), _variables(kind)
         declared = [each for each in _declared_fields(origin) if each.init]
         record.define(
@@ -222,12 +224,16 @@ def _default(record: Record, field: Field, declared: _Declared, path: str) -> De
         return None
     if declared.factory is not _MISSING:
         # A factory of the application's own may return something else the next time.
-        return Default(_MISSING, wire, implied=declared.factory is type(value) and not record.unsure)
+        return Default(_MISSING, wire, implied=declared.factory is type(value) and not record.needs_round_trip)
     if walk.mutable:
         rule = "all instances would share it; use a factory"
         raise _UndeclarableError(f"{path}.{field.name}: the default can be changed, and {rule}")
     # What the application's code converts may have been changed since, and must be compared each time.
-    return Default(_MISSING if walk.unsure else value, wire, implied=not record.unsure and not walk.unsure)
+    return Default(
+        _MISSING if walk.needs_round_trip else value,
+        wire,
+        implied=not record.needs_round_trip and not walk.needs_round_trip,
+    )
 
 
 def _default_wires(record: Record) -> list[str]:
@@ -241,7 +247,7 @@ def _class_of(kind: Any) -> Any:
     return typing.get_origin(kind) or kind
 
 
-def _meant(kind: Any) -> Any:
+def _unalias(kind: Any) -> Any:
     """Return the type for which an annotation is another name, or the annotation itself."""
     if kind is None:
         return type(None)
@@ -258,8 +264,8 @@ def _meant(kind: Any) -> Any:
 
 
 def _bare(kind: Any) -> Any:
-    while (meant := _meant(kind)) is not kind:
-        kind = meant
+    while (unaliased := _unalias(kind)) is not kind:
+        kind = unaliased
     return kind
 
 

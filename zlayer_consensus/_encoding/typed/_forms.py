@@ -49,7 +49,7 @@ __all__ = [
     "Record",
     "Union",
     "form_of_shape",
-    "place_of",
+    "path_of_problem",
     "shape_of",
     "type_name",
 ]
@@ -68,7 +68,7 @@ class Unknown(Problem):
         self.member = member
 
 
-def place_of(problem: Problem, root: str) -> str:
+def path_of_problem(problem: Problem, root: str) -> str:
     """Return the path of a problem, with the name of the member if that is unknown."""
     return root + problem.path + (f" ({problem.member})" if isinstance(problem, Unknown) and problem.member else "")
 
@@ -355,13 +355,13 @@ class Record(Form):
     So a class that has gained such a field writes the same bytes as before, until the field is used.
 
     :param mutable: whether instances can be changed.
-    :param unsure: whether the constructor may do anything but store its arguments.
+    :param needs_round_trip: whether the constructor may do anything but store its arguments.
     """
 
-    def __init__(self, kind: type, *, mutable: bool, unsure: bool) -> None:
+    def __init__(self, kind: type, *, mutable: bool, needs_round_trip: bool) -> None:
         self.kind = kind
         self.mutable = mutable
-        self.unsure = unsure
+        self.needs_round_trip = needs_round_trip
         self._has_dict = "__dict__" in dir(kind)
         self.define(())
 
@@ -379,7 +379,7 @@ class Record(Form):
 
     def may_change(self, value: Any) -> bool:
         """Return whether an instance may come back changed: by its constructor, or without some attribute."""
-        return self.unsure or (self._has_dict and not self._names.issuperset(value.__dict__))
+        return self.needs_round_trip or (self._has_dict and not self._names.issuperset(value.__dict__))
 
     def write(self, value: Any, depth: int, walk: Walk) -> Any:
         """See :data:`~.Write`."""
@@ -389,7 +389,7 @@ class Record(Form):
         if self.mutable:
             walk.mutable.append(id(value))
         if self.may_change(value):
-            walk.unsure = True
+            walk.needs_round_trip = True
         fields = {}
         depth += 1
         name = ""
@@ -469,7 +469,7 @@ class Custom(Form):
 
     def write(self, value: Any, depth: int, walk: Walk) -> Any:
         """See :data:`~.Write`."""
-        walk.unsure = True
+        walk.needs_round_trip = True
         inner = Walk()  # the containers that a hook returns need not be parts of the value
         wire = wrap(_call(self._unstructure, value), depth, inner)
         walk.add(inner.size)
@@ -525,7 +525,7 @@ class _Instance:
 def form_of_shape(shape: Shape) -> Form:
     """Return a form that can read exactly what the type with this shape can. It cannot write."""
     classes = [at for at, node in enumerate(shape) if node[0] == "class"]
-    records = {at: Record(_Instance, mutable=False, unsure=False) for at in classes}
+    records = {at: Record(_Instance, mutable=False, needs_round_trip=False) for at in classes}
 
     def form(at: int) -> Form:
         kind, *rest = shape[at]

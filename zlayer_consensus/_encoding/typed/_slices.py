@@ -45,7 +45,7 @@ from ._forms import ANY, Container, FixedTuple, Form, Optional, Record, Union, t
 
 __all__ = ["Loader", "Shared", "Step", "Writer"]
 
-MOST_VALUES = 4000
+MAX_STEP_VALUES = 4000
 """The most values that are converted in one step; see :attr:`~.Walk.size`. Runs aim at a quarter of this."""
 _OPEN, _RUN, _CLOSE = b"(", b"*", b")"
 _HEAD = struct.Struct("<cQ")
@@ -145,7 +145,7 @@ class Writer:
 
     def _whole(self, form: Form, value: Any, depth: int, *, divide: bool = True) -> Generator[Step, None, Any]:
         """Return the wire form of a value, or ``_LARGE``."""
-        walk = Walk(MOST_VALUES) if divide and _divisible(form, value) else Walk()
+        walk = Walk(MAX_STEP_VALUES) if divide and _divisible(form, value) else Walk()
         try:
             wire = form.write(value, depth, walk)
         except TooLarge:
@@ -160,7 +160,7 @@ class Writer:
         if not self._checks:
             return
         self._note(walk.mutable)
-        if walk.unsure:
+        if walk.needs_round_trip:
             yield from _compared(*both())
 
     def _note(self, identities: list[int]) -> None:
@@ -189,7 +189,7 @@ class Writer:
             shell = {tag: shell}
         yield Step(_record(_OPEN, dumps([*key, shell])), b"".join(map(dumps, key)) + _opening(shell, count))
         if self._checks and isinstance(form, Record) and form.may_change(value):
-            items = _come_back(form, value, items)
+            items = _check_round_trip(form, value, items)
         yield from items
         yield Step(_record(_CLOSE))
 
@@ -225,7 +225,7 @@ class Writer:
         position, length = 0, 1
         while ahead := ahead + list(islice(rest, max(0, length - len(ahead)))):
             batch = ahead[:length]
-            walk = Walk() if is_set and len(batch) == 1 else Walk(MOST_VALUES)
+            walk = Walk() if is_set and len(batch) == 1 else Walk(MAX_STEP_VALUES)
             try:
                 wires = yield from self._batch(form, batch, depth, position, walk)
             except TooLarge:
@@ -238,7 +238,7 @@ class Writer:
                 if is_set:
                     sorted_runs.append(sorted(map(dumps, wires)))
                 yield Step() if is_set else _run(wires)
-                length = max(1, min(4 * length, len(batch) * MOST_VALUES // 4 // walk.size))
+                length = max(1, min(4 * length, len(batch) * MAX_STEP_VALUES // 4 // walk.size))
             position += len(batch)
             del ahead[: len(batch)]
         yield from _merged(sorted_runs)
@@ -280,7 +280,7 @@ def _merged(sorted_runs: list[list[bytes]]) -> Iterator[Step]:
     for member in heapq.merge(*sorted_runs):
         members.append(member)
         size += len(member)
-        if size >= MOST_VALUES:
+        if size >= MAX_STEP_VALUES:
             yield _run_of_encoded(members)
             members, size = [], 0
     if members:
@@ -292,7 +292,7 @@ def _run_of_encoded(items: list[bytes]) -> Step:
     return Step(_record(_RUN, _head(_ARRAY, len(items)) + encoding), encoding)
 
 
-def _come_back(form: Record, value: Any, fields: Iterator[Step]) -> Iterator[Step]:
+def _check_round_trip(form: Record, value: Any, fields: Iterator[Step]) -> Iterator[Step]:
     """Pass on the steps that encode the fields of an instance; build another one from them, and compare the two."""
     loader = Loader(form)
     loader.feed(_record(_OPEN, dumps([{}])))
@@ -305,7 +305,7 @@ def _come_back(form: Record, value: Any, fields: Iterator[Step]) -> Iterator[Ste
 
 
 def _compared(before: Any, after: Any) -> Iterator[Step]:
-    return (Step() for _ in islice(compare(before, after), 0, None, max(1, MOST_VALUES // 4)))
+    return (Step() for _ in islice(compare(before, after), 0, None, max(1, MAX_STEP_VALUES // 4)))
 
 
 class Loader:

@@ -13,8 +13,8 @@ from .._plain import MAPPINGS, SCALARS, Problem, shown
 from .._shapes import Shape
 from ._compare import contents
 from ._declared import declared_name, form_of, is_class_type
-from ._forms import form_of_shape, place_of, shape_of
-from ._slices import MOST_VALUES, Loader, Shared, Writer
+from ._forms import form_of_shape, path_of_problem, shape_of
+from ._slices import MAX_STEP_VALUES, Loader, Shared, Writer
 
 __all__ = ["StateCodec", "StateReader"]
 
@@ -59,7 +59,7 @@ class StateCodec:
             old.feed(record)
         except Problem as problem:
             text = "is too new for the cluster's version; apply has to guard it with context.version"
-            raise ConversionError("state", self._name, f"{place_of(problem, 'state')} {text}") from None
+            raise ConversionError("state", self._name, f"{path_of_problem(problem, 'state')} {text}") from None
 
     def _refuse_shared(self, state: Any, identity: int) -> Iterator[bytes]:
         """Find the places of an object that is in the state twice, and raise.
@@ -67,15 +67,15 @@ class StateCodec:
         A snapshot would restore two objects. A command that changes one of them would then have another effect on nodes
         that have loaded the snapshot than on the others.
         """
-        places: list[str] = []
-        for number, place in zip(count(), _places(state, identity, "state", set())):
-            if place:
-                places.append(place)
-            if len(places) == 2:
+        paths: list[str] = []
+        for number, path in zip(count(), _paths(state, identity, "state", set())):
+            if path:
+                paths.append(path)
+            if len(paths) == 2:
                 break
-            if number % (MOST_VALUES // 4 + 1) == 0:
+            if number % (MAX_STEP_VALUES // 4 + 1) == 0:
                 yield b""
-        first, second, *_ = *places, "a key or a member of a set", "another one"
+        first, second, *_ = *paths, "a key or a member of a set", "another one"
         problem = f"{second} is the same object as {first}, and would come back as another one: keep it in one "
         raise ConversionError("state", self._name, problem + "of these places, and its key in the other") from None
 
@@ -128,7 +128,7 @@ def _converting(name: str) -> Iterator[None]:
         raise ConversionError("state", name, problem.at("state")) from problem.__cause__
 
 
-def _places(value: Any, identity: int, path: str, visited: set[int]) -> Iterator[str]:
+def _paths(value: Any, identity: int, path: str, visited: set[int]) -> Iterator[str]:
     """Yield for each item in ``value``, whose place is ``path``: its place if it has that ``id``, else nothing."""
     yield path if id(value) == identity else ""
     if type(value) in SCALARS or id(value) in visited:
@@ -136,6 +136,6 @@ def _places(value: Any, identity: int, path: str, visited: set[int]) -> Iterator
     visited.add(id(value))
     named = type(value) not in MAPPINGS and is_class_type(type(value))
     for key, item in contents(value):
-        yield from _places(item, identity, f"{path}.{key}" if named else f"{path}[{shown(key)}]", visited)
+        yield from _paths(item, identity, f"{path}.{key}" if named else f"{path}[{shown(key)}]", visited)
     if isinstance(value, tuple) or named:  # it may be immutable, and then be in several places
         visited.discard(id(value))

@@ -156,7 +156,7 @@ class _Repair:
             start = max(index.purged.index, index.needed, plan.purge.index if plan.purge else 0) + 1
         else:
             start = first
-        goes = traces.last if traces.last >= first else None
+        goes = traces.last_index if traces.last_index >= first else None
         state = plan.state
         return {
             "node_id": plan.identity.node_id,
@@ -167,7 +167,7 @@ class _Repair:
             "snapshot": None if plan.point is None else plan.point.last.index,
             "goes_first": first if goes else None,
             "goes_last": goes,
-            "goes_committed": min(traces.commit, goes) if goes and traces.commit >= first else None,
+            "goes_committed": min(traces.commit_index, goes) if goes and traces.commit_index >= first else None,
             "rewritten": plan.rewrites_log,
             "term": state.term,
             "vote": state.voted_for,

@@ -9,7 +9,7 @@ from ...errors import ExitCode, StorageCorrupt, StorageError, WrongIdentity
 from ...offline.inspect_log import start_of
 from ...offline.inspect_snapshots import list_snapshots
 from ...storage import Identity, Manifest
-from ...storage.consistency import check_owner, log_must_yield
+from ...storage.consistency import check_owner, log_needs_reset
 from ...storage.log.recovery import Findings
 from ...storage.log.scan import Tail
 from ...storage.log.segment import Segment
@@ -89,7 +89,7 @@ def fit(directory: DataDirectory, identity: Identity) -> tuple[bool, Manifest | 
     def look() -> tuple[bool, Manifest | None]:
         snapshots, _ = list_snapshots(directory.files, directory.snapshots)
         manifest = snapshots[-1].manifest if snapshots else None
-        return log_must_yield(start_of(directory.examine()[1].index), manifest, f"{directory.path}/wal"), manifest
+        return log_needs_reset(start_of(directory.examine()[1].index), manifest, f"{directory.path}/wal"), manifest
 
     # A running node may take a snapshot and purge the log between the two reads.
     yields, manifest = directory.again(look, contradicts=True)

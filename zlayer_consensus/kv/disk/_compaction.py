@@ -17,7 +17,7 @@ from ._log import ValueFile, ValueLog
 
 __all__ = ["Compactor"]
 
-_LOOK_SECONDS: Final = 1.0
+_CHECK_SECONDS: Final = 1.0
 """Delay between the first garbage and the search for files to compact."""
 _SLICE_BYTES: Final = 256 << 10
 _SLICE_RECORDS: Final = 256
@@ -43,7 +43,7 @@ class Compactor:
         self._store = store
         self._log = log
         self._clock = clock
-        self._least = bytes_per_second
+        self._min_rate = bytes_per_second
         self._rate: float = bytes_per_second
         self._buffer = buffer_bytes
         self._timer: IDelayedCall | None = None
@@ -51,12 +51,12 @@ class Compactor:
         self._busy = False
         self._merging = False
         self._stopped = False
-        log.on_garbage = self.consider
+        log.on_garbage = self.schedule
 
-    def consider(self) -> None:
+    def schedule(self) -> None:
         """Schedule a search for files to compact."""
         if self._timer is None and not self._busy and not self._stopped:
-            self._timer = self._clock.callLater(_LOOK_SECONDS, self._begin)
+            self._timer = self._clock.callLater(_CHECK_SECONDS, self._start)
 
     def stop(self) -> None:
         """Stop permanently."""
@@ -68,7 +68,7 @@ class Compactor:
         if self._task is not None:
             self._task.cancel()
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         self._timer = None
         if self._choose() is not None:
             self._busy = True
@@ -89,9 +89,9 @@ class Compactor:
             finally:
                 self._log.unpin(file)
         self._busy = False
-        self._rate = self._least
+        self._rate = self._min_rate
         if file is not None:
-            self.consider()
+            self.schedule()
 
     def _room(self, file: ValueFile) -> int:
         """Return the free disk space needed to rewrite a file. Its own space may not be freed before the next snapshot.
@@ -136,7 +136,7 @@ class Compactor:
     def _move(self, file: ValueFile, records: list[Scanned]) -> None:
         store, log = self._store, self._log
         for offset, key, _, value in records:
-            old = log.find(store.holding(key), file, offset)
+            old = log.find(store.records_of(key), file, offset)
             if old is not None:
                 store.move(key, old, log.keep(key, old[: RECORD_HEAD.size], value))
 

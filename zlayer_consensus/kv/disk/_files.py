@@ -26,10 +26,10 @@ __all__ = [
     "Done",
     "FileWriter",
     "Job",
-    "Place",
     "Remove",
     "Scanned",
     "Seal",
+    "ValueLocation",
     "create_directory",
     "link_files",
     "path_of",
@@ -178,22 +178,22 @@ class _Open:
         self.file = file
         self.end = 0
         self._written = 0
-        self._pieces: list[bytes] = []
+        self._chunks: list[bytes] = []
         self._sha = hashlib.sha256()
         self.add(MAGIC)
 
-    def add(self, *pieces: bytes) -> None:
-        self._pieces += pieces
-        self.end += sum(map(len, pieces))
+    def add(self, *chunks: bytes) -> None:
+        self._chunks += chunks
+        self.end += sum(map(len, chunks))
 
     def flush(self, least: int = 1) -> None:
         """Write the buffer if it has at least ``least`` bytes. If the disk is full, the buffer is kept."""
         if self.end - self._written >= least:
-            data = b"".join(self._pieces)
+            data = b"".join(self._chunks)
             self.file.write(self._written, data)
             self._sha.update(data)
             self._written += len(data)
-            self._pieces.clear()
+            self._chunks.clear()
 
     def seal(self) -> StateFile:
         self.flush()
@@ -206,7 +206,7 @@ class _Open:
         return StateFile(self.file.path, self._written, self._sha.digest())
 
 
-class Place(NamedTuple):
+class ValueLocation(NamedTuple):
     """The location of a value, with its key and revision.
 
     :param offset: where the record begins.
@@ -222,25 +222,27 @@ class Place(NamedTuple):
     keep: int
 
 
-def read_value(files: IFileSystem, place: Place) -> bytes:
+def read_value(files: IFileSystem, location: ValueLocation) -> bytes:
     """Read a value and verify it.
 
     :raises StorageCorrupt: if the value is missing or damaged (S-02).
     :raises StorageFailed: if the disk fails.
     """
-    path, offset, key = place.path, place.offset, place.key
-    which = f"value of {key!r} at revision {place.revision}"
-    length = record_bytes(key, place.size)
+    path, offset, key = location.path, location.offset, location.key
+    which = f"value of {key!r} at revision {location.revision}"
+    length = record_bytes(key, location.size)
     data = files.read(path, offset, length)
     if len(data) < length:
         raise StorageCorrupt(path, offset, f"the {which} is cut off after {len(data)} of {length} bytes")
     crc, key_size, size, revision = _HEADER.unpack_from(data)
     value = data[_HEADER.size + len(key) :]
-    if (key_size, size, revision) != (len(key), place.size, place.revision) or not data.startswith(key, _HEADER.size):
+    if (key_size, size, revision) != (len(key), location.size, location.revision) or not data.startswith(
+        key, _HEADER.size
+    ):
         raise StorageCorrupt(path, offset, f"another record is in the place of the {which}")
     if _checksum(data[4 : _HEADER.size], key, value) != crc:
         raise StorageCorrupt(path, offset, f"the checksum of the {which} does not match")
-    return value[: place.keep]
+    return value[: location.keep]
 
 
 class Scanned(NamedTuple):

@@ -16,10 +16,10 @@ from twisted.python.failure import Failure
 
 from ...storage import StateFile
 from .._commands import RECORD_HEAD
-from ._files import MAGIC, Append, Place, record_bytes
+from ._files import MAGIC, Append, ValueLocation, record_bytes
 from ._storage import ValueStorage
 
-__all__ = ["NamedFiles", "ValueFile", "ValueLog", "revision_of"]
+__all__ = ["PinnedFiles", "ValueFile", "ValueLog", "revision_of"]
 
 _LOCATOR: Final = struct.Struct("<III")  # number of the file, offset of the record in it, size of the value
 _NUMBER: Final = struct.Struct("<I")
@@ -138,9 +138,9 @@ class ValueLog:
 
     def find(self, records: Iterable[bytes], file: ValueFile, offset: int) -> bytes | None:
         """Return the record whose value is at the given place, or None."""
-        place = _LOCATOR.pack(file.number, offset, 0)[:8]
+        location = _LOCATOR.pack(file.number, offset, 0)[:8]
         for record in records:
-            if record[RECORD_HEAD.size : _SIZE_AT] == place:
+            if record[RECORD_HEAD.size : _SIZE_AT] == location:
                 return record
         return None
 
@@ -150,14 +150,14 @@ class ValueLog:
         """Return a value that still waits to be written; None if it is on disk."""
         return self.storage.writes.waiting.get(record[RECORD_HEAD.size :])
 
-    def place(self, key: bytes, record: bytes, keep: int | None = None) -> Place:
+    def location(self, key: bytes, record: bytes, keep: int | None = None) -> ValueLocation:
         """Return the location of a value.
 
         :param keep: how many bytes of the value to read, from its beginning; None for all.
         """
         number, offset, size = _LOCATOR.unpack_from(record, RECORD_HEAD.size)
         wanted = size if keep is None else min(keep, size)
-        return Place(self.files[number].path, offset, key, revision_of(record), size, wanted)
+        return ValueLocation(self.files[number].path, offset, key, revision_of(record), size, wanted)
 
     def load(self, pairs: Sequence[tuple[bytes, bytes]], keep: Sequence[int] = ()) -> Deferred[list[bytes]]:
         """Return the values of the given keys and records. Their files are held until the read is done.
@@ -181,7 +181,7 @@ class ValueLog:
                 found[at] = value
             return found
 
-        reading = self.storage.read([self.place(*pairs[at], keep[at] if keep else None) for at in missing])
+        reading = self.storage.read([self.location(*pairs[at], keep[at] if keep else None) for at in missing])
         # A separate Deferred for the caller, because cancelling it must not end a read that has started.
         outcome: Deferred[list[bytes]] = Deferred(lambda _: self.storage.withdraw(reading))
         _ = reading.addBoth(read).addBoth(lambda result: None if outcome.called else outcome.callback(result))
@@ -220,8 +220,8 @@ class ValueLog:
         if not isinstance(sealed, Failure):
             file.sealed = sealed
         waiting, file.waiting = file.waiting, []
-        for tell in waiting:
-            tell(failure)
+        for callback in waiting:
+            callback(failure)
         self.on_garbage()
 
     def unpin(self, file: ValueFile) -> None:
@@ -247,14 +247,14 @@ class ValueLog:
         for file in files:
             self._maybe_remove(file)
 
-    def name_files(self) -> NamedFiles:
+    def pin_for_snapshot(self) -> PinnedFiles:
         """Complete the current file, and hold all files with live values for a snapshot."""
         if self._active is not None and self._active.count:
             self.complete()
-        return NamedFiles(self, [file for file in self.files.values() if file.count])
+        return PinnedFiles(self, [file for file in self.files.values() if file.count])
 
 
-class NamedFiles:
+class PinnedFiles:
     """The value files of a snapshot, held until :meth:`release`."""
 
     def __init__(self, log: ValueLog, files: list[ValueFile]) -> None:
@@ -276,7 +276,7 @@ class NamedFiles:
         files = self._files
         missing = [file for file in files if file.sealed is None]
 
-        def told(failure: Failure | None) -> None:
+        def on_sealed(failure: Failure | None) -> None:
             nonlocal missing
             missing = [file for file in missing if file.sealed is None]
             if failure is not None and not done.called:
@@ -285,8 +285,8 @@ class NamedFiles:
                 done.callback([file.sealed for file in files if file.sealed is not None])
 
         for file in missing:
-            file.waiting.append(told)
-        told(None)
+            file.waiting.append(on_sealed)
+        on_sealed(None)
         return done
 
     def release(self) -> None:

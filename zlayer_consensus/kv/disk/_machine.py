@@ -37,7 +37,7 @@ from .._records import check_record, value_is
 from .._snapshot import INLINE, Snapshot, SnapshotLoader
 from .._store import HISTORY_BYTES, HISTORY_CHANGES, Store
 from ._compaction import Compactor
-from ._log import NamedFiles, ValueFile, ValueLog
+from ._log import PinnedFiles, ValueFile, ValueLog
 from ._storage import ValueStorage
 
 __all__ = ["FileKeyValueMachine"]
@@ -125,11 +125,11 @@ class FileKeyValueMachine(KeyValueMachineBase):
         super().__init__(Store(*self._history, self._log))
         self._compactor = self._new_compactor()
         _ = self._storage.failed().addCallback(lambda _: self._compactor.stop())
-        self._named: NamedFiles | None = None
+        self._pinned: PinnedFiles | None = None
         self._decoded: tuple[bytes, Command] | None = None
         self._fetched: dict[bytes, bytes] = {}
         """The values that :meth:`prepare` has fetched, by record."""
-        self._beginnings: dict[bytes, bytes] = {}
+        self._prefixes: dict[bytes, bytes] = {}
         """The beginnings of values, as far as the command compares them, by record."""
         self._missing: list[_Pair] | None = None
         """During a trial: the keys and records whose values have to be read from disk."""
@@ -189,11 +189,11 @@ class FileKeyValueMachine(KeyValueMachineBase):
         if isinstance(decoded, Txn):
             compared = self._compared(decoded)
             if compared:
-                return self._fetch(list(compared), self._beginnings, list(compared.values()))
+                return self._fetch(list(compared), self._prefixes, list(compared.values()))
             operations: Sequence[Any] = (*decoded.success, *decoded.failure)
         else:
             operations = (decoded,)
-        pairs = self._tried(decoded) if any(isinstance(each, Range) for each in operations) else []
+        pairs = self._dry_run(decoded) if any(isinstance(each, Range) for each in operations) else []
         return self._fetch(pairs, self._fetched) if pairs else None
 
     def _fetch(self, pairs: list[_Pair], into: dict[bytes, bytes], keep: Sequence[int] = ()) -> Deferred[None]:
@@ -227,9 +227,9 @@ class FileKeyValueMachine(KeyValueMachineBase):
         if compare.target is not Target.VALUE or compare.comparison in _BY_HASH:
             return None
         record = self._store.get(compare.key)
-        return None if record is None or self._beginning(record) is not None else record
+        return None if record is None or self._prefix(record) is not None else record
 
-    def _tried(self, command: Command) -> list[_Pair]:
+    def _dry_run(self, command: Command) -> list[_Pair]:
         """Run a command without its values, and roll it back; return the values that it would read from disk."""
         missing: list[_Pair] = []
         self._missing = missing
@@ -244,15 +244,15 @@ class FileKeyValueMachine(KeyValueMachineBase):
             self._missing = None
         return missing
 
-    def _at_hand(self, record: bytes) -> bytes | None:
+    def _in_memory(self, record: bytes) -> bytes | None:
         """Return a value if it is in memory, else None."""
         value = self._log.waiting(record)
         return self._fetched.get(record) if value is None else value
 
-    def _beginning(self, record: bytes) -> bytes | None:
+    def _prefix(self, record: bytes) -> bytes | None:
         """Return a value, or as much of it as the command compares, if that is in memory."""
-        value = self._at_hand(record)
-        return self._beginnings.get(record) if value is None else value
+        value = self._in_memory(record)
+        return self._prefixes.get(record) if value is None else value
 
     # --- KeyValueMachineBase
 
@@ -262,30 +262,30 @@ class FileKeyValueMachine(KeyValueMachineBase):
 
     def _applied(self) -> None:
         self._fetched.clear()
-        self._beginnings.clear()
+        self._prefixes.clear()
 
     def _succeeds(self, txn: Txn) -> bool:
         # Comparisons without disk reads come first: if one is false, prepare has not fetched values for the others.
         return all(self._holds(each) for each in sorted(txn.compare, key=lambda each: self._unread(each) is not None))
 
     def _whole(self, key: bytes, record: bytes) -> bytes:
-        value = self._at_hand(record)
+        value = self._in_memory(record)
         if value is None:
             if self._missing is not None:
                 if self._log.is_kept(record):  # values that the command itself puts will be in memory
                     self._missing.append((key, record))
                 return record
             # The command was applied without a call of prepare.
-            value = self._storage.read_now(self._log.place(key, record))
+            value = self._storage.read_now(self._log.location(key, record))
         return record[: RECORD_HEAD.size] + value
 
     def _value_holds(self, compare: Compare, record: bytes) -> bool:
         if compare.comparison in _BY_HASH:
             equal = value_is(compare.key, record, compare.operand)  # type: ignore[arg-type]
             return equal is (compare.comparison is Comparison.EQUAL)
-        value = self._beginning(record)
+        value = self._prefix(record)
         if value is None:
-            value = self._storage.read_now(self._log.place(compare.key, record))
+            value = self._storage.read_now(self._log.location(compare.key, record))
         return holds(compare.comparison, value, compare.operand)
 
     # --- IStateMachineFiles
@@ -305,15 +305,15 @@ class FileKeyValueMachine(KeyValueMachineBase):
 
     def snapshot(self, version: int = 1) -> Iterator[bytes]:
         """Return an iterator over the keys and locations of values as of now, in chunks of at most 256 KiB."""
-        self._named = self._log.name_files()
-        return Snapshot(self._store, self.index, self._named, self.block_items)
+        self._pinned = self._log.pin_for_snapshot()
+        return Snapshot(self._store, self.index, self._pinned, self.block_items)
 
     def sealed(self) -> Deferred[Sequence[StateFile]]:
         """See :meth:`IStateMachineFiles.sealed`.
 
         :raises RuntimeError: unless it is called exactly once after each :meth:`snapshot`.
         """
-        named, self._named = self._named, None
+        named, self._pinned = self._pinned, None
         if named is None:
             raise RuntimeError("sealed() must follow snapshot()")
         problem = self._storage.problem
@@ -328,7 +328,7 @@ class FileKeyValueMachine(KeyValueMachineBase):
         self._applied()
         adopted = await log.adopt(files)
         store = Store(*self._history, log)
-        loader = SnapshotLoader(store, _Reading(log, adopted), self._debris)
+        loader = SnapshotLoader(store, _Reading(log, adopted), self._cleanup_steps)
         async for chunk in chunks:
             while (room := self._room()) is not None:
                 await room
@@ -337,7 +337,7 @@ class FileKeyValueMachine(KeyValueMachineBase):
         self._applied()
         self._compactor = self._new_compactor()
         log.sweep(adopted)
-        self._compactor.consider()
+        self._compactor.schedule()
 
     def close(self) -> Deferred[None]:
         """See :meth:`IStateMachineFiles.close`."""

@@ -11,12 +11,12 @@ from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, InvariantBroken, NodeStopped
 from ...storage import IExecutor, IFileSystem, StateFile
-from ._files import FileWriter, Place, Scanned, create_directory, link_files, path_of, read_value, scan
+from ._files import FileWriter, Scanned, ValueLocation, create_directory, link_files, path_of, read_value, scan
 from ._write_behind import WriteBehind
 
 __all__ = ["ValueStorage"]
 
-_READS_TOGETHER: Final = 64
+_READ_BATCH_SIZE: Final = 64
 """Maximum number of requests in a batch of reads. All of them are answered when the last one is done."""
 
 
@@ -43,7 +43,7 @@ class ValueStorage:
         self._numbers = itertools.count(1)
         self._waiters: list[Deferred[ConsensusError]] = []
         self._closed = False
-        self._queue: list[tuple[Sequence[Place], Deferred[list[bytes]]]] = []
+        self._queue: list[tuple[Sequence[ValueLocation], Deferred[list[bytes]]]] = []
         self._reading = False
 
     # Lifecycle
@@ -109,14 +109,14 @@ class ValueStorage:
 
     # Values
 
-    def read(self, places: Sequence[Place]) -> Deferred[list[bytes]]:
+    def read(self, locations: Sequence[ValueLocation]) -> Deferred[list[bytes]]:
         """Read values that a caller waits for. Requests that arrive during a read form the next batch.
 
         To cancel, use :meth:`withdraw`, not the Deferred. The read fails with the error of the first value that cannot
         be read, or with :class:`~zlayer_consensus.errors.NodeStopped` after :meth:`close`.
         """
         done: Deferred[list[bytes]] = Deferred()
-        self._queue.append((places, done))
+        self._queue.append((locations, done))
         if not self._reading:
             self._read_next()
         return done
@@ -132,30 +132,30 @@ class ValueStorage:
             reading.errback(CancelledError())
 
     def _read_next(self) -> None:
-        batch = self._queue if self._closed else self._queue[:_READS_TOGETHER]
+        batch = self._queue if self._closed else self._queue[:_READ_BATCH_SIZE]
         self._queue = self._queue[len(batch) :]
         if self._closed:
             for _, done in batch:
                 done.errback(NodeStopped())
             return
         self._reading = True
-        requests = [places for places, _ in batch]
-        _ = self._read_executor.run(self._read_all, requests).addBoth(self._were_read, [done for _, done in batch])
+        requests = [locations for locations, _ in batch]
+        _ = self._read_executor.run(self._read_all, requests).addBoth(self._batch_done, [done for _, done in batch])
 
-    def _read_all(self, requests: Sequence[Sequence[Place]]) -> list[list[bytes] | Failure]:
+    def _read_all(self, requests: Sequence[Sequence[ValueLocation]]) -> list[list[bytes] | Failure]:
         results: list[list[bytes] | Failure] = []
-        for places in requests:
+        for locations in requests:
             try:
-                results.append([self.read_now(place) for place in places])
+                results.append([self.read_now(location) for location in locations])
             except Exception:
                 results.append(Failure())
         return results
 
-    def read_now(self, place: Place) -> bytes:
+    def read_now(self, location: ValueLocation) -> bytes:
         """Read a value in the calling thread, which blocks."""
-        return read_value(self._files, place)
+        return read_value(self._files, location)
 
-    def _were_read(self, results: Any, waiting: list[Deferred[list[bytes]]]) -> None:
+    def _batch_done(self, results: Any, waiting: list[Deferred[list[bytes]]]) -> None:
         self._reading = False
         if isinstance(results, Failure):
             results = [results] * len(waiting)

@@ -18,7 +18,7 @@ __all__ = ["WriteBehind"]
 
 _OVERHEAD: Final = 300
 """Approximate memory overhead of a waiting value, in bytes, besides its key and value."""
-_AGAIN_SECONDS: Final = 1.0
+_RETRY_SECONDS: Final = 1.0
 """Interval of the retries while the disk is full."""
 
 
@@ -47,14 +47,14 @@ class WriteBehind:
         self._writer = writer
         self._failed = failed
         self._clock = clock
-        self._again: IDelayedCall | None = None
+        self._retry_call: IDelayedCall | None = None
         self._queue: list[Job] = []
-        self._begun: list[Job] = []
+        self._started: list[Job] = []
         """The jobs that the writer has received but not yet finished."""
         self._seals: list[Deferred[StateFile]] = []
         self._thresholds: list[tuple[int, Deferred[None]]] = []
         self._busy = False
-        self._dead = False
+        self._stopped = False
 
     def append(self, job: Append) -> None:
         """Queue a value to be written."""
@@ -83,26 +83,26 @@ class WriteBehind:
 
     def stop(self) -> None:
         """Start no new batch. A running one continues."""
-        self._dead = True
+        self._stopped = True
         self._queue.clear()
-        if self._again is not None:
-            self._again.cancel()
-            self._again = None
+        if self._retry_call is not None:
+            self._retry_call.cancel()
+            self._retry_call = None
 
     def _put(self, job: Job) -> None:
-        if self._dead:
+        if self._stopped:
             return
         self._queue.append(job)
         if not self._busy:
             self._next()
 
     def _next(self) -> None:
-        if self._dead or self._again is not None or not (self._queue or self.full):
+        if self._stopped or self._retry_call is not None or not (self._queue or self.full):
             return
         jobs, self._queue = self._queue, []
-        self._begun += jobs
+        self._started += jobs
         self._busy = True
-        _ = self._executor.run(self._writer.run, jobs).addCallbacks(self._done, self._broke)
+        _ = self._executor.run(self._writer.run, jobs).addCallbacks(self._done, self._write_failed)
 
     def _done(self, done: Done) -> None:
         self._busy = False
@@ -110,7 +110,7 @@ class WriteBehind:
             self._wait_for_space(done.full)
         else:
             self.full = False
-            jobs, self._begun = self._begun, []
+            jobs, self._started = self._started, []
             for job in jobs:
                 if isinstance(job, Append):
                     self.waiting.pop(job.locator, None)
@@ -131,14 +131,14 @@ class WriteBehind:
         if not self.full:
             self.full = True
             self._log.critical("{error}; new values are kept in memory until there is space", error=error)
-        if not self._dead:
-            self._again = self._clock.callLater(_AGAIN_SECONDS, self._try_again)
+        if not self._stopped:
+            self._retry_call = self._clock.callLater(_RETRY_SECONDS, self._try_again)
 
     def _try_again(self) -> None:
-        self._again = None
+        self._retry_call = None
         self._next()
 
-    def _broke(self, failure: Failure) -> None:
+    def _write_failed(self, failure: Failure) -> None:
         self.stop()
         waiting: list[Deferred[Any]] = [*self._seals, *(waiter for _, waiter in self._thresholds)]
         self._seals, self._thresholds = [], []

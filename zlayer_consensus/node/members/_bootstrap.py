@@ -303,7 +303,7 @@ class Bootstrap(Part):
             known = same_id  # it was given its name after the cluster began
         if known is not None:
             others = [member.peer_address for member in members.values() if member is not known]
-            raise _DataLost(reply.cluster_id, known, others, self._me.address, self._log_store.place)
+            raise _DataLost(reply.cluster_id, known, others, self._me.address, self._log_store.location)
         if same_id is not None:
             raise BootstrapMismatch(f"the id {node_id} belongs to {same_id.name}; give this node, {name}, another one")
         if node_id in membership.tombstones:

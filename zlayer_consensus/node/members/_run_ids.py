@@ -51,7 +51,7 @@ class RunIds(Part):
         """
         store = self._log_store
         self._mine = store.run_id
-        self.heard = dict(store.heard)
+        self.heard = dict(store.known_run_ids)
         known = self.heard.get(store.identity.incarnation)
         if known is not None:
             raise _outdated(store.identity.node_id, self._mine, known)
@@ -131,7 +131,7 @@ class RunIds(Part):
         for former in [each for each in others if each not in known][:-_MOST_FORMER]:
             del others[former]
         self.heard = {**others, incarnation: run_id}  # newest last: if there are too many, the store drops the first
-        _ = self._log_store.remember(self.heard).addErrback(self._run_id.fail_with)
+        _ = self._log_store.save_run_ids(self.heard).addErrback(self._run_id.fail_with)
 
 
 def _said(run_id: RunId) -> tuple[int, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from ...raft import HardState, LogId, LogWrite, RecoveredState, SnapshotPoint
-from ...storage.consistency import check_node, check_owner, log_must_yield
+from ...storage.consistency import check_node, check_owner, log_needs_reset
 from ...storage.interfaces import ILogStore, IStateMachineStore
 
 __all__ = ["recover"]
@@ -21,7 +21,7 @@ async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore,
     start = dataclasses.replace(await log_store.open(), repair=log_store.identity.repair)
     check_node(log_store.identity, node_id, name)
     manifest = await store.open()
-    must_yield = log_must_yield(start, manifest)
+    must_yield = log_needs_reset(start, manifest)
     check_owner(log_store.identity, manifest)
     if manifest is not None:
         point = manifest.point

@@ -183,7 +183,7 @@ class Space(Part):
 
         :param kept: bytes that must stay free.
         """
-        return 1 << 60 if self.free is None else self.free + self._store.held - kept
+        return 1 << 60 if self.free is None else self.free + self._store.reserved_bytes - kept
 
     # Events in other parts.
 
@@ -239,7 +239,7 @@ class Space(Part):
             return 0  # the size of the file system is not known yet
         if self._snapshot_under_way() and not self.full:
             return self._low // _LOG_DIVISOR  # a snapshot that is being written leaves that much, and frees more
-        return max(self._low // 2, self._low + self._next_snapshot() - self._store.held)
+        return max(self._low // 2, self._low + self._next_snapshot() - self._store.reserved_bytes)
 
     def _next_snapshot(self) -> int:
         """Return how many bytes another snapshot takes, or somewhat more."""
@@ -258,7 +258,7 @@ class Space(Part):
         self.looks += 1
         waiting = self._waits_for_room()
         if waiting:
-            self.needed = max(self.needed, waiting - self._store.held)
+            self.needed = max(self.needed, waiting - self._store.reserved_bytes)
 
     def _failed(self, failure: Failure) -> None:
         self._looking = False
@@ -356,7 +356,7 @@ class Space(Part):
         """
         if self._reserving or self._snapshot_under_way():
             return
-        low, held_before = self._low, self._store.held
+        low, held_before = self._low, self._store.reserved_bytes
         size = self._next_snapshot() + _SNAPSHOT_FILES
         if not self.full:
             size += min(low // _LOOK_DIVISOR, self._applied.bytes)
@@ -372,9 +372,9 @@ class Space(Part):
         def done(_: None) -> None:
             self._reserving = False
             if self.free is not None:
-                self.free = max(0, self.free - self._store.held + held_before)
+                self.free = max(0, self.free - self._store.reserved_bytes + held_before)
 
-        _ = self._store.hold(size, low // _LOG_DIVISOR).addCallbacks(done, self._failed)
+        _ = self._store.reserve_space(size, low // _LOG_DIVISOR).addCallbacks(done, self._failed)
 
     def _take_smaller_snapshot(self, now: float) -> None:
         """Take a snapshot if it could be smaller than the last one. Then that one and more of the log can be removed.

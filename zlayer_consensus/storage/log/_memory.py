@@ -35,12 +35,12 @@ class MemLogStore:
     :param random_bytes: generates the incarnation and the ids of lives.
     """
 
-    place = "memory"
+    location = "memory"
 
     def __init__(self, node_id: int, *, random_bytes: Callable[[int], bytes] = os.urandom) -> None:
         self.identity = Identity(node_id, random_bytes(16))
         self.run_id = NO_RUN_ID.next(random_bytes(NONCE_BYTES))
-        self.heard: Mapping[bytes, RunId] = {}
+        self.known_run_ids: Mapping[bytes, RunId] = {}
         self._random_bytes = random_bytes
         self._index = LogIndex(_FRESH)
         self._index.segments.append(Segment("memory", _header(self.identity)))
@@ -52,7 +52,7 @@ class MemLogStore:
         """Return a new store with this one's identity and content, not yet open. This one is closed."""
         other = MemLogStore(self.identity.node_id, random_bytes=self._random_bytes)
         other.identity, other._index, other._entries = self.identity, self._index, self._entries
-        other.run_id, other.heard = self.run_id.next(other.run_id.ids), self.heard
+        other.run_id, other.known_run_ids = self.run_id.next(other.run_id.ids), self.known_run_ids
         self._opened, self._failure = True, StorageFailed("use", "memory", "the store was reopened")
         return other
 
@@ -100,12 +100,12 @@ class MemLogStore:
         self.identity = replace(self.identity, repair=b"")
         return succeed(None)
 
-    def remember(self, heard: Mapping[bytes, RunId]) -> Deferred[None]:
-        """See :meth:`ILogStore.remember`."""
-        refusal = self._refusal("remember")
+    def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
+        """See :meth:`ILogStore.save_run_ids`."""
+        refusal = self._refusal("save_run_ids")
         if refusal is not None:
             return fail(refusal)
-        self.heard = dict(heard)
+        self.known_run_ids = dict(known_run_ids)
         return succeed(None)
 
     def write(self, write: LogWrite) -> Deferred[None]:

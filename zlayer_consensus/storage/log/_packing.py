@@ -21,7 +21,7 @@ class RecordBuilder:
 
     def __init__(self, last: int) -> None:
         self.operations: list[Operation] = []
-        self.pieces: list[bytes] = []
+        self.buffers: list[bytes] = []
         self.length = 0
         self.entries = 0
         self.first = 0
@@ -35,10 +35,10 @@ class RecordBuilder:
         """Add any operation but a batch."""
         if self._batch:
             self.end_batch()
-        piece = encode_operation(operation)
+        buffer = encode_operation(operation)
         self.operations.append(operation)
-        self.pieces.append(piece)
-        self.length += len(piece)
+        self.buffers.append(buffer)
+        self.length += len(buffer)
 
     def add_entries(self, entries: Sequence[Entry], size: int) -> None:
         """Add entries, which take ``size`` bytes with their length fields."""
@@ -54,10 +54,10 @@ class RecordBuilder:
 
         :raises ValueError: if they contradict themselves.
         """
-        batch, pieces = encode_batch(self._batch)
+        batch, buffers = encode_batch(self._batch)
         self.operations.append(batch)
-        self.pieces += pieces
-        self.length += len(pieces[0])
+        self.buffers += buffers
+        self.length += len(buffers[0])
         self.terms += len(batch.terms)
         self.configs += len(batch.configs)
         self._batch = []

@@ -39,7 +39,7 @@ class LogScrub:
         :raises StorageCorrupt: if the segment is damaged or missing.
         """
         if self._segment not in segments[:-1]:  # verified, or purged
-            self._begin(segments, max_bytes)
+            self._start_segment(segments, max_bytes)
         segment, size = self._segment, 0
         if segment is None:
             return ScrubStep(done=self._end(segments))
@@ -53,7 +53,7 @@ class LogScrub:
             raise self._missing(segment) or error from None
         return ScrubStep(size, segment.path, done=self._end(segments))
 
-    def _begin(self, segments: Sequence[Segment], piece: int) -> None:
+    def _start_segment(self, segments: Sequence[Segment], chunk_bytes: int) -> None:
         """Start the next segment of the pass, if there is one."""
         self._segment = None
         if not self._last and len(segments) > 1:
@@ -61,7 +61,7 @@ class LogScrub:
         for segment, following in pairwise(segments):
             if self._seq < segment.header.seq <= self._last:
                 self._segment = segment
-                self._steps = _verified(self._file_system, segment, following.header, piece)
+                self._steps = _verified(self._file_system, segment, following.header, chunk_bytes)
                 return
 
     def _end(self, segments: Sequence[Segment]) -> bool:
@@ -83,7 +83,9 @@ def _nothing() -> Generator[int, None, None]:
     yield from ()
 
 
-def _verified(files: IFileSystem, segment: Segment, following: SegmentHeader, piece: int) -> Generator[int, None, None]:
+def _verified(
+    files: IFileSystem, segment: Segment, following: SegmentHeader, chunk_bytes: int
+) -> Generator[int, None, None]:
     """Verify a sealed segment, and compare it with the open log's state. Yield the number of bytes of each step."""
     first, last = segment.header.last.index + 1, following.last.index
     found = files.size(segment.path)
@@ -100,6 +102,6 @@ def _verified(files: IFileSystem, segment: Segment, following: SegmentHeader, pi
     index = LogIndex(summary_of(header))
     again = Segment(segment.path, header)
     index.segments.append(again)
-    tail = yield from replay_steps(files, again, index, piece)
+    tail = yield from replay_steps(files, again, index, chunk_bytes)
     check_end(files, again, index, tail, following)
     yield segment.seal_bytes

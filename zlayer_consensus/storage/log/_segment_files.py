@@ -12,7 +12,7 @@ _SPARE_STEP = 512 << 10
 """Bytes to zero and sync at a time. Writes may be waiting meanwhile."""
 _SEGMENT_SHARE, _RESERVE_SHARE = 16, 32
 """A segment takes at most 1/16 of the file system, and the reserve at most 1/32."""
-_LEAST = 1 << 20
+_MIN_SIZE_LIMIT = 1 << 20
 """The size that both may have on a file system of any size."""
 _PAGE = 4096
 
@@ -44,8 +44,8 @@ class SegmentFiles:
 
     def fit(self, total: int) -> None:
         """Limit segments and reserve to a share of the file system, which has ``total`` bytes."""
-        self.segment_bytes = min(self.segment_bytes, max(_LEAST, total // _SEGMENT_SHARE // _PAGE * _PAGE))
-        self._reserve_bytes = min(self._reserve_bytes, max(_LEAST, total // _RESERVE_SHARE // _PAGE * _PAGE))
+        self.segment_bytes = min(self.segment_bytes, max(_MIN_SIZE_LIMIT, total // _SEGMENT_SHARE // _PAGE * _PAGE))
+        self._reserve_bytes = min(self._reserve_bytes, max(_MIN_SIZE_LIMIT, total // _RESERVE_SHARE // _PAGE * _PAGE))
 
     def create(self, header: SegmentHeader, least: int) -> tuple[Segment, IFile]:
         """Create a segment's file durably: the header, then zeros. On a full disk, the reserve is used.
@@ -55,13 +55,13 @@ class SegmentFiles:
         :raises StorageFull: if there is no space, and no reserve of sufficient size.
         """
         # A snapshot may need the remaining space, whereas only the log can use the reserve.
-        if not (self.full and self._holds(least)):
+        if not (self.full and self._has_reserve_of(least)):
             try:
                 file, header = self._prepare(header)
                 return self._name(self._spare_path(header.seq), header), file
             except StorageFull:
                 self.full = True
-                if not self._holds(least):
+                if not self._has_reserve_of(least):
                     raise
         self._drop_spare()
         fs = self._file_system
@@ -70,31 +70,31 @@ class SegmentFiles:
         file = fs.open(self._reserve)
         # The reserve can be a purged segment, or have rotted. Anything but zeros after the records counts as damage.
         for at in range(0, size, _SPARE_STEP):
-            piece = fs.read(self._reserve, at, _SPARE_STEP)
-            if piece.count(0) != len(piece):
-                file.zero(at, len(piece))
+            chunk = fs.read(self._reserve, at, _SPARE_STEP)
+            if chunk.count(0) != len(chunk):
+                file.zero(at, len(chunk))
         file.write(0, encode_header(header))
         file.sync()
         return self._name(self._reserve, header), file
 
     def holds_reserve(self) -> bool:
         """Return whether there is a usable reserve. On a full disk it may be a small one."""
-        return self._holds(min(self._reserve_bytes, self.segment_bytes))
+        return self._has_reserve_of(min(self._reserve_bytes, self.segment_bytes))
 
     def remove(self, segment: Segment) -> None:
         """Delete a segment's file, or turn it into the reserve if that is used up. The caller calls ``sync_dir``."""
-        if self._reserve_bytes and not self._holds(min(self._reserve_bytes, segment.header.size)):
+        if self._reserve_bytes and not self._has_reserve_of(min(self._reserve_bytes, segment.header.size)):
             self._file_system.rename(segment.path, self._reserve)
         else:
             self._file_system.remove(segment.path)
 
-    def _holds(self, size: int) -> bool:
+    def _has_reserve_of(self, size: int) -> bool:
         """Return whether there is a reserve of at least this size."""
         fs = self._file_system
         return fs.exists(self._reserve) and fs.size(self._reserve) >= size
 
     def _prepare(self, header: SegmentHeader) -> tuple[IFile, SegmentHeader]:
-        file, filled = self._spare if self._spare is not None else (self._begin(header.seq), 0)
+        file, filled = self._spare if self._spare is not None else (self._create_spare(header.seq), 0)
         self._spare = None
         try:
             if filled < header.size:
@@ -123,7 +123,7 @@ class SegmentFiles:
 
     def extend_spare(self, seq: int) -> None:
         """Prepare another part of the file of segment ``seq``, so that no write has to wait for all of it."""
-        file, filled = self._spare if self._spare is not None else (self._begin(seq), 0)
+        file, filled = self._spare if self._spare is not None else (self._create_spare(seq), 0)
         step = min(_SPARE_STEP, self.segment_bytes - filled)
         try:
             file.zero(filled, step)
@@ -144,7 +144,7 @@ class SegmentFiles:
         :param keep: number of bytes that must stay free.
         """
         fs = self._file_system
-        whole = self._holds(self._reserve_bytes)
+        whole = self._has_reserve_of(self._reserve_bytes)
         free = fs.free(self._wal)
         if not whole and free >= keep + self._reserve_bytes:
             whole = self._fill_reserve(self._reserve_bytes)
@@ -194,7 +194,7 @@ class SegmentFiles:
     def _spare_path(self, seq: int) -> str:
         return f"{self._wal}/{seq:016x}.tmp"
 
-    def _begin(self, seq: int) -> IFile:
+    def _create_spare(self, seq: int) -> IFile:
         path = self._spare_path(seq)
         if self._file_system.exists(path):
             self._file_system.remove(path)

@@ -29,7 +29,7 @@ _Item = tuple[LogWrite | Purge, Deferred[None]]
 _MIN_SEGMENT_BYTES = 16 << 10
 _MAX_SEGMENT_BYTES = 1 << 30
 _MAX_RECORD_BYTES = 4 << 20
-_FULL_PATIENCE = 100
+_FULL_IDLE_FACTOR = 100
 """Factor for the idle time on a full disk, because an empty record takes a page of the remaining space."""
 _SLOW_SECONDS = 1.0
 """Slower writes are logged as a warning (S-21)."""
@@ -85,12 +85,12 @@ class FileLogStore:
             raise ConfigError("executor", None, "is needed if there is no reactor")
         self.identity: Identity
         self.run_id: RunId
-        self.heard: Mapping[bytes, RunId]
+        self.known_run_ids: Mapping[bytes, RunId]
         files = RealFileSystem(self._waits)
         self.syncs = files.syncs
         """How long the syncs of the real file system take."""
         self._directory = os.fspath(directory).rstrip("/") or "/"
-        self.place = os.path.abspath(self._directory)
+        self.location = os.path.abspath(self._directory)
         self._reactor = reactor
         self._idle_seconds = idle_seconds
         self._owned = ThreadExecutor(reactor, f"log-{node_id}") if executor is None else None
@@ -134,12 +134,12 @@ class FileLogStore:
         self._opened = True
         if self._reactor is not None:
             self._started_at = self._reactor.seconds()
-        return self._run(self._writer.open_alive).addCallback(self._found)
+        return self._run(self._writer.open_for_node).addCallback(self._found)
 
     def _found(self, result: tuple[Identity, RecoveredState, RunIdRecord]) -> RecoveredState:
         self._recovered = True
         self.identity, start, run_ids = result
-        self.run_id, self.heard = run_ids.run_id, run_ids.heard
+        self.run_id, self.known_run_ids = run_ids.run_id, run_ids.known_run_ids
         self._purged = start.purged.index
         self._warn()
         return start
@@ -161,12 +161,12 @@ class FileLogStore:
             return fail(refusal)
         return self._run(self._writer.clear_repair).addCallback(self._adopted)
 
-    def remember(self, heard: Mapping[bytes, RunId]) -> Deferred[None]:
-        """See :meth:`ILogStore.remember`."""
-        refusal = self._refusal("remember")
+    def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
+        """See :meth:`ILogStore.save_run_ids`."""
+        refusal = self._refusal("save_run_ids")
         if refusal is not None:
             return fail(refusal)
-        return self._run(self._writer.remember, dict(heard))
+        return self._run(self._writer.save_run_ids, dict(known_run_ids))
 
     def write(self, write: LogWrite) -> Deferred[None]:
         """See :meth:`ILogStore.write`."""
@@ -300,7 +300,7 @@ class FileLogStore:
             if self._closing:
                 self._finish()
         if has_work:
-            self._keep_house(True)
+            self._do_housekeeping(True)
         if self._idle_call is None:
             self._watch_idle()
         self._fire()
@@ -334,17 +334,17 @@ class FileLogStore:
 
     # Housekeeping between writes
 
-    def _keep_house(self, has_work: bool) -> None:
+    def _do_housekeeping(self, has_work: bool) -> None:
         """Delete purged segments and prepare the next one, step by step, so that writes can run in between."""
         if has_work and not self._housekeeping and not self._closing and self._failure is None:
             self._housekeeping = True
-            _ = self._run(self._writer.do_work).addCallbacks(self._kept_house, self._house_failed)
+            _ = self._run(self._writer.do_work).addCallbacks(self._housekeeping_done, self._housekeeping_failed)
 
-    def _kept_house(self, has_work: bool) -> None:
+    def _housekeeping_done(self, has_work: bool) -> None:
         self._housekeeping = False
-        self._keep_house(has_work)
+        self._do_housekeeping(has_work)
 
-    def _house_failed(self, _failure: Failure) -> None:
+    def _housekeeping_failed(self, _failure: Failure) -> None:
         # The store has recorded the failure, and the next write reports it.
         self._housekeeping = False
 
@@ -356,14 +356,14 @@ class FileLogStore:
         self._idle_call = None
         if self._marked or self._closing or self._failure is not None:
             return
-        patience = self._idle_seconds * (_FULL_PATIENCE if self._writer.full else 1)
-        left = self._started_at + patience - self._reactor.seconds()
+        timeout = self._idle_seconds * (_FULL_IDLE_FACTOR if self._writer.full else 1)
+        left = self._started_at + timeout - self._reactor.seconds()
         if self._writing or left > 0:
             delay = min(max(left, 0.001), self._idle_seconds) if not self._writing else self._idle_seconds
             self._idle_call = self._reactor.callLater(delay, self._idle)
             return
         self._marked = True
-        _ = self._run(self._writer.mark).addErrback(self._house_failed)
+        _ = self._run(self._writer.mark).addErrback(self._housekeeping_failed)
 
     def _finish(self) -> None:
         if self._idle_call is not None:

@@ -17,7 +17,7 @@ from ._segment_files import SegmentFiles
 from .identity import IDENTITY_NAME, read_identity, write_identity
 from .index import LogIndex, Summary
 from .record import BATCH, MARK, PAGE, SECTOR, Purge, encode_record, mark_position, record_bound
-from .recovery import Layout, beginnings, encode_seal_record, recover
+from .recovery import Layout, encode_seal_record, leftover_segments, recover
 from .run_ids import RunIdFile, RunIdRecord, forget_run_ids, make_run_ids, read_run_ids
 from .scan import read_entries
 from .segment import SEGMENT_HEADER, Segment, SegmentHeader, seal_bound
@@ -44,7 +44,7 @@ def _final(method: Callable[Concatenate[LogWriter, _P], _R]) -> Callable[Concate
     return call
 
 
-_FEW_BYTES = 16 << 10
+_MIN_FREE_BYTES = 16 << 10
 """The minimum space to keep in the last segment of a full disk, for the records up to a purge, and a seal."""
 _FRESH = Summary(NO_LOG, NO_LOG, HardState(), 0)
 
@@ -102,7 +102,7 @@ class LogWriter:
             self.close(False)
             raise
 
-    def open_alive(self) -> tuple[Identity, RecoveredState, RunIdRecord]:
+    def open_for_node(self) -> tuple[Identity, RecoveredState, RunIdRecord]:
         """Recover or create the log, and start a new life of the node; see ``ILogStore.open``."""
         identity, start = self.open()
         try:
@@ -110,7 +110,7 @@ class LogWriter:
                 # Its term and vote are still those of the former cluster.
                 raise RecoveryInterrupted(self._layout.directory)
             self._run_ids = RunIdFile(self._file_system, self._layout.directory)
-            self._run_ids.begin(self._random_bytes)
+            self._run_ids.start_run(self._random_bytes)
         except BaseException:
             self.close(False)
             raise
@@ -123,7 +123,7 @@ class LogWriter:
         self._files.fit(fs.total(layout.directory))
         identity = read_identity(fs, layout.directory)
         if identity is None:
-            self._begin()
+            self._create_log()
         else:
             read_run_ids(fs, layout.directory)  # report damage before any change
             self._identity = identity
@@ -134,7 +134,7 @@ class LogWriter:
         self._files.make_room(0)
         if self._files.full:
             self.warnings.append(f"{layout.wal}: the disk is full or almost full")
-        self._weigh()
+        self._update_needs_purge()
         return self._identity, self._start()
 
     def _start(self) -> RecoveredState:
@@ -153,13 +153,13 @@ class LogWriter:
             tail=tuple(tail),
         )
 
-    def _begin(self) -> None:
+    def _create_log(self) -> None:
         """Create a new log. The identity comes last: a log with an identity but no segments counts as damaged."""
         fs, layout = self._file_system, self._layout
         fs.sync_dir(layout.directory.rpartition("/")[0] or ("/" if layout.directory.startswith("/") else "."))
         fs.mkdir(layout.wal)
         fs.sync_dir(layout.directory)
-        for path in beginnings(fs, layout):
+        for path in leftover_segments(fs, layout):
             fs.remove(path)
         self._identity = Identity(self._node_id, self._random_bytes(16))
         self._index = LogIndex(_FRESH)
@@ -171,10 +171,10 @@ class LogWriter:
         write_identity(fs, layout.directory, self._identity)
 
     @_final
-    def remember(self, heard: Mapping[bytes, RunId]) -> None:
-        """Save the lives of other nodes; see ``ILogStore.remember``."""
+    def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> None:
+        """Save the lives of other nodes; see ``ILogStore.save_run_ids``."""
         assert self._run_ids is not None
-        self._run_ids.remember(heard)
+        self._run_ids.save_run_ids(known_run_ids)
 
     @_final
     def adopt(self, identity: Identity) -> Identity:
@@ -257,11 +257,11 @@ class LogWriter:
         except ValueError as error:
             raise InvariantBroken(str(error)) from error
         if self._files.full:  # else no purge is needed
-            self._weigh()
+            self._update_needs_purge()
         return self._files.wants_spare(self._index.active) or self._index.has_purged
 
     def _append(self, record: RecordBuilder) -> None:
-        payload = b"".join(record.pieces)
+        payload = b"".join(record.buffers)
         active = self._index.active
         # After the record, there must be room for an empty record and for the seal.
         room = record_bound(len(payload)) + PAGE
@@ -338,15 +338,15 @@ class LogWriter:
         """Check the free space; see ``ILogStore.space``."""
         self.drop_purged()
         space = self._files.make_room(keep)
-        self._weigh()
+        self._update_needs_purge()
         return space
 
-    def _weigh(self) -> None:
+    def _update_needs_purge(self) -> None:
         oldest, active = self._index.segments[0], self._index.active
-        few = active.header.size - active.end < max(active.header.size // 2, _FEW_BYTES)
+        almost_full = active.header.size - active.end < max(active.header.size // 2, _MIN_FREE_BYTES)
         # A purge helps only if it can free the oldest segment, and uncommitted entries are never purged.
         helps = oldest is not active and oldest.last <= self._index.committed
-        self.needs_purge = self.full and few and helps and not self._files.holds_reserve()
+        self.needs_purge = self.full and almost_full and helps and not self._files.holds_reserve()
 
     @_final
     def do_work(self) -> bool:
@@ -382,4 +382,4 @@ class LogWriter:
             self._files.remove(segment)
         if taken:
             self._file_system.sync_dir(self._layout.wal)
-            self._weigh()
+            self._update_needs_purge()

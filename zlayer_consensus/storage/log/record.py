@@ -231,7 +231,7 @@ def encode_batch(entries: Sequence[Entry]) -> tuple[Batch, list[bytes]]:
     expected, term = first, -1
     terms: list[tuple[int, int]] = []
     configs: list[int] = []
-    pieces = [_TAG.pack(_ENTRIES, count)]
+    buffers = [_TAG.pack(_ENTRIES, count)]
     raws: list[bytes] = []
     for index, entry_term, kind, raw in entries:
         if index != expected:
@@ -244,13 +244,13 @@ def encode_batch(entries: Sequence[Entry]) -> tuple[Batch, list[bytes]]:
         if kind == _CONFIG:
             configs.append(index)
         expected += 1
-        pieces.append(len(raw).to_bytes(4, "little"))
+        buffers.append(len(raw).to_bytes(4, "little"))
         raws.append(raw)
     for index, term, _, raw in entries[:: count - 1 or 1]:  # the first and the last
         if _ENTRY.unpack_from(raw) != (index, term):
             raise ValueError(f"the bytes of entry {index} belong to another entry")
-    pieces += raws
-    return Batch(first, expected - 1, tuple(terms), tuple(configs)), pieces
+    buffers += raws
+    return Batch(first, expected - 1, tuple(terms), tuple(configs)), buffers
 
 
 def encode_operation(operation: Reset | Truncate | SetState | Purge) -> bytes:

@@ -28,7 +28,16 @@ from .segment import (
     segment_name,
 )
 
-__all__ = ["Findings", "Layout", "beginnings", "encode_seal_record", "examine", "leads_to", "recover", "summary_of"]
+__all__ = [
+    "Findings",
+    "Layout",
+    "encode_seal_record",
+    "examine",
+    "leads_to",
+    "leftover_segments",
+    "recover",
+    "summary_of",
+]
 
 
 class Layout:
@@ -91,10 +100,10 @@ def examine(file_system: IFileSystem, layout: Layout, identity: Identity) -> Fin
     :raises StorageCorrupt: if the log is damaged.
     :raises WrongIdentity: if a segment belongs to another node or cluster.
     """
-    return _Recovery(file_system, layout, identity, grows=True).look()
+    return _Recovery(file_system, layout, identity, grows=True).examine()
 
 
-def beginnings(file_system: IFileSystem, layout: Layout) -> list[str]:
+def leftover_segments(file_system: IFileSystem, layout: Layout) -> list[str]:
     """Return the segment files of a directory without identity: leftovers of a crash while the log was created.
 
     :raises StorageCorrupt: if one of them has records, which means that the identity was lost.
@@ -119,13 +128,13 @@ class _Recovery:
         self._unsealed: tuple[Segment, Summary, Tail] | None = None
 
     def run(self) -> tuple[LogIndex, bool, list[str]]:
-        found = self.look()
+        found = self.examine()
         self._repair(found.index, found.index.active, found.tail)
         return found.index, found.tail.closed, self._warnings
 
     # Checks
 
-    def look(self) -> Findings:
+    def examine(self) -> Findings:
         segments = self._segments()
         index = LogIndex(summary_of(segments[0].header))
         index.needed = segments[0].header.last.index
@@ -142,8 +151,8 @@ class _Recovery:
     def _segments(self) -> list[Segment]:
         """Return the segments of the log, oldest first: the contiguous run that ends with the newest."""
         found: dict[int, str] = {}
-        there = self._file_system.exists(self._layout.wal)
-        for name in self._file_system.list(self._layout.wal) if there else ():
+        exists = self._file_system.exists(self._layout.wal)
+        for name in self._file_system.list(self._layout.wal) if exists else ():
             path = f"{self._layout.wal}/{name}"
             parsed = parse_name(name)
             if parsed is None:

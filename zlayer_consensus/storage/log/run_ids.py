@@ -32,10 +32,10 @@ RUN_IDS_NAME = "run_ids"
 _MAGIC = b"ZLLIVES1"
 _VERSION = 1
 _HEAD = struct.Struct("<8sHHII")
-_PLACE = 8 << 10
+_SLOT_BYTES = 8 << 10
 """The size of each of the two slots in bytes."""
-_BEYOND_ALL = 1 << 31
-_MOST_HEARD = 80
+_REPAIRED_COUNT_BASE = 1 << 31
+_MAX_KNOWN_NODES = 80
 """Maximum number of other nodes whose lives are kept, limited by the size of a slot."""
 
 
@@ -45,22 +45,22 @@ class RunIdRecord:
 
     :param number: the number of writes to the file so far.
     :param run_id: the newest life of the directory.
-    :param heard: the newest known life of each other node, by incarnation.
-    :param whole: whether both slots are readable. If not, the unreadable one may have held a later life.
+    :param known_run_ids: the newest known life of each other node, by incarnation.
+    :param both_readable: whether both slots are readable. If not, the unreadable one may have held a later life.
     """
 
     number: int = 0
     run_id: RunId = NO_RUN_ID
-    heard: Mapping[bytes, RunId] = field(default_factory=dict)
-    whole: bool = True
+    known_run_ids: Mapping[bytes, RunId] = field(default_factory=dict)
+    both_readable: bool = True
 
     def next_run_id(self, random_bytes: Callable[[int], bytes]) -> RunIdRecord:
         """Return the file's content for the next life.
 
         If one slot is unreadable, the count skips the life that it may have held, whose id is unknown.
         """
-        run_id = self.run_id.next(random_bytes(NONCE_BYTES), skipped=0 if self.whole else 1)
-        return replace(self, number=self.number + 1, run_id=run_id, whole=True)
+        run_id = self.run_id.next(random_bytes(NONCE_BYTES), skipped=0 if self.both_readable else 1)
+        return replace(self, number=self.number + 1, run_id=run_id, both_readable=True)
 
 
 def make_run_ids(file_system: IFileSystem, directory: str, count: int = 0) -> None:
@@ -74,7 +74,7 @@ def make_run_ids(file_system: IFileSystem, directory: str, count: int = 0) -> No
         file_system.remove(temporary)
     file = file_system.create(temporary)
     try:
-        file.zero(0, 2 * _PLACE)
+        file.zero(0, 2 * _SLOT_BYTES)
         for number in range(2):
             _write(file, RunIdRecord(number, RunId(count, b"")))
         file.sync()
@@ -92,11 +92,11 @@ def read_run_ids(file_system: IFileSystem, directory: str) -> RunIdRecord:
     path = f"{directory}/{RUN_IDS_NAME}"
     if not file_system.exists(path):
         raise StorageCorrupt(path, 0, "the file that counts the lives of this data directory is missing")
-    data = file_system.read(path, 0, 2 * _PLACE)
-    found = [record for at in (0, _PLACE) if (record := _decode(data[at : at + _PLACE])) is not None]
+    data = file_system.read(path, 0, 2 * _SLOT_BYTES)
+    found = [record for at in (0, _SLOT_BYTES) if (record := _decode(data[at : at + _SLOT_BYTES])) is not None]
     if not found:
         raise StorageCorrupt(path, 0, "both copies of the count of lives are damaged")
-    return replace(max(found, key=lambda record: record.number), whole=len(found) == 2)
+    return replace(max(found, key=lambda record: record.number), both_readable=len(found) == 2)
 
 
 def repair_run_ids(file_system: IFileSystem, directory: str, random_bytes: Callable[[int], bytes]) -> None:
@@ -107,14 +107,18 @@ def repair_run_ids(file_system: IFileSystem, directory: str, random_bytes: Calla
     try:
         read_run_ids(file_system, directory)
     except StorageCorrupt:
-        make_run_ids(file_system, directory, _BEYOND_ALL + int.from_bytes(random_bytes(4), "little") % _BEYOND_ALL)
+        make_run_ids(
+            file_system,
+            directory,
+            _REPAIRED_COUNT_BASE + int.from_bytes(random_bytes(4), "little") % _REPAIRED_COUNT_BASE,
+        )
 
 
 def forget_run_ids(file_system: IFileSystem, directory: str) -> None:
     """Delete the lives of other nodes: the directory moves to another cluster, where they mean nothing."""
     file = RunIdFile(file_system, directory)
     try:
-        file.remember({})
+        file.save_run_ids({})
     finally:
         file.close()
 
@@ -127,17 +131,17 @@ class RunIdFile:
 
     def __init__(self, file_system: IFileSystem, directory: str) -> None:
         self.record = read_run_ids(file_system, directory)
-        # The file stays open, so that ``remember`` cannot fail for lack of a file descriptor.
+        # The file stays open, so that ``save_run_ids`` cannot fail for lack of a file descriptor.
         self._file = file_system.open(f"{directory}/{RUN_IDS_NAME}")
 
-    def begin(self, random_bytes: Callable[[int], bytes]) -> None:
+    def start_run(self, random_bytes: Callable[[int], bytes]) -> None:
         """Start a new life durably."""
         self._replace(self.record.next_run_id(random_bytes))
 
-    def remember(self, heard: Mapping[bytes, RunId]) -> None:
+    def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> None:
         """Save the lives of other nodes durably. If there is no room for all, the last ones are kept."""
-        kept = dict(list(heard.items())[-_MOST_HEARD:])
-        self._replace(replace(self.record, number=self.record.number + 1, heard=kept))
+        kept = dict(list(known_run_ids.items())[-_MAX_KNOWN_NODES:])
+        self._replace(replace(self.record, number=self.record.number + 1, known_run_ids=kept))
 
     def _replace(self, record: RunIdRecord) -> None:
         _write(self._file, record)
@@ -155,25 +159,25 @@ def _write(file: IFile, record: RunIdRecord) -> None:
             "number": record.number,
             "count": record.run_id.count,
             "ids": record.run_id.ids,
-            "heard": [[incarnation, *run_id] for incarnation, run_id in record.heard.items()],
+            "heard": [[incarnation, *run_id] for incarnation, run_id in record.known_run_ids.items()],
         }
     )
     head = _HEAD.pack(_MAGIC, _VERSION, 0, len(body), crc32(body, _VERSION))
-    assert len(head) + len(body) <= _PLACE
-    file.write(record.number % 2 * _PLACE, head + body)
+    assert len(head) + len(body) <= _SLOT_BYTES
+    file.write(record.number % 2 * _SLOT_BYTES, head + body)
 
 
-def _decode(place: bytes) -> RunIdRecord | None:
+def _decode(slot: bytes) -> RunIdRecord | None:
     """Return the content of a slot, or None if it cannot be read."""
-    if len(place) < _HEAD.size:
+    if len(slot) < _HEAD.size:
         return None
-    magic, version, reserved, length, check = _HEAD.unpack_from(place)
-    body = place[_HEAD.size : _HEAD.size + length]
+    magic, version, reserved, length, check = _HEAD.unpack_from(slot)
+    body = slot[_HEAD.size : _HEAD.size + length]
     if (magic, version, reserved) != (_MAGIC, _VERSION, 0) or crc32(body, version) != check:
         return None
     try:
         fields: Any = loads(body)
-        heard = {incarnation: RunId(count, ids) for incarnation, count, ids in fields["heard"]}
-        return RunIdRecord(fields["number"], RunId(fields["count"], fields["ids"]), heard)
+        known_run_ids = {incarnation: RunId(count, ids) for incarnation, count, ids in fields["heard"]}
+        return RunIdRecord(fields["number"], RunId(fields["count"], fields["ids"]), known_run_ids)
     except (CborError, TypeError, ValueError, LookupError):
         return None

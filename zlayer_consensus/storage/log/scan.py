@@ -50,14 +50,14 @@ class Window:
     """Reads a file in large pieces from front to back.
 
     :param size: the size of the file.
-    :param piece: number of bytes to read at a time.
+    :param chunk_bytes: number of bytes to read at a time.
     """
 
-    def __init__(self, file_system: IFileSystem, path: str, size: int, piece: int) -> None:
+    def __init__(self, file_system: IFileSystem, path: str, size: int, chunk_bytes: int) -> None:
         self._file_system = file_system
         self._path = path
         self._size = size
-        self._piece = piece
+        self._chunk_bytes = chunk_bytes
         self._start = 0
         self._data = b""
 
@@ -65,7 +65,7 @@ class Window:
         """Return ``size`` bytes, or fewer at the end of the file."""
         at = offset - self._start
         if at < 0 or at + size > len(self._data):
-            wanted = min(max(size, self._piece), self._size - offset)
+            wanted = min(max(size, self._chunk_bytes), self._size - offset)
             self._start, self._data, at = offset, self._file_system.read(self._path, offset, wanted), 0
         return self._data[at : at + size]
 
@@ -78,12 +78,12 @@ class Window:
     def written_end(self, offset: int) -> int:
         """Return the end of the last sector from ``offset`` on that is not all zeros, or ``offset``."""
         end = offset
-        zeros = bytes(self._piece)
-        for at in range(offset, self._size, self._piece):
-            piece = self._file_system.read(self._path, at, min(self._piece, self._size - at))
+        zeros = bytes(self._chunk_bytes)
+        for at in range(offset, self._size, self._chunk_bytes):
+            chunk = self._file_system.read(self._path, at, min(self._chunk_bytes, self._size - at))
             # Most pieces are all zeros, and comparing them is much faster than stripping.
-            if piece != (zeros if len(piece) == self._piece else zeros[: len(piece)]):
-                end = at + -(-len(piece.rstrip(b"\0")) // SECTOR) * SECTOR
+            if chunk != (zeros if len(chunk) == self._chunk_bytes else zeros[: len(chunk)]):
+                end = at + -(-len(chunk.rstrip(b"\0")) // SECTOR) * SECTOR
         return end
 
 
@@ -111,14 +111,14 @@ def replay(file_system: IFileSystem, segment: Segment, index: LogIndex, *, grows
 
 
 def replay_steps(
-    file_system: IFileSystem, segment: Segment, index: LogIndex, piece: int, *, grows: bool = False
+    file_system: IFileSystem, segment: Segment, index: LogIndex, chunk_bytes: int, *, grows: bool = False
 ) -> Generator[int, None, Tail]:
     """Run :func:`replay` record by record; yield the size of each record.
 
-    :param piece: number of bytes to read at a time.
+    :param chunk_bytes: number of bytes to read at a time.
     """
     size = segment.header.size
-    window = Window(file_system, segment.path, size, piece)
+    window = Window(file_system, segment.path, size, chunk_bytes)
     last_record: tuple[int, int] | None = None
     closed = True
     while segment.end < size:

@@ -15,7 +15,7 @@ from .segment import BadSegment, Seal, Segment, SegmentHeader, decode_seal
 
 __all__ = ["check_end", "check_link", "full_replay", "next_written"]
 
-_PIECE = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
 def full_replay(
@@ -90,9 +90,9 @@ def _check_seal(files: IFileSystem, segment: Segment, index: LogIndex) -> None:
 
 def next_written(files: IFileSystem, path: str, start: int, size: int) -> int | None:
     """Return the offset of the first sector from ``start`` on that is not all zeros, or None."""
-    for at in range(start, size, _PIECE):
-        piece = files.read(path, at, min(_PIECE, size - at))
-        unused = len(piece) - len(piece.lstrip(b"\0"))
-        if unused < len(piece):
+    for at in range(start, size, _CHUNK_BYTES):
+        chunk = files.read(path, at, min(_CHUNK_BYTES, size - at))
+        unused = len(chunk) - len(chunk.lstrip(b"\0"))
+        if unused < len(chunk):
             return at + unused // SECTOR * SECTOR
     return None

@@ -17,7 +17,7 @@ from .._function_machine import as_state_machine
 from ..files import IFileSystem, RealFileSystem
 from ..interfaces import ApplyContext, IStateMachine, IStateMachineStore, Manifest
 from ._received import Received
-from ._scrub import Piece, SnapshotScrub
+from ._scrub import ScrubProgress, SnapshotScrub
 from ._store import SnapshotStore
 from ._streams import BUFFER_BYTES, ReaderParts, ReceiverParts, WriterParts
 from .files import PartsReceiver, PartsWriter, SnapshotDirectory
@@ -154,23 +154,23 @@ class FileStateMachine(SnapshotStore):
     def _switch(self, position: LogId) -> str:
         return self._directory.switch(position)
 
-    def _remove_former(self, path: str) -> None:
+    def _remove_superseded(self, path: str) -> None:
         self._directory.remove_path(path)
 
-    def _scrub_piece(self, position: LogId, known: Manifest | None) -> Callable[[int], Piece]:
+    def _scrub_step(self, position: LogId, known: Manifest | None) -> Callable[[int], ScrubProgress]:
         # Resolve the path now: when the step runs, the snapshot may have been taken again.
         return partial(self._scrubbing.step, position, self._directory.path_of(position), known)
 
     @property
-    def held(self) -> int:
-        """See :attr:`IStateMachineStore.held`."""
+    def reserved_bytes(self) -> int:
+        """See :attr:`IStateMachineStore.reserved_bytes`."""
         return self._directory.reserve.size
 
-    def hold(self, size: int, keep: int) -> Deferred[None]:
-        """See :meth:`IStateMachineStore.hold`."""
-        return super().hold(size, keep) if self._reserve else succeed(None)
+    def reserve_space(self, size: int, keep: int) -> Deferred[None]:
+        """See :meth:`IStateMachineStore.reserve_space`."""
+        return super().reserve_space(size, keep) if self._reserve else succeed(None)
 
-    def _hold(self, size: int, keep: int) -> None:
+    def _reserve_space(self, size: int, keep: int) -> None:
         self._directory.reserve.hold(size, keep)
 
     def _release(self) -> None:

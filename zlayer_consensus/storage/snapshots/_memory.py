@@ -15,7 +15,7 @@ from .._executor import InlineExecutor
 from .._function_machine import FunctionStateMachine, as_state_machine
 from ..interfaces import ApplyContext, IStateMachine, IStateMachineFiles, IStateMachineStore, Manifest, StateFile
 from ._received import Received
-from ._scrub import Piece
+from ._scrub import ScrubProgress
 from ._store import SnapshotStore
 from ._streams import ReaderParts, ReceiverParts, WriterParts
 from .format import PART_BYTES, FrameReader
@@ -101,10 +101,10 @@ class MemStateMachine(SnapshotStore):
     def _remove(self, position: LogId) -> None:
         del self._snapshots[position]
 
-    def _scrub_piece(self, position: LogId, known: Manifest | None) -> Callable[[int], Piece]:
-        return lambda max_bytes: Piece(last=True)  # nothing to verify in memory
+    def _scrub_step(self, position: LogId, known: Manifest | None) -> Callable[[int], ScrubProgress]:
+        return lambda max_bytes: ScrubProgress(last=True)  # nothing to verify in memory
 
-    def _hold(self, size: int, keep: int) -> None:
+    def _reserve_space(self, size: int, keep: int) -> None:
         """Do nothing: there is no disk."""
 
     def _release(self) -> None:

@@ -16,10 +16,10 @@ from ..files import IFileSystem
 from ..interfaces import Manifest
 from .format import MAX_MANIFEST_FILE, ManifestDamage, seal_manifest, unseal_manifest
 
-__all__ = ["ANNOUNCED", "UNDER_WAY", "Received", "announce", "find_received", "tidy"]
+__all__ = ["ANNOUNCED", "PARTIAL_SUFFIX", "Received", "announce", "find_received", "tidy"]
 
 ANNOUNCED = "announced"
-UNDER_WAY = ".part"
+PARTIAL_SUFFIX = ".part"
 """The suffix of an incomplete part's name."""
 
 
@@ -57,13 +57,13 @@ def find_received(files: IFileSystem, paths: Iterable[str], newest: int) -> Rece
     """
     found: Received | None = None
     for path in paths:
-        received = _look(files, path)
+        received = _read_transfer(files, path)
         if received is not None and received.manifest.point.last.index > newest:
             newest, found = received.manifest.point.last.index, received
     return found
 
 
-def _look(files: IFileSystem, path: str) -> Received | None:
+def _read_transfer(files: IFileSystem, path: str) -> Received | None:
     announced = posixpath.join(path, ANNOUNCED)
     if not files.exists(announced):
         return None
@@ -75,8 +75,8 @@ def _look(files: IFileSystem, path: str) -> Received | None:
     for part, (size, _) in enumerate(manifest.parts):
         part_path = posixpath.join(path, str(part))
         if not files.exists(part_path) or files.size(part_path) != size:
-            if files.exists(part_path + UNDER_WAY):
-                more = min(files.size(part_path + UNDER_WAY), size - 1)  # the last byte triggers the verification
+            if files.exists(part_path + PARTIAL_SUFFIX):
+                more = min(files.size(part_path + PARTIAL_SUFFIX), size - 1)  # the last byte triggers the verification
             break
         whole = part + 1
     return Received(path, manifest, whole, more) if whole or more else None
@@ -86,7 +86,7 @@ def tidy(files: IFileSystem, received: Received) -> None:
     """Delete the files in a transfer's directory that cannot be used."""
     kept = {ANNOUNCED, *map(str, range(received.parts))}
     if received.more:
-        kept.add(f"{received.parts}{UNDER_WAY}")
+        kept.add(f"{received.parts}{PARTIAL_SUFFIX}")
     for name in files.list(received.path):
         if name not in kept:
             files.remove(posixpath.join(received.path, name))

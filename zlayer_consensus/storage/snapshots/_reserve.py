@@ -50,8 +50,8 @@ class SnapshotReserve:
         self._wanted, self._keep = size, keep
         if size > self.size:
             free = self._free()
-            come = free - self._left if self.size else free // 2
-            size = min(size, self.size + min(max(free - keep, come, 0), _STEP))
+            gained = free - self._left if self.size else free // 2
+            size = min(size, self.size + min(max(free - keep, gained, 0), _STEP))
         self._resize(size)
         self._left = self._free()
 
@@ -80,11 +80,11 @@ class SnapshotReserve:
 
     def _resize(self, size: int) -> None:
         files, path = self._files, self._path
-        there = files.exists(path)
-        if size < self.size and not there:
+        exists = files.exists(path)
+        if size < self.size and not exists:
             self.size = 0  # another program has deleted the file
         elif size != self.size:
-            file = files.open(path) if there else files.create(path)
+            file = files.open(path) if exists else files.create(path)
             try:
                 file.resize(size)
                 self.size = size

@@ -12,10 +12,10 @@ from ..interfaces import Manifest
 from .files import SnapshotDirectory
 from .parts import verify_steps
 
-__all__ = ["Piece", "SnapshotScrub"]
+__all__ = ["ScrubProgress", "SnapshotScrub"]
 
 
-class Piece(NamedTuple):
+class ScrubProgress(NamedTuple):
     """The result of one step.
 
     :param size: number of bytes read.
@@ -38,7 +38,7 @@ class SnapshotScrub:
         self._path = ""
         self._steps: Iterator[tuple[str, int]] = iter(())
 
-    def step(self, position: LogId, directory: str, known: Manifest | None, max_bytes: int) -> Piece:
+    def step(self, position: LogId, directory: str, known: Manifest | None, max_bytes: int) -> ScrubProgress:
         """Verify the next piece of a snapshot.
 
         :param directory: the directory of the snapshot.
@@ -54,15 +54,17 @@ class SnapshotScrub:
                 size += read
         except StopIteration:
             self._path = ""
-            return Piece(size, path, last=True)
+            return ScrubProgress(size, path, last=True)
         except StorageError:
             self._path = ""
             if self._directory.files.exists(directory):
                 raise
-            return Piece(size, directory, last=True, missing=True)
-        return Piece(size, path)
+            return ScrubProgress(size, directory, last=True, missing=True)
+        return ScrubProgress(size, path)
 
-    def _verified(self, position: LogId, path: str, known: Manifest | None, piece: int) -> Iterator[tuple[str, int]]:
+    def _verified(
+        self, position: LogId, path: str, known: Manifest | None, chunk_bytes: int
+    ) -> Iterator[tuple[str, int]]:
         directory = self._directory
         manifest = directory.load(position, path)
         if known is not None and manifest != known:
@@ -71,5 +73,5 @@ class SnapshotScrub:
         yield posixpath.join(path, "manifest"), 0
         for part in range(len(manifest.parts)):
             part_path = posixpath.join(path, str(part))
-            for read in verify_steps(directory.files, part_path, manifest, part, piece):
+            for read in verify_steps(directory.files, part_path, manifest, part, chunk_bytes):
                 yield part_path, read

@@ -23,7 +23,7 @@ from ..interfaces import (
     ScrubStep,
 )
 from ._received import Received
-from ._scrub import Piece
+from ._scrub import ScrubProgress
 from ._streams import BUFFER_BYTES, Reader, ReaderParts, Receiver, ReceiverParts, Writer, WriterParts, uncancelled
 from .format import check_point
 
@@ -69,12 +69,12 @@ class SnapshotStore:
         """A transfer that an earlier process has left incomplete, until it is continued or deleted."""
         self._to_scrub: list[LogId] = []
         """The snapshots that the current scrub has yet to verify, oldest first."""
-        self._told = False
+        self._reservation_failure_logged = False
         """Whether it was logged that no space can be reserved."""
-        self._former: list[tuple[LogId, str]] = []
+        self._superseded: list[tuple[LogId, str]] = []
         """Superseded takes of snapshots with their paths, to be deleted when they have no readers."""
 
-    # The storage of the data. All methods except `_..._parts`, `_switch` and `_scrub_piece` block.
+    # The storage of the data. All methods except `_..._parts`, `_switch` and `_scrub_step` block.
 
     def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
         """Return the newest snapshot, all positions, oldest first, and an interrupted transfer, if there is one."""
@@ -101,14 +101,14 @@ class SnapshotStore:
         """Make the newest take of a snapshot the current one. Return the path of the previous take."""
         raise NotImplementedError
 
-    def _remove_former(self, path: str) -> None:
+    def _remove_superseded(self, path: str) -> None:
         raise NotImplementedError
 
-    def _scrub_piece(self, position: LogId, known: Manifest | None) -> Callable[[int], Piece]:
+    def _scrub_step(self, position: LogId, known: Manifest | None) -> Callable[[int], ScrubProgress]:
         """Return a function that verifies the next piece of a snapshot, given the maximum number of bytes."""
         raise NotImplementedError
 
-    def _hold(self, size: int, keep: int) -> None:
+    def _reserve_space(self, size: int, keep: int) -> None:
         raise NotImplementedError
 
     def _release(self) -> None:
@@ -233,24 +233,24 @@ class SnapshotStore:
         self._to_scrub = [position for position in self._to_scrub if position in self._positions]
         if not self._to_scrub:
             return ScrubStep(done=True)
-        piece, damage = await self._scrub_one(self._to_scrub[0], max_bytes)
-        if piece.last:
+        progress, damage = await self._scrub_one(self._to_scrub[0], max_bytes)
+        if progress.last:
             del self._to_scrub[0]
-        return ScrubStep(piece.size, piece.path, done=not self._to_scrub, damage=damage)
+        return ScrubStep(progress.size, progress.path, done=not self._to_scrub, damage=damage)
 
-    async def _scrub_one(self, position: LogId, max_bytes: int) -> tuple[Piece, StorageCorrupt | None]:
+    async def _scrub_one(self, position: LogId, max_bytes: int) -> tuple[ScrubProgress, StorageCorrupt | None]:
         newest = self._newest
         known = newest if newest is not None and newest.point.last == position else None
         try:
-            piece = await self._executor.run(self._scrub_piece(position, known), max_bytes)
+            progress = await self._executor.run(self._scrub_step(position, known), max_bytes)
         except StorageCorrupt as damage:
             if self._is_newest(position):
                 raise
-            return Piece(path=damage.path, last=True), damage
-        if piece.missing and self._is_newest(position):
+            return ScrubProgress(path=damage.path, last=True), damage
+        if progress.missing and self._is_newest(position):
             reason = f"the newest snapshot, at {position}, is missing"
-            raise StorageCorrupt(piece.path, 0, reason, 1, position.index)
-        return piece, None
+            raise StorageCorrupt(progress.path, 0, reason, 1, position.index)
+        return progress, None
 
     def _is_newest(self, position: LogId) -> bool:
         return self._newest is not None and self._newest.point.last == position
@@ -306,7 +306,7 @@ class SnapshotStore:
             self._positions.append(manifest.point.last)
             self._positions.sort(key=lambda position: position.index)
         elif self._is_newest(manifest.point.last) and manifest != self._newest:
-            self._former.append((manifest.point.last, self._switch(manifest.point.last)))
+            self._superseded.append((manifest.point.last, self._switch(manifest.point.last)))
         if self._newest is None or manifest.point.last.index >= self._newest.point.last.index:
             self._newest = manifest
         received = self._received
@@ -322,29 +322,29 @@ class SnapshotStore:
         return uncancelled(self._prune(1))
 
     @property
-    def held(self) -> int:
-        """See :attr:`IStateMachineStore.held`."""
+    def reserved_bytes(self) -> int:
+        """See :attr:`IStateMachineStore.reserved_bytes`."""
         return 0
 
-    def hold(self, size: int, keep: int) -> Deferred[None]:
-        """See :meth:`IStateMachineStore.hold`."""
+    def reserve_space(self, size: int, keep: int) -> Deferred[None]:
+        """See :meth:`IStateMachineStore.reserve_space`."""
         self._check_open()
-        return self._executor.run(self._hold, size, keep).addErrback(self._not_held)
+        return self._executor.run(self._reserve_space, size, keep).addErrback(self._reservation_failed)
 
-    def _not_held(self, failure: Failure) -> None:
+    def _reservation_failed(self, failure: Failure) -> None:
         """Log that no space could be reserved. The store works without it."""
         failure.trap(StorageError)
-        if not self._told:
-            self._told = True
+        if not self._reservation_failure_logged:
+            self._reservation_failure_logged = True
             self._log.warn("Disk space for the next snapshot could not be reserved: {error}", error=failure.value)
 
     async def _prune(self, keep: int = 0) -> None:
         """Delete snapshots beyond the number to keep. If this fails, the store keeps working, and retries later."""
         try:
-            for former in [each for each in self._former if not self._readers[each[0]]]:
-                await self._executor.run(self._remove_former, former[1])
-                if former in self._former:
-                    self._former.remove(former)
+            for former in [each for each in self._superseded if not self._readers[each[0]]]:
+                await self._executor.run(self._remove_superseded, former[1])
+                if former in self._superseded:
+                    self._superseded.remove(former)
             for position in self._positions[: -(keep or self._keep)]:
                 if self._readers[position]:
                     continue

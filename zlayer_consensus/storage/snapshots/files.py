@@ -25,7 +25,7 @@ from ...errors import ConfigError, StorageCorrupt, StorageFailed, StorageFull
 from ...raft import MAX_INDEX, MAX_TERM, LogId, SnapshotPoint
 from ..files import IFile, IFileLock, IFileSystem
 from ..interfaces import Manifest, StateFile
-from ._received import ANNOUNCED, UNDER_WAY, Received, announce, find_received, tidy
+from ._received import ANNOUNCED, PARTIAL_SUFFIX, Received, announce, find_received, tidy
 from ._reserve import SnapshotReserve
 from .format import MAX_FILE_BYTES, MAX_MANIFEST_FILE, MAX_PARTS, ManifestDamage, seal_manifest, unseal_manifest
 from .parts import BLOCK_BYTES, check_size, corrupt, verify_part
@@ -54,7 +54,7 @@ class SnapshotDirectory:
         self.reserve = SnapshotReserve(files, posixpath.join(self.root, _RESERVE))
         self._lock: IFileLock | None = None
         self._numbers = itertools.count()
-        self._takes: dict[LogId, int] = {}
+        self._generations: dict[LogId, int] = {}
         """The current take of each published snapshot."""
 
     def open(self, keep: int) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
@@ -129,28 +129,28 @@ class SnapshotDirectory:
 
         :raises StorageCorrupt: if there is an unknown name.
         """
-        takes: dict[LogId, int] = {}
-        for _, position, take in self._published(names):
-            takes[position] = max(take, takes.get(position, 0))
-        self._takes = takes
-        return sorted(takes, key=lambda position: (position.index, position.term))
+        generations: dict[LogId, int] = {}
+        for _, position, generation in self._published(names):
+            generations[position] = max(generation, generations.get(position, 0))
+        self._generations = generations
+        return sorted(generations, key=lambda position: (position.index, position.term))
 
     def superseded(self, names: list[str]) -> list[str]:
         """Return the paths of superseded takes among these names. Call :meth:`positions` first."""
         return [
             posixpath.join(self.root, name)
-            for name, position, take in self._published(names)
-            if take != self._takes.get(position, 0)
+            for name, position, generation in self._published(names)
+            if generation != self._generations.get(position, 0)
         ]
 
-    def former_takes(self, names: list[str], position: LogId) -> list[str]:
+    def older_generations(self, names: list[str], position: LogId) -> list[str]:
         """Return the paths of a snapshot's takes among these names, latest first, without the current one."""
-        takes = []
+        generations = []
         for name in names:
             match = _NAME.fullmatch(name)
             if match and (int(match[1]), int(match[2])) == (position.index, position.term):
-                takes.append(int(match[3] or 0))
-        return [self._take_path(position, take) for take in sorted(takes, reverse=True)[1:]]
+                generations.append(int(match[3] or 0))
+        return [self._generation_path(position, generation) for generation in sorted(generations, reverse=True)[1:]]
 
     def _published(self, names: list[str]) -> Iterator[tuple[str, LogId, int]]:
         """Iterate over the names of published snapshots, with position and take."""
@@ -158,19 +158,19 @@ class SnapshotDirectory:
             if name in (_LOCK, _RESERVE) or name.endswith(_TMP):
                 continue
             match = _NAME.fullmatch(name)
-            index, term, take = (int(number or 0) for number in match.groups()) if match else (0, 0, 0)
+            index, term, generation = (int(number or 0) for number in match.groups()) if match else (0, 0, 0)
             if not (0 < index <= MAX_INDEX and term <= MAX_TERM):
                 # It may be a snapshot with a damaged name, which must not be ignored.
                 raise StorageCorrupt(posixpath.join(self.root, name), 0, "this is not a snapshot; move it elsewhere", 1)
-            yield name, LogId(term, index), take
+            yield name, LogId(term, index), generation
 
     def path_of(self, position: LogId) -> str:
         """Return the directory of a published snapshot's current take."""
-        return self._take_path(position, self._takes.get(position, 0))
+        return self._generation_path(position, self._generations.get(position, 0))
 
-    def _take_path(self, position: LogId, take: int) -> str:
+    def _generation_path(self, position: LogId, generation: int) -> str:
         name = f"{position.index}-{position.term}"
-        return posixpath.join(self.root, f"{name}+{take}" if take else name)
+        return posixpath.join(self.root, f"{name}+{generation}" if generation else name)
 
     def switch(self, position: LogId) -> str:
         """Make the newest take of a snapshot the current one; return the directory of the previous take.
@@ -178,7 +178,7 @@ class SnapshotDirectory:
         The previous take is not deleted, so its readers can continue. This does not block.
         """
         former = self.path_of(position)
-        self._takes[position] = self._takes.get(position, 0) + 1
+        self._generations[position] = self._generations.get(position, 0) + 1
         return former
 
     def tmp_path(self, position: LogId) -> str:
@@ -227,7 +227,7 @@ class SnapshotDirectory:
             if manifest == former:
                 self.discard(tmp)
                 return former
-            target = self._take_path(position, self._takes.get(position, 0) + 1)
+            target = self._generation_path(position, self._generations.get(position, 0) + 1)
         sealed = seal_manifest(manifest)
         self.reserve.give(len(sealed))
         file = self.files.create(posixpath.join(tmp, _MANIFEST))
@@ -250,7 +250,7 @@ class SnapshotDirectory:
     def remove(self, position: LogId) -> None:
         """Delete a published snapshot atomically: a crash leaves it complete, or as a leftover. It can be retried."""
         self.remove_path(self.path_of(position))
-        self._takes.pop(position, None)
+        self._generations.pop(position, None)
 
     def remove_path(self, directory: str) -> None:
         """Delete a take of a snapshot by its path; see :meth:`remove`."""
@@ -293,7 +293,7 @@ class PartsWriter:
         self._file: IFile | None = None
         self._size = 0
         self._sha = hashlib.sha256()
-        self._begun = False
+        self._started = False
 
     def append(self, frames: list[bytes]) -> None:
         """Append frames, and start new parts as needed."""
@@ -310,9 +310,9 @@ class PartsWriter:
         self._write(b"".join(pending))
 
     def _begin(self) -> None:
-        if not self._begun:
+        if not self._started:
             self._directory.begin(self._tmp)
-            self._begun = True
+            self._started = True
 
     def _write(self, data: bytes) -> None:
         if not data:
@@ -369,7 +369,7 @@ class PartsReceiver:
         self._manifest = manifest
         self._tmp = directory.tmp_path(manifest.point.last) if received is None else received.path
         self._file: IFile | None = None
-        self._begun = received is not None
+        self._started = received is not None
         self.start = (0, 0) if received is None else (received.parts, received.more)
         """Part and offset of the first byte to receive."""
 
@@ -381,7 +381,7 @@ class PartsReceiver:
         files, block = self._directory.files, self._directory.block_bytes
         self._begin()
         name = posixpath.join(self._tmp, str(part))
-        path = name + UNDER_WAY
+        path = name + PARTIAL_SUFFIX
         if self._file is None:
             self._file = files.open(path) if offset else files.create(path)
             self._write_again(path, offset)
@@ -411,11 +411,11 @@ class PartsReceiver:
             self._file.write(offset, self._directory.files.read(path, offset, min(block, size - offset)))
 
     def _begin(self) -> None:
-        if not self._begun:
+        if not self._started:
             self._directory.begin(self._tmp)
             self._directory.reserve.give(len(seal_manifest(self._manifest)))
             announce(self._directory.files, self._tmp, self._manifest)
-            self._begun = True
+            self._started = True
 
     def _close(self) -> None:
         if self._file is not None:

@@ -44,15 +44,15 @@ def verify_part(files: IFileSystem, path: str, manifest: Manifest, part: int, bl
         pass
 
 
-def verify_steps(files: IFileSystem, path: str, manifest: Manifest, part: int, piece: int) -> Iterator[int]:
-    """Verify a part in pieces of ``piece`` bytes; yield the size of each."""
+def verify_steps(files: IFileSystem, path: str, manifest: Manifest, part: int, chunk_bytes: int) -> Iterator[int]:
+    """Verify a part in pieces of ``chunk_bytes`` bytes; yield the size of each."""
     (size, digest), last = manifest.parts[part], manifest.point.last.index
     check_size(files, path, size, last)
     sha = hashlib.sha256()
     frames = FrameReader(size) if part < manifest.streams else None
     try:
-        for offset in range(0, size, piece):
-            block = files.read(path, offset, min(piece, size - offset))
+        for offset in range(0, size, chunk_bytes):
+            block = files.read(path, offset, min(chunk_bytes, size - offset))
             sha.update(block)
             if frames is not None:
                 frames.feed(block)

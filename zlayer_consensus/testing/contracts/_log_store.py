@@ -217,10 +217,10 @@ class LogStoreContract(Base):
     async def test_lives_of_others_are_remembered(self) -> None:
         """The latest known lives of other nodes survive a restart."""
         store = await self.opened()
-        await store.remember({b"a" * 16: RunId(3, b"3" * 8), b"b" * 16: RunId(1, b"1" * 8)})
-        await store.remember({b"a" * 16: RunId(4, b"4" * 8)})
+        await store.save_run_ids({b"a" * 16: RunId(3, b"3" * 8), b"b" * 16: RunId(1, b"1" * 8)})
+        await store.save_run_ids({b"a" * 16: RunId(4, b"4" * 8)})
         again, _ = await self.reopened(store)
-        self.assertEqual({b"a" * 16: RunId(4, b"4" * 8)}, dict(again.heard))
+        self.assertEqual({b"a" * 16: RunId(4, b"4" * 8)}, dict(again.known_run_ids))
 
     # Reading and appending
 

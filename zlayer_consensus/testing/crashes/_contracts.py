@@ -118,7 +118,7 @@ class LogStoreCrashContract(_Crashes):
             outcome(log.open())
             run_id, news = log.run_id, {b"p" * 16: RunId(count, b"%08d" % count)}
             heard = [*heard, news]
-            outcome(log.remember(news))
+            outcome(log.save_run_ids(news))
             heard = [news]
             outcome(log.close())
         torn = 0
@@ -130,7 +130,7 @@ class LogStoreCrashContract(_Crashes):
                 outcome(log.open())
                 self.assertGreater(log.run_id.count, run_id.count)
                 self.assertTrue(log.run_id.continues(run_id))
-                self.assertIn(dict(log.heard), heard)
+                self.assertIn(dict(log.known_run_ids), heard)
         self.assertGreater(torn, 0)
 
     def test_crashes_of_anything(self) -> None:

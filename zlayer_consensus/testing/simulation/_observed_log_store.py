@@ -20,7 +20,7 @@ class WatchedLogStore:
     """Reports every write to the checker when it begins and when it is acknowledged, and every read."""
 
     def __init__(self, inner: FileLogStore, checker: Checker, node_id: int) -> None:
-        self.place = inner.place
+        self.location = inner.location
         self._inner = inner
         self._checker = checker
         self._node_id = node_id
@@ -40,9 +40,9 @@ class WatchedLogStore:
         return self._inner.run_id
 
     @property
-    def heard(self) -> Mapping[bytes, RunId]:
+    def known_run_ids(self) -> Mapping[bytes, RunId]:
         """See :class:`~zlayer_consensus.storage.ILogStore`."""
-        return self._inner.heard
+        return self._inner.known_run_ids
 
     def open(self) -> Deferred[RecoveredState]:
         """See :meth:`~zlayer_consensus.storage.ILogStore.open`."""
@@ -65,9 +65,9 @@ class WatchedLogStore:
 
         return self._inner.clear_repair().addCallback(cleared)
 
-    def remember(self, heard: Mapping[bytes, RunId]) -> Deferred[None]:
-        """See :meth:`~zlayer_consensus.storage.ILogStore.remember`."""
-        return self._inner.remember(heard)
+    def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
+        """See :meth:`~zlayer_consensus.storage.ILogStore.save_run_ids`."""
+        return self._inner.save_run_ids(known_run_ids)
 
     def write(self, write: LogWrite) -> Deferred[None]:
         """See :meth:`~zlayer_consensus.storage.ILogStore.write`."""

@@ -106,7 +106,7 @@ class Scenario:
     def version_needed(self, command: Any) -> int:
         """Return the first version that knows a command of the clients, as far as the application says."""
         old, new = self.old.application, self.new.application
-        if old is not new and new.types.request_codec.misfit(command, old.types.request_codec.shape):
+        if old is not new and new.types.request_codec.find_incompatibility(command, old.types.request_codec.shape):
             return new.version
         try:
             return 1 if new.command_version is None else new.command_version(command)

@@ -98,5 +98,5 @@ class CopyFaults:
         disks = [self._cluster.hosts[node_id].files.crash("none") for node_id in members]
         if not all(disk.exists(LOG) for disk in disks):
             return False
-        heard = [read_run_ids(disk, LOG).heard.get(incarnation) for disk in disks]
+        heard = [read_run_ids(disk, LOG).known_run_ids.get(incarnation) for disk in disks]
         return all(each == run_id if of_its_run else each is not None for each in heard)
