@@ -33,8 +33,8 @@ def execute(node, effects):
     for persist in effects.persist:
         logs[node].append(persist.write)
         inputs.append((node, core.persisted, (persist.seq, persist.last)))
-    if effects.commit is not None:
-        for entry in core.entries(len(states[node]) + 1, effects.commit, 1 << 20):
+    if effects.commit_index is not None:
+        for entry in core.entries(len(states[node]) + 1, effects.commit_index, 1 << 20):
             states[node].append(entry.payload if entry.kind == EntryKind.COMMAND else None)
 
 

@@ -52,7 +52,7 @@ class RealStrangerTests(TestCase):
 
     def state(self) -> tuple[object, ...]:
         mine = self.node.metrics()
-        return mine.role, mine.term, mine.voted_for, mine.leader_id, mine.last, mine.commit, mine.stopped
+        return mine.role, mine.term, mine.voted_for, mine.leader_id, mine.last, mine.commit_index, mine.stopped
 
     async def test_messages_that_change_nothing(self) -> None:
         """Nor do they end the service."""

@@ -48,7 +48,9 @@ class Checks:
         """Check one leader per term, leader completeness, the order of the indexes, and what counts as durable."""
         core = node.core
         snapshot = core.snapshot.last.index if core.snapshot else 0
-        assert core.purged.index <= max(snapshot, 0) <= core.commit <= core.last.index, "the indexes are out of order"
+        assert core.purged.index <= max(snapshot, 0) <= core.commit_index <= core.last.index, (
+            "the indexes are out of order"
+        )
         assert core.durable <= node.disk.safe(), f"node {node.id} takes entry {core.durable} for durable"
         if core.role is not Role.LEADER:
             return

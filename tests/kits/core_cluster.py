@@ -108,7 +108,7 @@ class Node:
             now=self.cluster.now,
         )
         self.up = True
-        self.commit = self.core.commit
+        self.commit = self.core.commit_index
         self._apply()
 
     def restart(self) -> None:
@@ -218,9 +218,9 @@ class Node:
         for snapshot in effects.snapshots:
             assert self.disk.snapshot is not None
             cluster.transfers.append(Transfer(self.id, snapshot, self.disk.snapshot, list(self.disk.data), self.epoch))
-        if effects.commit is not None:
-            assert effects.commit > self.commit, "the commit index fell"
-            self.commit = effects.commit
+        if effects.commit_index is not None:
+            assert effects.commit_index > self.commit, "the commit index fell"
+            self.commit = effects.commit_index
         if effects.purge is not None:
             self.disk.purge(effects.purge)
         self.reads.update({read.token: read.index for read in effects.reads})

@@ -46,7 +46,7 @@ def recovered_state(
         configs=tuple(e for e in entries if e.kind == EntryKind.CONFIG) if configs is None else tuple(configs),
         tail=tuple(tail or entries[-1:]),
         snapshot=snapshot,
-        applied=max(applied, snapshot.last.index if snapshot else 0),
+        last_applied=max(applied, snapshot.last.index if snapshot else 0),
         repair=repair,
     )
 

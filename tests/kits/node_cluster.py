@@ -251,7 +251,9 @@ class NodeCluster:
 
         def settled() -> bool:
             seen = [node.metrics() for node in self.nodes.values()]
-            return len({(m.applied, m.last) for m in seen}) == 1 and all(m.applied == m.last.index for m in seen)
+            return len({(m.last_applied, m.last) for m in seen}) == 1 and all(
+                m.last_applied == m.last.index for m in seen
+            )
 
         self.until(settled)
 

@@ -43,7 +43,7 @@ class ProposeTests(NodeTestCase):
         applied = self.cluster.result(self.lead.propose_with_index(["add", "n", 5]))
         self.assertIsInstance(applied, Applied)
         self.assertEqual(applied.result, 5)
-        self.assertEqual(applied.index, self.lead.metrics().applied)
+        self.assertEqual(applied.index, self.lead.metrics().last_applied)
 
     def test_proposals_of_one_turn_keep_their_order(self) -> None:
         """H-88: what one caller proposes at one leader is applied in that order."""
@@ -67,7 +67,7 @@ class ProposeTests(NodeTestCase):
     def test_apply_sees_what_the_leaders_clock_shows_and_how_much_time_has_passed(self) -> None:
         """H-80: index and times come from the entry."""
         index, time_ms, before = self.cluster.result(self.lead.propose(["time"]))
-        self.assertEqual(index, self.lead.metrics().applied)
+        self.assertEqual(index, self.lead.metrics().last_applied)
         self.assertLess(abs(time_ms / 1000 - START_OF_TIME - self.cluster.clock.seconds()), 0.1)
         self.cluster.wall_error = -100 * START_OF_TIME
         self.cluster.run(60.0, step=0.05)
@@ -154,7 +154,7 @@ class ReadTests(NodeTestCase):
         old = self.lead.node_id
         self.cluster.crash(old)
         new = self.cluster.leader([node_id for node_id in self.ids if node_id != old])
-        read = new.read_state(lambda state: (dict(state), new.metrics().applied))
+        read = new.read_state(lambda state: (dict(state), new.metrics().last_applied))
         state, applied = self.cluster.result(read)
         self.assertEqual(state, {"n": 1})
         position = self.cluster.result(new.propose_with_index(["set", "n", 2])).index
@@ -165,7 +165,7 @@ class ReadTests(NodeTestCase):
         for node in self.cluster.nodes.values():
             index = self.cluster.result(node.ensure_linearizable())
             self.assertGreaterEqual(index, applied.index)
-            self.assertGreaterEqual(node.metrics().applied, index)
+            self.assertGreaterEqual(node.metrics().last_applied, index)
 
     def test_a_follower_may_be_told_not_to_ask(self) -> None:
         error = self.cluster.error(self.follower.read_state(self.read, forward=False), NotLeader)

@@ -227,9 +227,9 @@ class RestoredBackupTests(SynchronousTestCase):
         cluster.until(lambda: again.metrics().last == lead.metrics().last)
         self.assertFalse(lead.metrics().replication[other].alarmed)
         cluster.power_failure(other)
-        commit = lead.metrics().commit
+        commit = lead.metrics().commit_index
         cluster.error(lead.propose("counted?", timeout=1.0), OutcomeUnknown)
-        self.assertEqual(lead.metrics().commit, commit)
+        self.assertEqual(lead.metrics().commit_index, commit)
         cluster.make(other)
         cluster.leader()
         cluster.settle()
@@ -269,7 +269,7 @@ class SnapshotPositionTests(SynchronousTestCase):
         for n in range(1, 9):  # their replies are kept, and come before the counters in the snapshot
             cluster.result(node.propose(["set", "big", "x" * 60_000], session=session, sequence=n))
         cluster.result(node.propose_many([["add", key, 1] for key in keys]))
-        began = node.metrics().applied
+        began = node.metrics().last_applied
         taking = node.trigger("snapshot")
         for _ in range(5):
             cluster.result(node.propose_many([["add", key, 1] for key in keys]))
@@ -278,7 +278,7 @@ class SnapshotPositionTests(SynchronousTestCase):
         self.assertEqual(pieces.closed, 1)
         snapshot = node.metrics().snapshot
         assert snapshot is not None
-        self.assertEqual((snapshot.index, node.metrics().applied), (began, began + 5 * len(keys)))
+        self.assertEqual((snapshot.index, node.metrics().last_applied), (began, began + 5 * len(keys)))
         cluster.result(node.trigger("purge"))
         self.assertEqual(node.metrics().purged, began)
         cluster.stop(1)
@@ -324,7 +324,7 @@ class RestartTests(SynchronousTestCase):
         self.cluster.isolate(node)
         self.cluster.result(lead.propose_many([["set", str(n), "x" * 50] for n in range(200)]))
         self.cluster.network.heal()
-        self.cluster.until(lambda: node.metrics().applied == self.cluster.leader().metrics().applied)
+        self.cluster.until(lambda: node.metrics().last_applied == self.cluster.leader().metrics().last_applied)
         self.cluster.power_failure(node.node_id)
         again = self.cluster.make(node.node_id)
         self.cluster.settle()

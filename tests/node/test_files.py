@@ -394,7 +394,7 @@ class WaitingTests(FilesCase):
             _ = waiting.addCallback(note, name)
         self.cluster.run(2.0)
         self.assertEqual((order, len(asked)), ([], 1))  # and it is not asked again and again
-        self.assertGreater(self.lead.metrics().commit, self.lead.metrics().applied)
+        self.assertGreater(self.lead.metrics().commit_index, self.lead.metrics().last_applied)
         reading = self.lead.read_state(lambda machine: machine.index)
         self.cluster.run(0.5)
         self.assertNoResult(reading)
@@ -402,7 +402,7 @@ class WaitingTests(FilesCase):
         self.assertEqual(order, ["get", "put", "last"])
         results: list[Any] = [decode_result(self.successResultOf(each)) for each in (get, last)]
         self.assertEqual([result.kvs[0].value for result in results], [b"0001" * 50, b"new"])
-        self.assertEqual(self.successResultOf(reading), self.lead.metrics().applied)
+        self.assertEqual(self.successResultOf(reading), self.lead.metrics().last_applied)
 
     def test_in_a_session(self) -> None:
         """H-82: a command of a session waits as well, and its reply is kept with the values in it."""
@@ -429,7 +429,7 @@ class WaitingTests(FilesCase):
         self.assertNoResult(waiting)
         machine: Any = self.machine(self.lead)
         self.assertLess(machine._storage.writes.bytes, 20_000 + 2000)
-        self.assertGreater(self.lead.metrics().commit - self.lead.metrics().applied, 70)
+        self.assertGreater(self.lead.metrics().commit_index - self.lead.metrics().last_applied, 70)
         self.settle()
         self.assertEqual(len(self.successResultOf(waiting)), 100)
         self.assertEqual(len(machine), 100)

@@ -347,7 +347,7 @@ class StopTests(SynchronousTestCase):
         for refused in (other.propose(["time"]), other.bootstrap(), other.read_state(str), other.add_voter(3, "y")):
             self.assertIn("has not started yet: start()", str(self.failureResultOf(refused, NodeStopped).value))
         self.assertFalse(other.is_leader)
-        self.assertEqual(other.metrics().applied, 0)
+        self.assertEqual(other.metrics().last_applied, 0)
         self.cluster.result(other.shutdown())
         self.assertEqual(str(self.failureResultOf(other.bootstrap(), NodeStopped).value), "the node has stopped")
         self.assertTrue(node.is_leader)
@@ -373,7 +373,7 @@ class StopTests(SynchronousTestCase):
         cluster = NodeCluster(self)
         lead = cluster.begin(1, 2, 3)
         cluster.settle()
-        applied = lead.metrics().applied
+        applied = lead.metrics().last_applied
         told = {node_id: node.when_stopped() for node_id, node in cluster.nodes.items()}
         waiting = lead.propose(["raise", "a bug"])
         cluster.error(waiting, OutcomeUnknown)
@@ -389,7 +389,7 @@ class StopTests(SynchronousTestCase):
             self.assertEqual((cause.index, cause.problem), (applied + 1, "RuntimeError: a bug"))
             for part in (f"entry {applied + 1} of term", "a command of type list (13 bytes)", "start the node again"):
                 self.assertIn(part, str(cause))
-            self.assertEqual(cluster.nodes[node_id].metrics().applied, applied)
+            self.assertEqual(cluster.nodes[node_id].metrics().last_applied, applied)
         self.assertEqual(len(self.flushLoggedErrors(RuntimeError)), len(stopped))
 
     def test_apply_has_no_path_to_propose(self) -> None:

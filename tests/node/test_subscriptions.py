@@ -37,7 +37,7 @@ class ReactingTestCase(NodeTestCase):
         self.cluster.result(self.lead.trigger("snapshot"))
         self.cluster.run(1.0)
         self.cluster.network.heal()
-        return self.lead.metrics().applied
+        return self.lead.metrics().last_applied
 
     def restart(self, node: ConsensusNode, before_start: Any) -> ConsensusNode:
         """Restart a node with its snapshots; call a function with the new node before it starts."""
@@ -79,7 +79,7 @@ class SubscriptionTests(ReactingTestCase):
         order: list[Any] = []
 
         def read(change: Change) -> None:
-            self.assertEqual(self.lead.metrics().applied, change.index)
+            self.assertEqual(self.lead.metrics().last_applied, change.index)
             order.append(self.successResultOf(self.lead.read_state(dict, linearizable=False)))
 
         self.lead.on_state_change(read)

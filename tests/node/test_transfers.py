@@ -69,8 +69,8 @@ class TransferCase(SynchronousTestCase):
 
     def take(self, node: ConsensusNode) -> None:
         """Take a snapshot, and let go of the log before it."""
-        applied = self.lead.metrics().applied
-        self.cluster.until(lambda: node.metrics().applied >= applied)
+        applied = self.lead.metrics().last_applied
+        self.cluster.until(lambda: node.metrics().last_applied >= applied)
         self.cluster.result(node.trigger("snapshot"))
         self.cluster.result(node.trigger("purge"))
         self.assertGreater(node.metrics().purged, self.cluster.nodes[self.behind].metrics().last.index)
@@ -85,7 +85,7 @@ class TransferCase(SynchronousTestCase):
     def until_installed(self, seconds: float = 30.0) -> None:
         def installed() -> bool:
             snapshot = self.cluster.nodes[self.behind].metrics().snapshot
-            return snapshot is not None and self.cluster.nodes[self.behind].metrics().applied >= snapshot.index
+            return snapshot is not None and self.cluster.nodes[self.behind].metrics().last_applied >= snapshot.index
 
         self.cluster.until(installed, seconds)
         self.cluster.settle()

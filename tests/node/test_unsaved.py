@@ -57,7 +57,7 @@ class UnsavedTests(SynchronousTestCase):
         encode = machine.snapshot_steps
 
         def snapshot() -> Iterator[bytes]:
-            tried.append(self.lead.metrics().applied)
+            tried.append(self.lead.metrics().last_applied)
             pieces: Iterator[bytes] = encode()
             return pieces
 

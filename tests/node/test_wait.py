@@ -19,7 +19,7 @@ from ..kits.turns import turn
 
 class WaitTests(NodeTestCase):
     def test_indexes(self) -> None:
-        index = self.lead.metrics().applied + 1
+        index = self.lead.metrics().last_applied + 1
         node = self.follower
         waiting = [
             self.lead.wait.log_index(index, timeout=5.0),
@@ -50,7 +50,7 @@ class WaitTests(NodeTestCase):
 
     def test_voters_snapshot_and_purge(self) -> None:
         self.cluster.result(self.lead.wait.voter_ids({1, 2, 3}, timeout=1.0))
-        index = self.lead.metrics().applied
+        index = self.lead.metrics().last_applied
         waiting = [self.lead.wait.snapshot(index), self.lead.wait.purged(index)]
         self.cluster.result(self.lead.trigger("snapshot"))
         self.cluster.result(self.lead.trigger("purge"))
@@ -60,7 +60,7 @@ class WaitTests(NodeTestCase):
     def test_a_metric_at_least_and_exactly(self) -> None:
         node = self.follower
         before = self.lead.metrics()
-        index, term = before.applied + 1, before.term
+        index, term = before.last_applied + 1, before.term
         waiting = {
             "at least": node.wait.ge(Metric.APPLIED_INDEX, index, timeout=5.0),
             "exactly": node.wait.eq("last_log_index", index, timeout=5.0),

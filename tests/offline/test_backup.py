@@ -191,7 +191,7 @@ class RestoreTests(SynchronousTestCase):
         memberships = []
         for each in self.members:
             start, log, machine = self.start(self.disk.crash("none"), each.node_id)
-            self.assertEqual((POINT.last, POINT.last, 70), (start.last, start.purged, start.applied))
+            self.assertEqual((POINT.last, POINT.last, 70), (start.last, start.purged, start.last_applied))
             self.assertEqual(
                 (HardState(4, 0, 70), 9000), (start.hard_state, start.snapshot and start.snapshot.elapsed_ms)
             )
@@ -422,7 +422,7 @@ class NodeBackupTests(NodeTestCase):
         """At a follower, too; and what comes later is not in it."""
         for node in (self.lead, self.follower):
             self.cluster.result(self.lead.propose(["set", "key", node.node_id]))
-            before = self.lead.metrics().commit
+            before = self.lead.metrics().commit_index
             reader = self.cluster.result(node.backup())
             self.assertGreaterEqual(reader.manifest.point.last.index, before)
             self.assertEqual(frozenset({1, 2, 3}), reader.manifest.point.membership.voters)
@@ -450,7 +450,7 @@ class NodeBackupTests(NodeTestCase):
             self.assertEqual("not_leader", cluster.error(self.lead.backup(1.0, forward=forward)).code)
         uncommitted = self.lead.propose(["set", "key", 2])
         reader = cluster.result(self.lead.backup(linearizable=False))
-        self.assertEqual(self.lead.metrics().commit, reader.manifest.point.last.index)
+        self.assertEqual(self.lead.metrics().commit_index, reader.manifest.point.last.index)
         reader.close()
         cluster.error(uncommitted)
 

@@ -74,28 +74,28 @@ class MatchTests(TestCase):
         """H-24: entries behind this append may be of a deposed leader; neither it nor a heartbeat commits them."""
         c = Cluster(3, logs={1: [1, 1, 1, 1]})
         c.ask(1, 2, HeartbeatRequest(2, 5, 1))
-        self.assertEqual(c[1].core.commit, 0)
+        self.assertEqual(c[1].core.commit_index, 0)
         c.ask(1, 2, append(2, (1, 2), 1, commit=5))
-        self.assertEqual(c[1].core.commit, 3)
+        self.assertEqual(c[1].core.commit_index, 3)
         c.ask(1, 2, HeartbeatRequest(2, 5, 2))
-        self.assertEqual(c[1].core.commit, 3)
+        self.assertEqual(c[1].core.commit_index, 3)
         c.ask(1, 2, append(2, (1, 3), 1, seq=1))
         c.ask(1, 2, HeartbeatRequest(2, 5, 3))
-        self.assertEqual(c[1].core.commit, 4)
+        self.assertEqual(c[1].core.commit_index, 4)
 
     def test_h24_what_was_verified_counts_in_its_term_only(self) -> None:
         """H-24: a new leader's log may differ from what the last leader verified."""
         c = Cluster(3)
         c.ask(1, 2, append(1, (0, 1), 1, 1))
         c.ask(1, 3, HeartbeatRequest(2, 3, 1))
-        self.assertEqual(c[1].core.commit, 0)
+        self.assertEqual(c[1].core.commit_index, 0)
 
     def test_h25_a_committed_entry_is_never_overwritten(self) -> None:
         """H-25, J-29: the node stops, and says which entry would go; nothing was written."""
         for request in (append(3, (1, 2), 3), append(3, (0, 1), 3), append(3, (3, 3))):
             c = Cluster(3, logs={1: [1, 1, 1]})
             c.ask(1, 2, append(2, (1, 4), commit=3))
-            self.assertEqual(c[1].core.commit, 3)
+            self.assertEqual(c[1].core.commit_index, 3)
             with self.assertRaisesRegex(InvariantBroken, "committed"):
                 c.ask(1, 3, request)
             self.assertEqual(terms(c, 1), [1, 1, 1])
@@ -115,7 +115,7 @@ class MatchTests(TestCase):
                 continue
             reply = c.ask(1, 2, append(2, prev, *sent, stream=2 + prev[1]))
             self.assertEqual((reply.success, reply.match), (True, 6), prev)
-        self.assertEqual((c[1].core.purged, c[1].core.last, c[1].core.commit), (LogId(1, 4), LogId(2, 6), 5))
+        self.assertEqual((c[1].core.purged, c[1].core.last, c[1].core.commit_index), (LogId(1, 4), LogId(2, 6), 5))
 
     def test_a_conflict_hint_skips_whole_terms(self) -> None:
         """§5.3: the hint is a position of the follower at which the logs may agree."""
@@ -150,7 +150,7 @@ class OrderTests(TestCase):
             self.assertEqual((replies[seq].match, replies[seq].seq), (3 + 2 * seq, seq))
         self.assertEqual(c[1].waiting, {})
         self.assertEqual(terms(c, 1), [1] * 2 * len(order))
-        self.assertEqual(c[1].core.commit, 1 + 2 * max(order))
+        self.assertEqual(c[1].core.commit_index, 1 + 2 * max(order))
 
     def test_every_order_of_five_and_a_full_window_backwards(self) -> None:
         """All give the same log, and every append succeeds."""
@@ -315,7 +315,7 @@ class CompletionTests(TestCase):
         c.ask(1, 2, append(2, (1, 2), 2), sync=False)
         self.assertEqual(terms(c, 1), [1, 2])
         c[1].sync()
-        self.assertEqual((c[1].core.commit, c[1].core.durable), (2, 3))
+        self.assertEqual((c[1].core.commit_index, c[1].core.durable), (2, 3))
 
     def test_h35_a_crash_in_the_middle_of_a_batch(self) -> None:
         """H-35: a prefix of a batch survives; the leader sends the rest, and nothing of it was acknowledged."""

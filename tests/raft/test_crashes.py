@@ -112,7 +112,7 @@ class CrashTests(TestCase):
             c.advance(2.0)
             leaders = [node for node in c.nodes.values() if node.role is Role.LEADER]
             members = [c[node_id] for leader in leaders for node_id in leader.core.membership.members]
-            if leaders and len({(node.core.term, node.core.commit) for node in members}) == 1:
+            if leaders and len({(node.core.term, node.core.commit_index) for node in members}) == 1:
                 return
 
     def test_h01_a_crash_before_every_event_of_a_short_script(self) -> None:

@@ -115,7 +115,7 @@ class JointTests(TestCase):
         c.cut({1, 2, 3}, {4}, {5})
         c.advance(15.0)
         self.assertTrue(all(node.core.membership.joint for node in (leader, c[2])))
-        self.assertLess(leader.core.commit, joint)
+        self.assertLess(leader.core.commit_index, joint)
         c.heal()
         c.advance(10.0)
         self.assertEqual(c.leader().core.committed_membership.voters, {1, 4, 5})

@@ -239,11 +239,11 @@ class ChangeTests(TestCase):
         """J-66: five learners that have an entry do not commit it, and cannot elect anybody."""
         c, leader = led(3, 4, 5, 6, 7, 8)
         c.cut({1, 4, 5, 6, 7, 8}, {2}, {3})
-        commit = leader.core.commit
+        commit = leader.core.commit_index
         leader.propose(b"a")
         leader.input("read", "r")
         c.advance(2.0)
-        self.assertEqual((leader.core.commit, leader.reads), (commit, {}))
+        self.assertEqual((leader.core.commit_index, leader.reads), (commit, {}))
         c.advance(3.0)
         self.assertNotEqual(leader.role, Role.LEADER)
 

@@ -42,7 +42,7 @@ class NoProgressTests(TestCase):
 
     def test_new_bytes_count_and_repeated_ones_do_not(self) -> None:
         c, lead = stuck()
-        after = lead.core.commit
+        after = lead.core.commit_index
         for size in range(1, 30):
             lead.core.progressed(2, (after, size), c.now)
             c.advance(1.0)

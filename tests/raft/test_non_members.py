@@ -31,7 +31,15 @@ STRANGER = 9
 
 def state(node: Node) -> object:
     core = node.core
-    return core.term, core.voted_for, core.leader_id, core.role, core.last, core.commit, node.disk.written.hard_state
+    return (
+        core.term,
+        core.voted_for,
+        core.leader_id,
+        core.role,
+        core.last,
+        core.commit_index,
+        node.disk.written.hard_state,
+    )
 
 
 class TermTests(TestCase):
@@ -186,7 +194,7 @@ class ClaimTests(TestCase):
                 leader.write(*[b"x"] * knows_commit)
                 c[3].restart()
                 last = c[3].core.last
-                self.assertEqual((leader.core.commit, c[3].core.commit > 1), (last.index, knows_commit))
+                self.assertEqual((leader.core.commit_index, c[3].core.commit_index > 1), (last.index, knows_commit))
                 forged = (Entry.make(last.index + 1, 1, EntryKind.COMMAND, b"forged"),) if forges else ()
                 self.assertTrue(c.ask(3, STRANGER, AppendRequest(1, 1, 0, last, forged, 0)).success)
                 c.ask(3, 1, HeartbeatRequest(1, 0, 9))

@@ -22,7 +22,7 @@ class LeaderReadTests(TestCase):
         c = Cluster(3)
         c.elect(1).write(b"a")
         c.elect(2, settle=False)
-        self.assertLess(c[2].core.commit, c[1].core.commit)
+        self.assertLess(c[2].core.commit_index, c[1].core.commit_index)
         c[2].input("read", "r")
         for _ in range(3):
             c[2].input("heartbeat")
@@ -32,8 +32,8 @@ class LeaderReadTests(TestCase):
         self.assertFalse(c[2].core.leads)
         self.assertEqual(c[2].reads, {})
         c.settle()
-        self.assertEqual(c[2].reads, {"r": c[2].core.commit})
-        self.assertGreater(c[2].core.commit, c[1].core.term_at(1) or 0)
+        self.assertEqual(c[2].reads, {"r": c[2].core.commit_index})
+        self.assertGreater(c[2].core.commit_index, c[1].core.term_at(1) or 0)
         self.assertIn(b"a", c[2].commands)
 
     def test_h70_a_ready_leader_reads_at_its_commit_index(self) -> None:
@@ -43,7 +43,7 @@ class LeaderReadTests(TestCase):
         leader.input("read", "r")
         self.assertEqual(leader.reads, {}, "a quorum has to confirm it")
         c.settle()
-        self.assertEqual(leader.reads, {"r": leader.core.commit})
+        self.assertEqual(leader.reads, {"r": leader.core.commit_index})
 
     def test_h71_a_deposed_leader_never_answers(self) -> None:
         """H-71: cut off, with a newer leader writing elsewhere, its reads fail when it steps down."""
@@ -185,7 +185,7 @@ class LeaderReadTests(TestCase):
         leader.input("transfer", "t", 3)
         leader.input("read", "r")
         c.settle()
-        self.assertEqual(leader.reads, {"r": leader.core.commit})
+        self.assertEqual(leader.reads, {"r": leader.core.commit_index})
 
     def test_reads_end_when_the_node_stops(self) -> None:
         """Every operation ends: reads, changes and transfers of a node that stops."""
@@ -211,7 +211,7 @@ class FollowerReadTests(TestCase):
         c.heal()
         c[2].input("read", "r")
         c.settle()
-        self.assertEqual(c[2].reads, {"r": leader.core.commit})
+        self.assertEqual(c[2].reads, {"r": leader.core.commit_index})
 
     def test_h75_among_three_the_request_is_enough(self) -> None:
         """It shows that the follower had voted for no later leader when the read began."""
@@ -223,7 +223,7 @@ class FollowerReadTests(TestCase):
             c[2].input("read", patient, patient=patient)
             c.deliver(*c.sent(ReadIndexRequest))
             c.deliver(*c.sent(ReadIndexReply))
-        self.assertEqual(c[2].reads, dict.fromkeys((False, True), leader.core.commit))
+        self.assertEqual(c[2].reads, dict.fromkeys((False, True), leader.core.commit_index))
         self.assertEqual((c.delivered[HeartbeatRequest], c.sent(HeartbeatRequest, target=2)), (before, []))
 
     def test_h72_a_request_that_is_no_acknowledgement_needs_heartbeats(self) -> None:
@@ -280,7 +280,7 @@ class FollowerReadTests(TestCase):
         self.assertEqual((c[2].reads, set(c[2].refused)), ({}, {"r"}))
         c[2].input("read", "next")
         c.settle()
-        self.assertEqual(c[2].reads, {"next": leader.core.commit})
+        self.assertEqual(c[2].reads, {"next": leader.core.commit_index})
 
     def test_h75_the_index_moves_the_followers_commit_index(self) -> None:
         """A follower that has the entry applies it at once, without waiting for the next notice."""
@@ -325,7 +325,7 @@ class FollowerReadTests(TestCase):
         c.cut_link(1, 3)
         c.elect(2)
         self.assertIn("r", c[3].refused)
-        c[3].input("response", 1, request.message, ReadIndexReply(1, request.message.context, leader.core.commit))
+        c[3].input("response", 1, request.message, ReadIndexReply(1, request.message.context, leader.core.commit_index))
         self.assertEqual(c[3].reads, {})
 
     def test_h75_a_node_that_does_not_lead_refuses(self) -> None:
@@ -380,7 +380,7 @@ class PatientReadTests(TestCase):
                 self.assertEqual((c[reader].reads, c.delivered[HeartbeatRequest]), ({}, before))
                 leader.input("heartbeat")
                 c.settle()
-                self.assertEqual(c[reader].reads, {"r": leader.core.commit})
+                self.assertEqual(c[reader].reads, {"r": leader.core.commit_index})
                 self.assertEqual(c.delivered[HeartbeatRequest], before + 4)
 
     def test_it_holds_up_no_other(self) -> None:

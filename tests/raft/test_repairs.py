@@ -99,11 +99,11 @@ class CountingTests(TestCase):
         """Not for commits, not for reads, and not for the quorum that a leader needs."""
         c, node = repaired()
         c[2].crash()
-        commit = c[1].core.commit
+        commit = c[1].core.commit_index
         c[1].propose(b"x")
         c[1].input("read", "r")
         c.advance(1.0)
-        self.assertEqual((commit, {}), (c[1].core.commit, c[1].reads))
+        self.assertEqual((commit, {}), (c[1].core.commit_index, c[1].reads))
         self.assertEqual(c[1].core.last, node.core.last, "it is replicated to all the same")
         c.advance(3.0)
         self.assertNotEqual(Role.LEADER, c[1].role)
@@ -125,7 +125,7 @@ class CountingTests(TestCase):
         damaged(c, 3, 4)
         c.advance(1.0)
         progress = c[1].core.progress()[3]
-        self.assertEqual((False, b"", c[1].core.last.index), (progress.alarmed, progress.repair, progress.match))
+        self.assertEqual((False, b"", c[1].core.last.index), (progress.alarmed, progress.repair, progress.match_index))
 
     def test_a_late_acknowledgement_of_before_does_not_count(self) -> None:
         c = written()
@@ -138,10 +138,10 @@ class CountingTests(TestCase):
         c.drop(*c.wire)
         damaged(c, 3, 4)
         c.advance(0.5)
-        commit = c[1].core.commit
+        commit = c[1].core.commit_index
         c.wire.append(late)
         c.settle()
-        self.assertEqual((commit, REPAIR), (c[1].core.commit, c[1].core.progress()[3].repair))
+        self.assertEqual((commit, REPAIR), (c[1].core.commit_index, c[1].core.progress()[3].repair))
         self.assertLess(commit, c[1].core.last.index)
 
     def test_leadership_does_not_go_to_it(self) -> None:
@@ -150,7 +150,7 @@ class CountingTests(TestCase):
         c[2].hold_disk = True
         c[1].propose(b"x")
         c.advance(0.3)
-        self.assertGreater(c[1].core.progress()[3].match, c[1].core.progress()[2].match)
+        self.assertGreater(c[1].core.progress()[3].match_index, c[1].core.progress()[2].match_index)
         c[1].input("transfer", "t", 3)
         self.assertIn("repaired", str(c[1].refused["t"]))
         c[1].input("transfer", "u", None)
@@ -169,7 +169,7 @@ class ClearingTests(TestCase):
         self.assertEqual(before + 1, c[1].core.last.index, "one entry was appended for it")
         c[2].crash()
         c[1].write(b"x", seconds=0.5)
-        self.assertEqual(c[1].core.last.index, c[1].core.commit)
+        self.assertEqual(c[1].core.last.index, c[1].core.commit_index)
         c[1].crash()
         c[2].start()
         c.advance(10)
@@ -232,8 +232,8 @@ class ClearingTests(TestCase):
             self.assertEqual((c[1].core.last, REPAIR), (node.core.last, c[1].core.progress()[3].repair))
             c.advance(1.0)
             last = c[1].core.last.index
-            self.assertEqual((last, b""), (c[1].core.progress()[3].match, c[1].core.progress()[3].repair))
-            self.assertEqual((last, last), (c[1].core.commit, node.core.commit))
+            self.assertEqual((last, b""), (c[1].core.progress()[3].match_index, c[1].core.progress()[3].repair))
+            self.assertEqual((last, last), (c[1].core.commit_index, node.core.commit_index))
 
     def test_a_late_reply_that_names_it_changes_nothing(self) -> None:
         c = written()
@@ -250,7 +250,7 @@ class ClearingTests(TestCase):
         c.wire.append(late[0])
         c.advance(0.5)
         progress = c[1].core.progress()[3]
-        self.assertEqual((last, b"", last.index), (c[1].core.last, progress.repair, progress.match))
+        self.assertEqual((last, b"", last.index), (c[1].core.last, progress.repair, progress.match_index))
 
     def test_every_leader_sees_for_itself(self) -> None:
         c = written(5)

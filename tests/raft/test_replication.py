@@ -31,15 +31,15 @@ class CommitTests(TestCase):
         c = Cluster(3, leader=1)
         for node in c.nodes.values():
             node.hold_disk = True
-        commit = c[1].core.commit
+        commit = c[1].core.commit_index
         c[1].write(b"a")
-        self.assertEqual(c[1].core.commit, commit)
+        self.assertEqual(c[1].core.commit_index, commit)
         c[1].sync()
         c.settle()
-        self.assertEqual(c[1].core.commit, commit)
+        self.assertEqual(c[1].core.commit_index, commit)
         c[2].sync()
         c.settle()
-        self.assertEqual(c[1].core.commit, commit + 1)
+        self.assertEqual(c[1].core.commit_index, commit + 1)
 
     def test_j21_a_single_node_commits_after_its_own_fsync(self) -> None:
         """J-21: alone, the own disk is the majority."""
@@ -59,7 +59,7 @@ class CommitTests(TestCase):
         c[1].hold_disk = True
         c[1].write(b"a")
         self.assertEqual(c[1].commands, [b"a"])
-        self.assertLess(c[1].core.durable, c[1].core.commit)
+        self.assertLess(c[1].core.durable, c[1].core.commit_index)
         c[1].propose(b"b")
         for write in c[1].disk.pending:
             state = write.write.hard_state
@@ -113,7 +113,7 @@ class ConvergenceTests(TestCase):
             c.advance(2.0)
             for node in c.nodes.values():
                 self.assertTrue(node.disk.written.entries == c[1].disk.written.entries)
-                self.assertEqual(node.core.commit, c[1].core.last.index)
+                self.assertEqual(node.core.commit_index, c[1].core.last.index)
 
     def test_conflicts_are_found_in_a_few_steps(self) -> None:
         """§5.3: a hundred entries of three foreign terms take a probe a term, not one an entry."""

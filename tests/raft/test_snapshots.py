@@ -115,14 +115,14 @@ class SendingTests(TestCase):
         c.advance(0.5)
         self.assertEqual(len(c.transfers), 1)
         leader.input("snapshot_sent", old.request, old.point.last)
-        self.assertLess(leader.core.progress()[3].match, old.point.last.index)
+        self.assertLess(leader.core.progress()[3].match_index, old.point.last.index)
         c.isolate(3)
         for giver, taker in ((1, 2), (2, 1)):
             c[giver].input("transfer", "t", taker)
             c.settle()
         self.assertEqual((leader.role, leader.core.term), (Role.LEADER, 3))
         leader.input("snapshot_sent", old.request, old.point.last)
-        self.assertLess(leader.core.progress()[3].match, old.point.last.index)
+        self.assertLess(leader.core.progress()[3].match_index, old.point.last.index)
 
     def test_an_installed_position_that_is_not_in_the_log_stops_the_leader(self) -> None:
         """A peer cannot have installed what was never committed."""
@@ -206,7 +206,7 @@ class PurgeTests(TestCase):
         _c, leader = led(3)
         leader.hold_disk = True
         leader.write(b"a")
-        self.assertGreater(leader.core.commit, leader.core.durable)
+        self.assertGreater(leader.core.commit_index, leader.core.durable)
         point = SnapshotPoint(leader.core.last, leader.core.membership)
         with self.assertRaisesRegex(InvariantBroken, "durable"):
             leader.input("snapshot_taken", point)
@@ -220,7 +220,7 @@ class InstallTests(TestCase):
         entries = tuple(c[1].disk.written.entries[:commit])
         c.ask(1, 2, AppendRequest(5, 0, 0, LogId(0, 0), entries[:1], 0))
         c.ask(1, 2, AppendRequest(5, 0, 1, LogId(0, 1), entries[1:], commit))
-        self.assertEqual(c[1].core.commit, commit)
+        self.assertEqual(c[1].core.commit_index, commit)
         return c, c[1]
 
     def offer(self, c: Cluster, last: LogId, term: int = 5, sender: int = 2) -> str:
@@ -245,7 +245,7 @@ class InstallTests(TestCase):
             self.assertEqual(self.offer(c, LogId(1, index)), "covered")
             self.assertFalse(node.core.needs_install(SnapshotPoint(LogId(1, index), c.membership)))
         self.install(c, LogId(1, 3))
-        self.assertEqual((node.core.commit, node.core.last, node.core.purged.index), (4, LogId(1, 5), 0))
+        self.assertEqual((node.core.commit_index, node.core.last, node.core.purged.index), (4, LogId(1, 5), 0))
 
     def test_h61_what_is_committed_but_not_durable_is_not_confirmed(self) -> None:
         """H-61, H-01: until the disk has returned the leader is told to ask again."""
@@ -261,18 +261,18 @@ class InstallTests(TestCase):
         """H-62: the suffix stays, and the commit index moves up to the snapshot."""
         c, node = self.follower([1, 1, 2, 2, 2])
         self.assertEqual(self.offer(c, LogId(2, 5)), "covered")
-        self.assertEqual((node.core.commit, node.core.last), (5, LogId(2, 6)))
+        self.assertEqual((node.core.commit_index, node.core.last), (5, LogId(2, 6)))
         c, node = self.follower([1, 1, 2, 2, 2])
         self.assertFalse(node.core.needs_install(SnapshotPoint(LogId(2, 5), c.membership)))
         node.input("install", SnapshotPoint(LogId(2, 5), c.membership))
-        self.assertEqual((node.core.commit, node.core.last), (5, LogId(2, 6)))
+        self.assertEqual((node.core.commit_index, node.core.last), (5, LogId(2, 6)))
 
     def test_h63_a_snapshot_whose_last_entry_has_another_term(self) -> None:
         """H-63, J-84: the whole log goes, and what comes behind the snapshot is taken."""
         c, node = self.follower([1, 1, 2, 2, 2])
         self.assertEqual(self.offer(c, LogId(3, 5)), "accept")
         self.install(c, LogId(3, 5))
-        self.assertEqual((node.core.last, node.core.purged, node.core.commit), (LogId(3, 5), LogId(3, 5), 5))
+        self.assertEqual((node.core.last, node.core.purged, node.core.commit_index), (LogId(3, 5), LogId(3, 5), 5))
         node.sync()
         self.assertEqual(node.core.durable, 5)
         reply = c.ask(1, 2, AppendRequest(5, 1, 0, LogId(3, 5), (Entry.make(6, 5, EntryKind.NOOP),), 6))
@@ -302,7 +302,7 @@ class InstallTests(TestCase):
         self.install(c, LogId(4, 30))
         for last in (LogId(4, 30), LogId(4, 20)):
             self.install(c, last)
-            self.assertEqual((node.core.last, node.core.commit), (LogId(4, 30), 30))
+            self.assertEqual((node.core.last, node.core.commit_index), (LogId(4, 30), 30))
         self.assertEqual(len(node.disk.pending), 1)
 
     def test_j85_a_newer_snapshot_right_after(self) -> None:
@@ -324,7 +324,7 @@ class InstallTests(TestCase):
         self.install(c, LogId(4, 30))
         node.sync()
         node.restart()
-        self.assertEqual((node.core.term, node.core.last, node.core.commit), (9, LogId(4, 30), 30))
+        self.assertEqual((node.core.term, node.core.last, node.core.commit_index), (9, LogId(4, 30), 30))
 
     def test_h64_a_deposed_leaders_snapshot_is_stale(self) -> None:
         """H-64: chunks of an older term are refused; the newer leader's are taken."""
@@ -368,7 +368,7 @@ class InstallTests(TestCase):
             c[3].start()
             have = crash != "before"
             self.assertEqual(c[3].commands, numbers(20) if have else [], crash)
-            self.assertEqual(c[3].core.commit == transfer.point.last.index, have)
+            self.assertEqual(c[3].core.commit_index == transfer.point.last.index, have)
             c.hold_transfers = False
             c.advance(8.0)
             leader.propose(b"x")
@@ -380,10 +380,10 @@ class InstallTests(TestCase):
         _c, leader = led(3)
         leader.write(*numbers(5))
         start = leader.disk.start()
-        self.assertLess(start.hard_state.commit, leader.core.commit)
+        self.assertLess(start.hard_state.commit, leader.core.commit_index)
         leader.snapshot()
         leader.restart()
-        self.assertEqual(leader.core.commit, leader.disk.data[-1].index)
+        self.assertEqual(leader.core.commit_index, leader.disk.data[-1].index)
 
 
 class ConfigurationTests(TestCase):

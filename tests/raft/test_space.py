@@ -38,7 +38,7 @@ class FollowerTests(TestCase):
         before = c[3].core.last
         c[1].propose(*numbers(5))
         c.advance(2.0)
-        self.assertEqual((c[1].core.last.index, before), (c[1].core.commit, c[3].core.last))
+        self.assertEqual((c[1].core.last.index, before), (c[1].core.commit_index, c[3].core.last))
         self.assertTrue(c[1].core.progress()[3].full)
         self.assertEqual(((), 1), (c[1].core.full_members, c.leader().id))
 
@@ -48,7 +48,7 @@ class FollowerTests(TestCase):
         fill(c, 3)
         c[1].write(b"x")
         self.assertEqual((before, True), (c[3].core.last, c[1].core.progress()[3].full))
-        self.assertEqual(c[1].core.last.index, c[1].core.commit)
+        self.assertEqual(c[1].core.last.index, c[1].core.commit_index)
 
     def test_it_is_not_asked_all_the_time(self) -> None:
         c = full(3)
@@ -80,7 +80,7 @@ class FollowerTests(TestCase):
         c[1].write(*numbers(5), seconds=0.5)
         c[1].snapshot()
         c.advance(0.5)
-        self.assertEqual((c[1].core.commit, True), (c[3].core.commit, c[1].core.progress()[3].full))
+        self.assertEqual((c[1].core.commit_index, True), (c[3].core.commit_index, c[1].core.progress()[3].full))
         behind = c[3].core.last
         c[1].write(b"x", seconds=0.5)
         self.assertEqual(behind, c[3].core.last)
@@ -106,7 +106,7 @@ class FollowerTests(TestCase):
         fill(c, 4)
         c.advance(0.5)
         c[1].write(b"x", seconds=0.5)
-        self.assertEqual((c[1].core.last.index, ()), (c[1].core.commit, c[1].core.full_members))
+        self.assertEqual((c[1].core.last.index, ()), (c[1].core.commit_index, c[1].core.full_members))
 
     def test_it_votes(self) -> None:
         c = written()
@@ -209,7 +209,7 @@ class LeaderTests(TestCase):
         self.assertIn(leader.id, (2, 3), "node 1 has no room yet, and let another one lead")
         leader.write(b"x", seconds=0.5)
         self.assertEqual(b"x", leader.commands[-1])
-        self.assertEqual(leader.core.last.index, leader.core.commit)
+        self.assertEqual(leader.core.last.index, leader.core.commit_index)
 
     def test_a_sole_voter_stays(self) -> None:
         c = written(1)

@@ -19,7 +19,7 @@ def write(leader: Node, count: int, *, every: float = 0.001, size: int = 1) -> d
     lags = dict.fromkeys(leader.core.progress(), 0)
     for _ in range(count):
         leader.write(bytes(size))
-        assert leader.core.commit == leader.core.last.index, "a commit had to wait"
+        assert leader.core.commit_index == leader.core.last.index, "a commit had to wait"
         lags = {peer: max(lags[peer], p.lag) for peer, p in leader.core.progress().items()}
         leader.cluster.advance(every)
     return lags

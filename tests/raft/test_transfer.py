@@ -88,7 +88,9 @@ class TransferTests(TestCase):
         c.settle()
         self.assertEqual(c.delivered[TimeoutNowRequest], 0)
         c.heal()
-        c.advance(1.0) if leader.core.progress()[3].match == leader.core.last.index else c.time_out(AppendRequest, 1, 3)
+        c.advance(1.0) if leader.core.progress()[3].match_index == leader.core.last.index else c.time_out(
+            AppendRequest, 1, 3
+        )
         c.advance(1.0)
         self.assertEqual((c[3].role, leader.done), (Role.LEADER, {"t": 3}))
         self.assertEqual(c[3].commands, [b"a"])

@@ -149,7 +149,7 @@ class HeartbeatTests(TestCase):
         c[1].write(*numbers(5))
         c[1].input("heartbeat")
         beat = c.sent(HeartbeatRequest, target=3)[-1].message
-        self.assertEqual(beat.commit, c[1].core.progress()[3].match)
+        self.assertEqual(beat.commit, c[1].core.progress()[3].match_index)
 
 
 class ReplyTests(TestCase):
@@ -173,7 +173,7 @@ class ReplyTests(TestCase):
         seen = []
         for reply in reversed(c.sent(AppendReply, source=3)):
             c.deliver(reply)
-            seen.append(leader.core.progress()[3].match)
+            seen.append(leader.core.progress()[3].match_index)
         self.assertEqual(seen, [leader.core.last.index] * len(seen))
         self.assertGreater(len(seen), 3)
 
@@ -187,7 +187,9 @@ class ReplyTests(TestCase):
         leader.input("response", 3, request, refusal)
         c.settle()
         after = leader.core.progress()[3]
-        self.assertEqual((after.match, after.next, after.alarmed), (before.match, before.next, False))
+        self.assertEqual(
+            (after.match_index, after.next_index, after.alarmed), (before.match_index, before.next_index, False)
+        )
 
     def test_j25_replies_to_a_stream_that_was_given_up(self) -> None:
         """J-25: an old acknowledgement still shows what the peer has; an old refusal shows nothing."""
@@ -198,7 +200,7 @@ class ReplyTests(TestCase):
         stream = requests[1].message
         before = leader.core.progress()[3]
         leader.input("response", 3, stream, AppendReply(1, stream.stream, stream.seq, False, 0, LogId(0, 0), 0))
-        self.assertEqual(leader.core.progress()[3].match, before.match)
+        self.assertEqual(leader.core.progress()[3].match_index, before.match_index)
         probes = len(c.sent(AppendRequest, target=3))
         late = requests[2].message
         leader.input("response", 3, late, AppendReply(1, late.stream, late.seq, False, 0, LogId(0, 0), 0))
@@ -206,7 +208,7 @@ class ReplyTests(TestCase):
         match = stream.prev.index + 1
         c.deliver(requests[1])
         leader.input("response", 3, stream, AppendReply(1, stream.stream, stream.seq, True, match, LogId(0, 0), match))
-        self.assertEqual(leader.core.progress()[3].match, match)
+        self.assertEqual(leader.core.progress()[3].match_index, match)
 
     def test_h23_replies_from_an_earlier_term_are_ignored(self) -> None:
         """H-23: what was asked in term 1 says nothing to the leader of term 3, be it the same node."""
@@ -237,7 +239,7 @@ class ReplyTests(TestCase):
             request = next(item[1].message for item in c._lost if isinstance(item[1].message, AppendRequest))
             leader.input("response", 3, request, AppendReply(4, request.stream, request.seq, False, 0, conflict, 0))
             progress = leader.core.progress()[3]
-            self.assertTrue(0 < progress.next <= request.prev.index, conflict)
+            self.assertTrue(0 < progress.next_index <= request.prev.index, conflict)
             c.heal()
             c.advance(6.0)
             self.assertEqual(c[3].disk.written.entries, c[1].disk.written.entries)
@@ -246,10 +248,10 @@ class ReplyTests(TestCase):
         """Counting it could commit what nobody has; the fault is the peer's, so the leader goes on without it."""
         c, leader = self.leader_with_window()
         request = c.sent(AppendRequest, target=3)[0].message
-        commit = leader.core.commit
+        commit = leader.core.commit_index
         leader.input("response", 3, request, AppendReply(1, request.stream, request.seq, True, 99, LogId(0, 0), 99))
         self.assertTrue(leader.core.progress()[3].alarmed)
-        self.assertEqual(leader.core.commit, commit)
+        self.assertEqual(leader.core.commit_index, commit)
         self.assertEqual(leader.core.role, Role.LEADER)
 
     def test_replies_of_another_kind_count_as_none(self) -> None:
@@ -276,15 +278,15 @@ class AmnesiaTests(TestCase):
         c = self.wiped()
         c.advance(0.5)
         (alarm,) = c[1].alarms
-        self.assertEqual((alarm.peer, alarm.match, alarm.last_index), (3, 7, 0))
+        self.assertEqual((alarm.peer, alarm.match_index, alarm.last_index), (3, 7, 0))
         self.assertTrue(c[1].core.progress()[3].alarmed)
         self.assertEqual([each.core.distrusted for each in (c[1], c[2], c[3])], [False, False, True], "it is told")
         c[2].crash()
-        commit = c[1].core.commit
+        commit = c[1].core.commit_index
         c[1].propose(b"x")
         c[1].input("read", "r")
         c.advance(1.0)
-        self.assertEqual((c[1].core.commit, c[1].reads), (commit, {}))
+        self.assertEqual((c[1].core.commit_index, c[1].reads), (commit, {}))
         self.assertEqual(c[3].commands[:5], numbers(5), "it is replicated to all the same")
         c.advance(2.5)
         self.assertNotEqual(c[1].role, Role.LEADER)

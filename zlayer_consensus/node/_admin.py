@@ -397,7 +397,7 @@ class Admin(Part):
             return (
                 peer is not None
                 and peer.state == "replicate"
-                and peer.match > 0
+                and peer.match_index > 0
                 and peer.lag <= config.replication_lag_threshold
                 and peer.last_contact <= config.election_timeout_max
             )

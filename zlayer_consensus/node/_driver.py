@@ -315,8 +315,8 @@ class Driver(Part):
             self._read_log(request)
         for transfer in effects.snapshots:
             outlets.send_snapshot(transfer)
-        if effects.commit is not None:
-            outlets.committed(effects.commit)
+        if effects.commit_index is not None:
+            outlets.committed(effects.commit_index)
         if effects.committed_membership is not None:
             outlets.committed_membership(effects.committed_membership)
         if effects.purge is not None:

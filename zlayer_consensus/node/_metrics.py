@@ -52,8 +52,8 @@ class CallMetrics:
 class PeerMetrics:
     """A peer as its leader sees it.
 
-    :param match: index up to which its log is durable and known to equal the leader's.
-    :param next: index of the next entry to be sent to it.
+    :param match_index: index up to which its log is durable and known to equal the leader's.
+    :param next_index: index of the next entry to be sent to it.
     :param state: ``probe``, ``replicate`` or ``snapshot``.
     :param lag: the number of entries that it lacks.
     :param last_contact: seconds since it last answered; infinite if it never did.
@@ -63,8 +63,8 @@ class PeerMetrics:
     :param transport: how requests get to it; see :meth:`~zlayer_consensus.network.INetwork.transport`.
     """
 
-    match: int
-    next: int
+    match_index: int
+    next_index: int
     state: str
     lag: int
     last_contact: float
@@ -121,7 +121,7 @@ class Metrics:
     :param cluster_id: 16 bytes, empty while the node belongs to no cluster.
     :param role: ``learner``, ``follower``, ``pre-candidate``, ``candidate`` or ``leader``.
     :param voted_for: the id of the node that has this node's vote in ``term``, or None.
-    :param commit: the commit index that this node knows.
+    :param commit_index: the commit index that this node knows.
     :param durable: index of the last entry that is durable on this node.
     :param snapshot: position of the newest snapshot.
     :param snapshot_bytes: its size.
@@ -170,8 +170,8 @@ class Metrics:
     term: int = 0
     voted_for: int | None = None
     leader_id: int | None = None
-    commit: int = 0
-    applied: int = 0
+    commit_index: int = 0
+    last_applied: int = 0
     last: LogId = NO_LOG
     durable: int = 0
     purged: int = 0

@@ -841,9 +841,9 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             # It waits until the read index is applied here; a snapshot of what is applied then has it all.
             await self.ensure_linearizable(timeout, forward=forward)
         else:
-            if not parts.core.commit:
+            if not parts.core.commit_index:
                 raise parts.book.not_leader()
-            await parts.applier.when_applied(parts.core.commit)
+            await parts.applier.when_applied(parts.core.commit_index)
         await parts.snapshots.request()
         return self._store.reader()
 

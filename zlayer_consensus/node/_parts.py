@@ -82,7 +82,7 @@ class Parts:
         leader_work: list[LeaderWork],
     ) -> None:
         self._node = node
-        self._commit_at_start = core.commit
+        self._commit_at_start = core.commit_index
         self.core = core
         self.applied = applied
         self.store = store
@@ -347,8 +347,8 @@ class Parts:
             term=core.term,
             voted_for=core.voted_for or None,
             leader_id=core.leader_id,
-            commit=core.commit,
-            applied=applied.index,
+            commit_index=core.commit_index,
+            last_applied=applied.index,
             last=core.last,
             durable=core.durable,
             purged=core.purged.index,
@@ -357,8 +357,8 @@ class Parts:
             membership=core.membership,
             replication={
                 peer: PeerMetrics(
-                    match=p.match,
-                    next=p.next,
+                    match_index=p.match_index,
+                    next_index=p.next_index,
                     state=p.state,
                     lag=p.lag,
                     last_contact=now - p.last_contact,

@@ -135,7 +135,7 @@ class _Sender(Part):
         """Return whether the peer needs entries that are purged here. A peer with a full disk gets offers anyway."""
         core = self._core
         progress = core.progress().get(self._peer)
-        return progress is not None and progress.next <= core.purged.index
+        return progress is not None and progress.next_index <= core.purged.index
 
     def _superseded(self) -> bool:
         """Return whether this snapshot was replaced by another one, for which the peer may have room."""

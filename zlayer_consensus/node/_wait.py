@@ -67,7 +67,7 @@ class Metric(Enum):
             case Metric.APPLIED:
                 return metrics.applied_id
             case Metric.APPLIED_INDEX:
-                return (metrics.applied,)
+                return (metrics.last_applied,)
             case Metric.SNAPSHOT:
                 return metrics.snapshot or NO_LOG
             case Metric.PURGED:
@@ -159,11 +159,11 @@ class Wait:
 
     def applied_index(self, index: int, timeout: float | None = None) -> Deferred[Metrics]:
         """Wait until ``index`` is the last applied index."""
-        return self.metrics(lambda m: m.applied == index, timeout, f"{index} to be the last applied")
+        return self.metrics(lambda m: m.last_applied == index, timeout, f"{index} to be the last applied")
 
     def applied_index_at_least(self, index: int, timeout: float | None = None) -> Deferred[Metrics]:
         """Wait until ``index`` is applied."""
-        return self.metrics(lambda m: m.applied >= index, timeout, f"{index} to be applied")
+        return self.metrics(lambda m: m.last_applied >= index, timeout, f"{index} to be applied")
 
     def ready(self, timeout: float | None = None) -> Deferred[Metrics]:
         """Wait until this node is ready (see :attr:`Metrics.ready`), so that another one may be stopped."""

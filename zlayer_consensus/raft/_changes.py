@@ -21,10 +21,10 @@ from ._types import EntryKind, FeatureLevels, NewEntry
 
 __all__ = [
     "change_membership",
+    "check_committed_membership",
     "drop_departed",
     "hand_over_if_full",
     "holding_back",
-    "obey_configuration",
     "on_commit",
     "on_timeout_now_lost",
     "promote_ready",
@@ -33,12 +33,12 @@ __all__ = [
     "transfer",
 ]
 
-_PROMOTION_PATIENCE = 10
-"""Longest election timeouts without an answer after which a future voter is not waited for. It may never come back."""
+_PROMOTION_TIMEOUTS = 10
+"""Stop waiting for a learner's promotion once it has been silent for this many maximum election timeouts."""
 
 
 def change_membership(s: State, token: Token, change: MembershipChange, time_ms: int) -> None:
-    """Begin a change, or refuse it."""
+    """Start a membership change, or refuse it."""
     leader = s.leader
     if leader is None:
         s.refuse([token])
@@ -62,7 +62,7 @@ def _append_config(s: State, membership: Membership, time_ms: int = 0) -> int:
 def _checked(s: State, leader: LeaderState, change: MembershipChange) -> Membership:
     if not leader.ready:
         raise MembershipRefused("not_ready", "the leader has not committed an entry of its own term yet")
-    if s.membership.joint or s.log.membership_index > s.commit:
+    if s.membership.joint or s.log.membership_index > s.commit_index:
         raise MembershipRefused("in_progress", "the last membership change is not committed yet")
     after = s.membership.after(change)
     if isinstance(change, ChangeVoters):
@@ -82,11 +82,11 @@ def _checked(s: State, leader: LeaderState, change: MembershipChange) -> Members
 
 
 def _check_lost(s: State, leader: LeaderState, node_id: int) -> None:
-    """Refuse to replace a member that may still run, or that the others cannot do without."""
+    """Refuse to replace a member that may still be running, or that is needed for a quorum."""
     p = leader.peers.get(node_id)
     if p is None or s.now - p.last_ack <= s.config.election_timeout_max:
         raise MembershipRefused("invalid", f"node {node_id} ran with its data a moment ago; try again soon")
-    since = s.now - _PROMOTION_PATIENCE * s.config.election_timeout_max
+    since = s.now - _PROMOTION_TIMEOUTS * s.config.election_timeout_max
     coming = [each for each in s.membership.auto_promote - {node_id} if leader.peers[each].last_ack >= since]
     if coming:
         waiting = ", ".join(map(str, sorted(coming)))
@@ -105,13 +105,13 @@ def _caught_up(s: State, leader: LeaderState, node_id: int) -> bool:
         and is_live(s, p)
         and not p.missed
         and p.state is ProgressState.REPLICATE
-        and p.match + s.config.replication_lag_threshold >= s.log.last.index
+        and p.match_index + s.config.replication_lag_threshold >= s.log.last.index
     )
 
 
 def promote_ready(s: State, leader: LeaderState) -> None:
     """Promote the learners that were added with ``auto_promote`` and have caught up."""
-    settled = leader.ready and leader.transfer is None and s.log.membership_index <= s.commit
+    settled = leader.ready and leader.transfer is None and s.log.membership_index <= s.commit_index
     if not settled or s.membership.joint or not s.membership.auto_promote:
         return
     ready = frozenset(node_id for node_id in s.membership.auto_promote if _caught_up(s, leader, node_id))
@@ -120,7 +120,7 @@ def promote_ready(s: State, leader: LeaderState) -> None:
 
 
 def raise_levels(s: State, leader: LeaderState) -> None:
-    """Raise the cluster's feature levels as far as every member has agreed since its last start.
+    """Raise the cluster's feature levels to what every member has offered since it last started.
 
     The toolkit level rises to the lowest that a member offers. The application's version rises only to one that all
     members offer with the same schema, since that schema is recorded with it.
@@ -128,7 +128,7 @@ def raise_levels(s: State, leader: LeaderState) -> None:
     The driver may hold the levels until the members' states have been compared; see ``RaftCore.states_agree``.
     """
     waiting, leader.rise_waits_since = leader.rise_waits_since, None
-    settled = leader.ready and leader.transfer is None and s.log.membership_index <= s.commit
+    settled = leader.ready and leader.transfer is None and s.log.membership_index <= s.commit_index
     if not settled or s.membership.joint or s.offered_levels == s.membership.levels:
         return
     now, schema = s.membership.levels, s.membership.schema
@@ -153,7 +153,7 @@ def raise_levels(s: State, leader: LeaderState) -> None:
 
 
 def holding_back(s: State, leader: LeaderState) -> tuple[int, ...]:
-    """Return the members because of which the cluster works below the levels of this leader."""
+    """Return the members that keep the cluster's feature levels below this leader's."""
     if s.levels == s.membership.levels:
         return ()
     offers = {id_: (p.levels, p.schema_id) for id_, p in leader.peers.items() if id_ in s.membership.members}
@@ -171,19 +171,19 @@ def holding_back(s: State, leader: LeaderState) -> tuple[int, ...]:
 
 def on_commit(s: State, leader: LeaderState) -> None:
     """Handle an advanced commit index: leave a joint configuration, finish a change, notify removed peers."""
-    if s.log.membership_index > s.commit:
+    if s.log.membership_index > s.commit_index:
         return
     if s.membership.joint:
         index = _append_config(s, s.membership.left_joint())
         if leader.change is not None:
             leader.change.index = index
         return
-    if leader.change is not None and leader.change.index <= s.commit:
+    if leader.change is not None and leader.change.index <= s.commit_index:
         s.out.done += (Done(leader.change.token, s.log.id_at(leader.change.index)),)
         leader.change = None
     for peer, position in leader.departing.items():
         p = leader.peers[peer]
-        if p.match >= position.index and p.commit_sent < position.index:
+        if p.match_index >= position.index and p.commit_sent < position.index:
             send_heartbeat(s, leader, peer, p)
     if not s.is_voter:
         _resign(s, leader)
@@ -192,9 +192,11 @@ def on_commit(s: State, leader: LeaderState) -> None:
 def _resign(s: State, leader: LeaderState) -> None:
     """Step down, since this leader is no longer a voter, and ask another voter to campaign (H-42)."""
     send_round(s, leader)
-    heirs = [(p.match, -peer) for peer, p in leader.peers.items() if peer in s.membership.voters and is_live(s, p)]
-    if heirs:
-        s.send(-max(heirs)[1], TimeoutNowRequest(s.term))
+    targets = [
+        (p.match_index, -peer) for peer, p in leader.peers.items() if peer in s.membership.voters and is_live(s, p)
+    ]
+    if targets:
+        s.send(-max(targets)[1], TimeoutNowRequest(s.term))
     s.become_follower(s.term, None, "no_voter")
 
 
@@ -202,25 +204,25 @@ def drop_departed(s: State, leader: LeaderState) -> None:
     """Drop removed peers, once they know of their removal or cannot be reached."""
     for peer, position in list(leader.departing.items()):
         p = leader.peers[peer]
-        if position.index <= s.commit and (p.commit_sent >= position.index or not is_live(s, p)):
+        if position.index <= s.commit_index and (p.commit_sent >= position.index or not is_live(s, p)):
             del leader.peers[peer], leader.departing[peer]
 
 
-def obey_configuration(s: State) -> None:
-    """Act on the committed configuration: it may have removed this member (H-47), or need a newer version of it.
+def check_committed_membership(s: State) -> None:
+    """Check whether the committed configuration removes this member (H-47), and update its role.
 
-    :raises VersionTooOld: if it does.
+    :raises VersionTooOld: if the configuration requires a newer version of the software.
     """
-    committed = s.out.committed_membership = s.log.membership_at(s.commit)
+    committed = s.out.committed_membership = s.log.membership_at(s.commit_index)
     s.levels.check(committed.levels)
     if not s.removed and s.node_id in committed.tombstones:
         s.removed = s.out.removed = True
-    s.unsettled = s.log.membership_index > s.commit
+    s.unsettled = s.log.membership_index > s.commit_index
     s.update_role()
 
 
 def transfer(s: State, token: Token, target: int | None) -> None:
-    """Begin a leadership transfer. Proposals are refused until it succeeds or times out (H-90 to H-95)."""
+    """Start a leadership transfer. Proposals are refused until it succeeds or times out (H-90 to H-95)."""
     leader = s.leader
     if leader is None:
         s.refuse([token])
@@ -248,26 +250,26 @@ def transfer(s: State, token: Token, target: int | None) -> None:
         tick_transfer(s, leader, leader.transfer)
 
 
-def _best_transfer_target(s: State, leader: LeaderState, *, roomy: bool = False) -> int | None:
-    """Return the most up-to-date voter. Voters with full disks come last, or are excluded with ``roomy``."""
+def _best_transfer_target(s: State, leader: LeaderState, *, needs_space: bool = False) -> int | None:
+    """Return the most up-to-date voter. Voters with full disks come last, or are excluded with ``needs_space``."""
 
     def key(item: tuple[int, Progress]) -> tuple[bool, int, int]:
-        return (not item[1].full, item[1].match, -item[0])
+        return (not item[1].full, item[1].match_index, -item[0])
 
     live = [(peer, p) for peer, p in leader.peers.items() if peer in s.membership.voters and is_live(s, p)]
-    fit = [(peer, p) for peer, p in live if not (roomy and p.full)]
-    return max(fit, key=key)[0] if fit else None
+    eligible = [(peer, p) for peer, p in live if not (needs_space and p.full)]
+    return max(eligible, key=key)[0] if eligible else None
 
 
 def hand_over_if_full(s: State, leader: LeaderState) -> None:
     """If this leader's disk is full, transfer leadership to a voter whose disk has space (S-10)."""
     if not s.full or not leader.ready or leader.transfer is not None or s.now < leader.hand_over_at:
         return
-    heir = _best_transfer_target(s, leader, roomy=True)
-    if heir is not None:
+    target = _best_transfer_target(s, leader, needs_space=True)
+    if target is not None:
         limit = s.config.election_timeout_max
         leader.hand_over_at = s.now + 2 * limit
-        leader.transfer = Transfer(heir, s.now + limit, [])
+        leader.transfer = Transfer(target, s.now + limit, [])
         tick_transfer(s, leader, leader.transfer)
 
 
@@ -278,7 +280,7 @@ def tick_transfer(s: State, leader: LeaderState, running: Transfer) -> None:
         leader.transfer = None
         failed = TransferFailed(running.target, "it did not take over in time")
         s.out.refused += tuple([Refused(token, failed) for token in running.tokens])
-    elif not running.sent and p.match == s.log.last.index == s.log.durable:
+    elif not running.sent and p.match_index == s.log.last.index == s.log.durable:
         running.sent = True
         s.send(running.target, TimeoutNowRequest(s.term))
 

@@ -1,6 +1,6 @@
 """One Raft member, sans I/O: inputs are method calls, the output of each is one :class:`Effects`.
 
-The core never calls out, never waits and never looks at a clock: ``now`` (monotonic seconds) comes with every input,
+The core never runs callbacks, never blocks and never reads a clock: ``now`` (monotonic seconds) comes with every input,
 and :attr:`RaftCore.next_wake` says when the next ``tick`` is due.
 """
 
@@ -12,8 +12,7 @@ from typing import TypeVarTuple
 
 from ..config import ConsensusConfig
 from ..errors import InvalidMessage, InvariantBroken, NodeStopped, OutOfSpace, TransferInProgress, VersionTooOld
-from . import _changes, _election, _follower, _leader, _reads, _replication
-from . import _non_members as _strangers
+from . import _changes, _election, _follower, _leader, _non_members, _reads, _replication
 from ._effects import Effects, LogRead, Proposed, RecoveredState, Refused, SendSnapshot, SnapshotPoint, Token
 from ._elapsed import advance_time
 from ._membership import Member, Membership, MembershipChange
@@ -51,17 +50,17 @@ _REPLIES: dict[type, type] = {
 class RaftCore:
     """The state of one member and the rules by which it changes.
 
-    A member that is in no configuration yet is passive: it answers, and waits for a leader or for :meth:`bootstrap`.
+    A member without a configuration is passive: it replies to requests, and waits for a leader or :meth:`bootstrap`.
 
     :param node_id: this member's id.
-    :param config: the settings; times are taken from here.
-    :param start: what was found on disk.
-    :param random: uniform in [0, 1); the only source of randomness.
+    :param config: the settings, including all timeouts.
+    :param start: the state recovered from disk.
+    :param random: returns a uniform random number in [0, 1); the only source of randomness.
     :param now: monotonic seconds.
     :param levels: the feature levels that this member understands.
     :param schema: describes its application's types. The version rises only if all members have the same schema.
     :param initial_state: what this member records as an ``INITIAL`` entry, if it becomes the cluster's first leader.
-    :raises VersionTooOld: if the committed configuration needs more.
+    :raises VersionTooOld: if the committed configuration requires higher feature levels than ``levels``.
     :raises ValueError: if ``start`` has the last entry neither in its tail nor in its snapshot.
     """
 
@@ -92,7 +91,7 @@ class RaftCore:
         return self._s.node_id
 
     def rename(self, node_id: int) -> None:
-        """Change the id of a member that is in no configuration, and has no log. Nobody knows it by the old id."""
+        """Change the id of a member that has no configuration and no log, and so is unknown to its peers."""
         s = self._s
         assert not s.membership.members
         assert s.log.last == NO_LOG
@@ -100,7 +99,7 @@ class RaftCore:
 
     @property
     def next_wake(self) -> float | None:
-        """When to call :meth:`tick` next; None if not before another input."""
+        """When to call :meth:`tick` next; None if nothing is scheduled."""
         s = self._s
         if s.stopped:
             return None
@@ -124,7 +123,7 @@ class RaftCore:
 
     @property
     def term(self) -> int:
-        """The current term; durable before anything that depends on it leaves."""
+        """The current term. It is made durable before any message that depends on it is sent."""
         return self._s.term
 
     @property
@@ -138,9 +137,9 @@ class RaftCore:
         return self._s.leader_id
 
     @property
-    def commit(self) -> int:
+    def commit_index(self) -> int:
         """The commit index."""
-        return self._s.commit
+        return self._s.commit_index
 
     @property
     def last(self) -> LogId:
@@ -170,12 +169,12 @@ class RaftCore:
     @property
     def committed_membership(self) -> Membership:
         """The configuration at the commit index. Only its tombstones are final."""
-        return self._s.log.membership_at(self._s.commit)
+        return self._s.log.membership_at(self._s.commit_index)
 
     @property
     def settled_membership(self) -> Membership:
-        """The committed configuration; before anything is committed, the first, which is the same at all members."""
-        return self._s.log.membership_at(self._s.commit or 1)
+        """The committed configuration or, if nothing is committed yet, the initial one, which all members share."""
+        return self._s.log.membership_at(self._s.commit_index or 1)
 
     @property
     def levels(self) -> FeatureLevels:
@@ -184,19 +183,19 @@ class RaftCore:
 
     @property
     def holding_back(self) -> tuple[int, ...]:
-        """At a leader, the members because of which the cluster works below the feature levels of this one."""
+        """On a leader, the members that keep the cluster's feature levels below its own."""
         return _changes.holding_back(self._s, self._s.leader) if self._s.leader is not None else ()
 
     @property
     def rise_waits_since(self) -> int | None:
-        """At a leader whose feature levels wait only for :meth:`states_agree`, its last index when that began."""
+        """The leader's last index when raising the feature levels started to wait for :meth:`states_agree`, or None."""
         return self._s.leader.rise_waits_since if self._s.leader is not None else None
 
     def states_agree(self, index: int) -> None:
         """Record that all members had the same state after entry ``index``. The call has no effects.
 
-        The feature levels rise only if that is greater than :attr:`rise_waits_since`. So 0 holds them, and
-        ``MAX_INDEX``, which applies until the first call, never does.
+        The feature levels rise only if ``index`` is greater than :attr:`rise_waits_since`. Pass 0 to hold them back.
+        The initial value, ``MAX_INDEX``, never holds them back.
         """
         self._s.states_agree_at = index
 
@@ -253,7 +252,16 @@ class RaftCore:
         peers = s.leader.peers if s.leader else {}
         last = s.log.last.index
         return {
-            peer: PeerProgress(p.match, p.next, p.state.value, last - p.match, p.last_ack, p.alarmed, p.repair, p.full)
+            peer: PeerProgress(
+                p.match_index,
+                p.next_index,
+                p.state.value,
+                last - p.match_index,
+                p.last_ack,
+                p.alarmed,
+                p.repair,
+                p.full,
+            )
             for peer, p in peers.items()
         }
 
@@ -281,7 +289,7 @@ class RaftCore:
         return self._step(now, run)
 
     def tick(self, now: float) -> Effects:
-        """Do what is due. Call this at :attr:`next_wake`; a late call is harmless, and an early one does nothing."""
+        """Run the timers that are due. Call this at :attr:`next_wake`; early and late calls are harmless."""
         wake = self.next_wake
         late = 0.0 if wake is None else now - wake
         return self._step(now, self._tick, late)
@@ -303,12 +311,12 @@ class RaftCore:
             s.election_deadline = s.now + s.random_timeout()
         elif (
             _election.may_campaign(s)
-            and s.now >= s.rests_until
+            and s.now >= s.no_campaign_until
             and s.oldest_write_age() <= s.config.election_timeout_max
         ):
             _election.campaign(s)
         else:
-            # Clients must not be sent to a leader that is silent.
+            # Forget the unresponsive leader, so that clients are not redirected to it.
             s.become_follower(s.term, None)
 
     def request(self, token: Token, sender: int, message: Request, now: float) -> Effects:
@@ -325,7 +333,7 @@ class RaftCore:
         if isinstance(message, AppendRequest):
             _follower.check_append(message)
         if sender not in s.membership.members:
-            _strangers.check_request(s, sender, message)
+            _non_members.check_request(s, sender, message)
         return self._step(now, self._request, token, sender, message)
 
     def _request(self, token: Token, sender: int, message: Request) -> None:
@@ -344,21 +352,21 @@ class RaftCore:
     def response(self, peer: int, request: Request, reply: Reply, now: float) -> Effects:
         """Handle the reply to a :class:`Send`.
 
-        A reply of the wrong type, or one in whose term the core does not believe, is treated as a lost one.
+        A reply of the wrong type, or with a term that :meth:`accepts_term` rejects, is treated as lost.
         """
         fits = isinstance(reply, _REPLIES[type(request)]) and 0 <= reply.term <= MAX_TERM
-        if not fits or not self.believes(peer, reply.term):
+        if not fits or not self.accepts_term(peer, reply.term):
             return self.send_failed(peer, request, now)
         return self._step(now, self._response, peer, request, reply)
 
-    def believes(self, peer: int, term: int) -> bool:
+    def accepts_term(self, peer: int, term: int) -> bool:
         """Return whether a peer's reply may raise this member's term to ``term``.
 
-        A voter is followed at any term, since elections need it. A learner is not: it may have been blank until now,
-        and have believed a stranger. So it cannot be 2^32 terms ahead.
+        Any term is accepted from a voter, because elections depend on that. A learner may be at most 2^32 terms ahead,
+        because it may have taken its term from a non-member before it joined.
         """
         s = self._s
-        return term <= s.term + _strangers.MAX_LEAP or peer in s.membership.all_voters
+        return term <= s.term + _non_members.MAX_TERM_JUMP or peer in s.membership.all_voters
 
     def _response(self, peer: int, request: Request, reply: Reply) -> None:
         s = self._s
@@ -393,8 +401,7 @@ class RaftCore:
     def propose(self, new_entries: Sequence[NewEntry], time_ms: int, now: float) -> Effects:
         """Append a batch at the leader, at the position in ``proposed``, or refuse it with ``Refused(None, …)``.
 
-        :param time_ms: the wall clock, in ms since 1970. It is recorded in the entries for people; nothing depends on
-            it.
+        :param time_ms: the wall clock, in ms since 1970. It is recorded in the entries for information only.
         """
         s = self._s
 
@@ -421,13 +428,13 @@ class RaftCore:
         return s.elapsed_ms if s.leader is None else advance_time(s, s.leader)
 
     def forwarded(self, peer: int, now: float) -> None:
-        """Record that a peer has forwarded proposals of its clients. For a while, it gets all entries at once."""
+        """Record that a peer has forwarded proposals. For one heartbeat interval, it is sent entries without delay."""
         leader = self._s.leader
         if leader is not None and (progress := leader.peers.get(peer)) is not None:
             progress.last_client = now
 
     def progressed(self, peer: int, arrived: tuple[int, int] | None, now: float) -> None:
-        """Record that an append or a snapshot is on its way to a peer, so that this leader does not step down.
+        """Record progress in sending an append or a snapshot to a peer, so that this leader does not step down.
 
         :param arrived: the index that the append follows or at which the snapshot ends, and how many bytes of it the
             peer has confirmed. Bytes that it has confirmed before do not count. None: the peer waits for its disk.
@@ -437,14 +444,14 @@ class RaftCore:
     def commit_wait(self, now: float) -> float:
         """Return for how many seconds entries have waited at this leader without a commit; 0 at other members."""
         s = self._s
-        return now - s.leader.committed_at if s.leader is not None and s.commit < s.log.last.index else 0.0
+        return now - s.leader.committed_at if s.leader is not None and s.commit_index < s.log.last.index else 0.0
 
     def change_membership(self, token: Token, change: MembershipChange, time_ms: int, now: float) -> Effects:
         """Change the membership; ``Done(token, position of the final configuration)`` follows once it is committed."""
         return self._step(now, _changes.change_membership, self._s, token, change, time_ms)
 
     def read(self, token: Token, now: float, *, patient: bool = False) -> Effects:
-        """Begin a linearizable read, at any member; ``ReadReady`` or ``Refused`` follows.
+        """Start a linearizable read, at any member; ``ReadReady`` or ``Refused`` follows.
 
         :param patient: whether to wait for the leader's next regular heartbeats; otherwise the leader sends some
             immediately.
@@ -484,7 +491,7 @@ class RaftCore:
         return self._step(now, run)
 
     def log_read(self, request: LogRead, entries: Sequence[Entry] | None, now: float) -> Effects:
-        """Take the entries for a :class:`LogRead`, or None if purged. A failed read must stop the node (J-27)."""
+        """Supply the entries for a :class:`LogRead`, or None if purged. If the read failed, stop the node instead."""
         return self._step(now, _leader.on_log_read, self._s, request, entries)
 
     def snapshot_sent(self, request: SendSnapshot, last: LogId | None, now: float) -> Effects:
@@ -492,7 +499,7 @@ class RaftCore:
         return self._step(now, _leader.on_snapshot_sent, self._s, request, last)
 
     def snapshot_offered(self, sender: int, term: int, last: LogId, now: float) -> tuple[str, Effects]:
-        """Decide about a chunk of a leader's snapshot that ends at ``last``, before its data is used.
+        """Decide whether to accept a chunk of a leader's snapshot that ends at ``last``.
 
         :return: ``accept``: use the data. ``covered``: this member already has everything up to ``last``, durably.
             ``busy``: it soon will, so the leader should ask again. ``stale``: the leader's term is old; answer with
@@ -501,7 +508,7 @@ class RaftCore:
         s = self._s
         if sender == s.node_id or not 0 <= term <= MAX_TERM:
             raise InvalidMessage("the snapshot's sender or term is impossible")
-        _strangers.check_claim(s, sender, term, last.index, last.term)
+        _non_members.check_claim(s, sender, term, last.index, last.term)
         verdict = ["busy"]
 
         def run() -> None:
@@ -523,7 +530,7 @@ class RaftCore:
         s = self._s
 
         def run() -> None:
-            if point.last.index > s.log.durable or point.last.index > s.commit:
+            if point.last.index > s.log.durable or point.last.index > s.commit_index:
                 raise s.broken(f"a snapshot at {point.last} reaches beyond what is durable and committed")
             if s.snapshot is None or point.last.index > s.snapshot.last.index:
                 s.snapshot = point
@@ -553,9 +560,9 @@ class RaftCore:
         s.out.purge = position
 
     def space(self, full: bool, now: float) -> Effects:
-        """Record that the disk is full, or has space again (S-10).
+        """Record that the disk is full, or has space again.
 
-        While it is full, this member stores new entries only if no majority has space without it. As the leader it
+        While it is full, this member stores new entries only if it is needed for a majority. As the leader it
         transfers leadership to a voter that has space, if there is one, and accepts only entries that free space.
         """
         s = self._s
@@ -570,7 +577,7 @@ class RaftCore:
         return self._step(now, run)
 
     def repair_cleared(self, now: float) -> Effects:
-        """Record that the mark of a repair was durably removed, as ``Effects.repaired`` asked."""
+        """Record that the repair marker was durably removed, as ``Effects.repaired`` asked."""
         s = self._s
 
         def run() -> None:
@@ -581,7 +588,7 @@ class RaftCore:
     def stop(self, now: float) -> Effects:
         """Refuse all waiting operations, and ignore all further inputs.
 
-        Peers' requests whose answer waits for the disk get none. The driver must fail every token that is left.
+        Peer requests that are waiting for a disk write get no reply. The driver must fail all remaining tokens.
         """
         s = self._s
 

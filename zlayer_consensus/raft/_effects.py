@@ -1,7 +1,7 @@
-"""The output of the core: each input returns one :class:`Effects`, which the driver carries out.
+"""The output of the core: each input returns one :class:`Effects`, which the driver executes.
 
 The core never returns a message that depends on durable state before that state is durable. It holds the message back,
-and returns it from the ``persisted`` call (H-01).
+and returns it from the ``persisted`` call.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class RecoveredState:
     :param tail: the newest entries up to ``last``, without a gap, as many as recovery has in memory. A store may
         leave it empty; the core needs at least the last entry, unless the snapshot ends there.
     :param snapshot: the newest snapshot, if there is one.
-    :param applied: the last index that the state machine has applied; usually the snapshot's.
+    :param last_applied: the last index that the state machine has applied; usually the snapshot's.
     :param repair: the id of a repair after which the log may lack entries that this member acknowledged; otherwise
         empty.
     """
@@ -82,7 +82,7 @@ class RecoveredState:
     configs: tuple[Entry, ...] = ()
     tail: tuple[Entry, ...] = ()
     snapshot: SnapshotPoint | None = None
-    applied: int = 0
+    last_applied: int = 0
     repair: bytes = b""
 
 
@@ -222,16 +222,16 @@ class SteppedDown:
 
 @dataclass(frozen=True, slots=True)
 class PeerAlarm:
-    """A peer's log lost entries that the peer had acknowledged. It counts towards no majority from now on (H-29)."""
+    """A peer's log lost entries that the peer had acknowledged. It no longer counts towards a quorum."""
 
     peer: int
-    match: int
+    match_index: int
     last_index: int
 
 
 @dataclass(frozen=True, slots=True)
 class PeerRepair:
-    """A peer's log was repaired. It counts towards no majority until its log is complete again.
+    """A peer's log was repaired. It does not count towards a quorum until its log is complete again.
 
     :param until: the index of an entry that must first be committed without the peer, and be durable there. 0 once that
         is the case, and the peer counts again.
@@ -244,18 +244,18 @@ class PeerRepair:
 
 @dataclass(slots=True)
 class Effects:
-    """The result of one input. The driver carries out the fields in the order in which they are listed here.
+    """The result of one input. The driver executes the fields in the order listed here.
 
-    :param fatal: stop at once; carry out nothing else.
+    :param fatal: stop at once; ignore all other fields.
     :param send: messages to send immediately; everything that they depend on is durable.
     :param answers: replies to inbound requests.
-    :param persist: writes to start, in this order. They come after the messages, which take longer to arrive.
+    :param persist: writes to start, in this order. Messages go first, because they take longer to arrive.
     :param log_reads: entries to read for lagging peers.
     :param snapshots: snapshot transfers to start.
-    :param commit: if set, the new commit index: entries up to it may be applied, in order.
-    :param committed_membership: if set, the committed configuration, which may be another one than before.
+    :param commit_index: if set, the new commit index: entries up to it may be applied, in order.
+    :param committed_membership: if set, the committed configuration, which may have changed.
     :param purge: if set, the log may be purged up to this position.
-    :param proposed: the answer to ``propose``.
+    :param proposed: the result of ``propose``.
     :param reads: reads that may be answered.
     :param done: membership changes and leadership transfers that are complete.
     :param refused: reads, changes, transfers and proposals that failed.
@@ -264,7 +264,7 @@ class Effects:
     :param alarms: peers that lost acknowledged entries.
     :param repairs: peers whose log was repaired, or is complete again after a repair.
     :param repaired: if not empty, this member's log is complete again after the repair with this id. Durably remove the
-        repair's mark, then call ``repair_cleared``.
+        repair marker, then call ``repair_cleared``.
     :param removed: this member is no longer in the committed configuration.
     """
 
@@ -274,7 +274,7 @@ class Effects:
     persist: tuple[Persist, ...] = ()
     log_reads: tuple[LogRead, ...] = ()
     snapshots: tuple[SendSnapshot, ...] = ()
-    commit: int | None = None
+    commit_index: int | None = None
     committed_membership: Membership | None = None
     purge: LogId | None = None
     proposed: Proposed | None = None

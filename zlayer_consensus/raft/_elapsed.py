@@ -24,7 +24,7 @@ def advance_time(s: State, leader: LeaderState) -> int:
     """
     limit = s.config.election_timeout_max
     step, leader.counted_at = min(s.now - leader.counted_at, limit), s.now
-    if s.commit == s.log.last.index:
+    if s.commit_index == s.log.last.index:
         leader.committed_at = s.now
     if s.now - min(leader.confirmed_at, leader.committed_at) <= limit and not leader.full_members:
         leader.counted += step

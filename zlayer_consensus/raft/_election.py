@@ -22,7 +22,7 @@ def may_campaign(s: State) -> bool:
 
 
 def awaits_leader(s: State) -> bool:
-    """Return whether this member acts if it hears of no leader until its election timeout ends."""
+    """Return whether this member needs an election timer: to campaign, or to forget an unresponsive leader."""
     return (s.leader_id is not None and not s.removed) or may_campaign(s)
 
 
@@ -38,10 +38,10 @@ def campaign(s: State, *, transfer: bool = False) -> None:
         _ask(s, s.membership.all_voters)
         _count(s)
     else:
-        _stand(s, transfer)
+        _become_candidate(s, transfer)
 
 
-def _stand(s: State, transfer: bool) -> None:
+def _become_candidate(s: State, transfer: bool) -> None:
     """Raise the term and ask for votes, once this member's own vote is durable."""
     s.become_follower(s.term, None)
     s.set_term(s.term + 1, s.node_id)
@@ -76,7 +76,7 @@ def ask_again(s: State) -> None:
 def _count(s: State) -> None:
     if has_quorum(s.membership, s.granted):
         if s.role is Role.PRE_CANDIDATE:
-            _stand(s, transfer=False)
+            _become_candidate(s, transfer=False)
         else:
             become_leader(s)
     elif is_lost(s.membership, s.refused):
@@ -88,7 +88,7 @@ def on_vote_request(s: State, token: Token, sender: int, message: VoteRequest) -
 
     A member whose log was repaired grants no votes, since its log and term may be older than what it acknowledged.
     """
-    asked = message.transfer and is_member(s, sender)  # a stranger's word that the leader wants this counts for nothing
+    asked = message.transfer and is_member(s, sender)  # the transfer flag of a non-member is ignored
     sticky = not asked and _hears_leader(s)
     fit = not s.repair and message.last >= s.log.last
     if message.pre_vote:
@@ -99,7 +99,7 @@ def on_vote_request(s: State, token: Token, sender: int, message: VoteRequest) -
         deadline, led = s.election_deadline, s.role is Role.LEADER
         s.become_follower(message.term, None, "newer_term", sender)
         if not led:
-            # Only a granted vote postpones the own election (§5.2). Otherwise a member with a fast clock and an old log
+            # Only a granted vote resets the election timer (§5.2). Otherwise a member with a fast clock and an old log
             # could keep the others from ever campaigning.
             s.election_deadline = deadline
     granted = (
@@ -132,7 +132,7 @@ def on_vote_reply(s: State, peer: int, request: VoteRequest, reply: VoteReply) -
     if not running or not echoed or request.campaign != s.campaign:
         return
     if not request.pre_vote and reply.term != s.term:
-        return  # a voter that answers in this election has its term
+        return  # a reply to this election must carry its term
     (s.granted if reply.granted else s.refused).add(peer)
     _count(s)
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from ..errors import InvalidMessage
-from ._changes import obey_configuration
+from ._changes import check_committed_membership
 from ._effects import SnapshotPoint, Token
 from ._membership import Membership
 from ._messages import AppendRequest, HeartbeatReply, HeartbeatRequest
@@ -41,7 +41,7 @@ def check_append(message: AppendRequest) -> None:
         at, entry_term, kind, _ = entry
         index += 1
         if at != index:
-            raise InvalidMessage(f"append: entry {at} stands where entry {index} belongs")
+            raise InvalidMessage(f"append: found entry {at} where entry {index} was expected")
         if not term <= entry_term <= message.term:
             raise InvalidMessage(f"append: entry {at} of term {entry_term} follows {term}, in term {message.term}")
         term = entry_term
@@ -78,7 +78,7 @@ def on_heartbeat(s: State, token: Token, sender: int, message: HeartbeatRequest)
                 s.out.repaired = s.clearing = s.repair
 
     def answer() -> None:
-        log = s.log.durable, s.commit, s.repair, s.full
+        log = s.log.durable, s.commit_index, s.repair, s.full
         s.answer(token, HeartbeatReply(s.term, message.round, *log, s.offered_levels, s.writing, s.schema_id))
 
     s.when_vote_persisted(answer)
@@ -112,7 +112,7 @@ def on_append(s: State, token: Token, sender: int, message: AppendRequest) -> No
 
 
 def release_held(s: State) -> None:
-    """Process held appends although earlier ones are missing. The replies tell the leader about the gap."""
+    """Process held appends although earlier ones are missing. The replies report the gap to the leader."""
     inbox = s.inbox
     held, inbox.held, inbox.deadline = inbox.held, {}, math.inf
     for seq in sorted(held):
@@ -124,12 +124,12 @@ def release_held(s: State) -> None:
 def _take(s: State, token: Token, message: AppendRequest) -> None:
     if not _matches(s, message):
         hint = s.log.conflict_hint(message.prev.index, message.prev.term)
-        if hint.index < s.commit:
-            hint = s.log.id_at(s.commit) or s.log.purged
+        if hint.index < s.commit_index:
+            hint = s.log.id_at(s.commit_index) or s.log.purged
         reply = s.append_reply(message, success=False, conflict=hint)
         s.when_vote_persisted(lambda: s.answer(token, reply))
         return
-    if s.full and not message.reserve and _is_news(s, message):
+    if s.full and not message.reserve and _has_new_entries(s, message):
         refusal = s.append_reply(message, success=False, full=True)
         s.when_vote_persisted(lambda: s.answer(token, refusal))
         return
@@ -145,15 +145,15 @@ def _matches(s: State, message: AppendRequest) -> bool:
     """Return whether the log has ``prev``. A mismatch with a committed entry breaks an invariant (J-28, H-25)."""
     prev = message.prev
     term = s.log.term_at(prev.index)
-    if prev.index <= s.commit and term not in (None, prev.term):
+    if prev.index <= s.commit_index and term not in (None, prev.term):
         raise s.broken(f"the leader's entry {prev.index} has term {prev.term}, the committed one has {term}")
-    return prev.index <= s.commit or term == prev.term
+    return prev.index <= s.commit_index or term == prev.term
 
 
-def _is_news(s: State, message: AppendRequest) -> bool:
+def _has_new_entries(s: State, message: AppendRequest) -> bool:
     """Return whether an append has entries that the log lacks."""
     entries = message.entries
-    return bool(entries) and s.log.term_at(entries[-1].index) != entries[-1].term and entries[-1].index > s.commit
+    return bool(entries) and s.log.term_at(entries[-1].index) != entries[-1].term and entries[-1].index > s.commit_index
 
 
 def _merge(s: State, entries: Sequence[Entry]) -> None:
@@ -177,41 +177,41 @@ def _merge(s: State, entries: Sequence[Entry]) -> None:
 def follow_commit(s: State, leader_commit: int) -> None:
     """Advance the commit index as far as the log is known to equal the leader's (H-24, S-23)."""
     index = min(leader_commit, s.verified)
-    if index > s.commit:
-        s.commit = s.out.commit = index
+    if index > s.commit_index:
+        s.commit_index = s.out.commit_index = index
         if s.unsettled:
-            obey_configuration(s)
+            check_committed_membership(s)
 
 
 def snapshot_offered(s: State, sender: int, term: int, point_index: int, point_term: int) -> str:
-    """Decide about a chunk of a leader's snapshot; see :meth:`RaftCore.snapshot_offered`."""
+    """Decide whether to accept a chunk of a leader's snapshot; see :meth:`RaftCore.snapshot_offered`."""
     if term < s.term:
         return "stale"
     _follow(s, sender, term)
     known = s.log.term_at(point_index)
-    if point_index <= s.commit and known not in (None, point_term):
+    if point_index <= s.commit_index and known not in (None, point_term):
         raise s.broken(f"the leader's snapshot ends at {point_term}-{point_index}, committed is term {known}")  # J-86
-    if known == point_term and point_index > s.commit:
+    if known == point_term and point_index > s.commit_index:
         s.verified = max(s.verified, point_index)
         follow_commit(s, point_index)  # the log has all its entries; keep the later ones (H-62)
-    if point_index <= s.commit:
+    if point_index <= s.commit_index:
         return "covered" if point_index <= s.log.durable else "busy"
     return "accept"
 
 
 def will_install(s: State, point: SnapshotPoint) -> bool:
     """Return whether a received snapshot is newer than this member's log (H-61)."""
-    return point.last.index > s.commit and s.log.term_at(point.last.index) != point.last.term
+    return point.last.index > s.commit_index and s.log.term_at(point.last.index) != point.last.term
 
 
 def install(s: State, point: SnapshotPoint) -> None:
     """Replace the log by a snapshot that is durable, including entries that conflict with it (H-63, J-84)."""
     if not will_install(s, point):
-        if point.last.index > s.commit:
+        if point.last.index > s.commit_index:
             s.verified = max(s.verified, point.last.index)
             follow_commit(s, point.last.index)
         return
     s.reset_log(point)
     s.snapshot = point
-    s.commit = point.last.index
-    obey_configuration(s)
+    s.commit_index = point.last.index
+    check_committed_membership(s)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 from . import _changes, _reads
-from ._changes import obey_configuration
+from ._changes import check_committed_membership
 from ._effects import LogRead, PeerAlarm, SendSnapshot
 from ._elapsed import advance_time
 from ._messages import AppendReply, AppendRequest, HeartbeatReply, HeartbeatRequest
@@ -44,7 +44,7 @@ __all__ = [
 
 _BOOTSTRAP = LogId(0, 1)
 _NO_PROGRESS_TIMEOUTS = 3
-"""Longest election timeouts for which a leader tries in vain to replicate an entry, and then does not campaign."""
+"""A leader that cannot replicate for this many maximum election timeouts steps down, and waits as long to campaign."""
 
 
 def become_leader(s: State) -> None:
@@ -71,7 +71,7 @@ def become_leader(s: State) -> None:
 
 
 def tick_leader(s: State, leader: LeaderState) -> None:
-    """Do what is due: heartbeats, quorum and disk checks, commit notices, leadership transfer."""
+    """Run the leader's timers: heartbeats, quorum and disk checks, commit notices, leadership transfer."""
     advance_time(s, leader)
     if leader.transfer is not None:
         _changes.tick_transfer(s, leader, leader.transfer)
@@ -79,7 +79,7 @@ def tick_leader(s: State, leader: LeaderState) -> None:
     if s.now >= leader.commit_notice_due:
         leader.commit_notice_due = math.inf
         for peer, p in leader.peers.items():
-            if p.commit_sent < min(p.match, s.commit):
+            if p.commit_sent < min(p.match_index, s.commit_index):
                 send_heartbeat(s, leader, peer, p)
     if s.now < leader.heartbeat_due:
         return
@@ -94,7 +94,7 @@ def tick_leader(s: State, leader: LeaderState) -> None:
         return
     limit = _NO_PROGRESS_TIMEOUTS * s.config.election_timeout_max
     if _cannot_replicate(s, leader, since=s.now - limit) and has_quorum(s.membership, live - {s.node_id}):
-        s.rests_until = s.now + limit
+        s.no_campaign_until = s.now + limit
         s.become_follower(s.term, None, "no_progress")
         return
     _changes.drop_departed(s, leader)
@@ -106,14 +106,14 @@ def tick_leader(s: State, leader: LeaderState) -> None:
 
 
 def _cannot_replicate(s: State, leader: LeaderState, since: float) -> bool:
-    """Return whether an entry has waited to commit since then, because nothing has reached the voters that lack it.
+    """Return whether nothing has committed after ``since`` because no data has reached the voters that are behind.
 
-    Heartbeats are small and have their own connections, so they can pass where appends do not.
+    Heartbeats are small and have their own connections, so they may get through when appends do not.
     """
-    needed = max(s.commit + 1, leader.first_index)
+    needed = max(s.commit_index + 1, leader.first_index)
     if leader.committed_at >= since or leader.full_members or s.log.durable < needed:
         return False
-    lacking = [p for peer, p in leader.peers.items() if peer in s.membership.all_voters and p.match < needed]
+    lacking = [p for peer, p in leader.peers.items() if peer in s.membership.all_voters and p.match_index < needed]
     return not any(p.progressed_at >= since or p.reading for p in lacking)
 
 
@@ -123,7 +123,7 @@ def on_progress(s: State, peer: int, arrived: tuple[int, int] | None, now: float
     if p is None:
         return
     if arrived is not None:
-        behind_others = p.state is ProgressState.REPLICATE and arrived[0] > p.match
+        behind_others = p.state is ProgressState.REPLICATE and arrived[0] > p.match_index
         if behind_others or (arrived[0] == p.arrived[0] and arrived[1] <= p.arrived[1]):
             return
         p.arrived = arrived
@@ -131,7 +131,7 @@ def on_progress(s: State, peer: int, arrived: tuple[int, int] | None, now: float
 
 
 def _end_streaks(s: State, leader: LeaderState) -> None:
-    """Turn to the spared peers, if the clients pause or the majority has stopped answering quickly."""
+    """Resume sending to the spared peers if the clients are idle or the majority no longer replies quickly."""
     if s.now >= leader.commit_streak.ends_at:
         stop_sparing(s, leader)
     if s.now >= leader.round_streak.ends_at:
@@ -157,7 +157,7 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
     p.heard(s.now)
     if reply.repair:
         note_repair(s, leader, peer, p, reply.repair, reply.last_index)
-    whole = note_repaired(s, peer, p, request.repaired, reply.repair)
+    repaired = note_repaired(s, peer, p, request.repaired, reply.repair)
     p.levels, p.schema_id = reply.levels, reply.schema_id
     if reply.writing or reply.full:
         p.progressed_at = s.now
@@ -166,21 +166,21 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
         check_space(s, leader)
     if reply.round == request.round:
         p.round_acked = max(p.round_acked, reply.round)
-        _check_fall_back(s, leader, peer, p, reply)
-    if reply.commit < min(request.commit, p.match):
+        _check_log_regression(s, leader, peer, p, reply)
+    if reply.commit < min(request.commit, p.match_index):
         p.owes_append = True
     if p.owes_round:
         send_heartbeat(s, leader, peer, p)
     replicate(s, peer, p)
-    if whole:
+    if repaired:
         advance_commit(s)
     if s.leader is leader and p.round_acked > leader.confirmed:
         _reads.confirm(s, leader)
 
 
-def _check_fall_back(s: State, leader: LeaderState, peer: int, p: Progress, reply: HeartbeatReply) -> None:
+def _check_log_regression(s: State, leader: LeaderState, peer: int, p: Progress, reply: HeartbeatReply) -> None:
     """Check whether the peer's durable log lacks entries that it acknowledged before this heartbeat was sent."""
-    if reply.round > p.match_round and reply.last_index < p.match and not p.alarmed:
+    if reply.round > p.match_round and reply.last_index < p.match_index and not p.alarmed:
         _distrust(s, peer, p, reply.last_index)
 
 
@@ -215,8 +215,8 @@ def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendRe
             p.start_over(request.prev.index + 1)  # it has all entries before these
     elif reply.success and p.repair and reply.repair != p.repair:  # it was sent before the repair
         if current and p.state is not ProgressState.SNAPSHOT:
-            # The repair's mark was just removed, which the next heartbeat reply will show. Then probe again.
-            p.start_over(p.match + 1)
+            # The repair marker was just removed, which the next heartbeat reply will show. Then probe again.
+            p.start_over(p.match_index + 1)
             p.paused = True
         return
     elif reply.success:
@@ -228,7 +228,7 @@ def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendRe
         else:
             p.start_over(s.log.conflict_hint(upper, reply.conflict.term).index + 1)
         # The peer lacks entries that it acknowledged. Wait for the next heartbeat reply, which shows its log (H-29).
-        p.paused = request.prev.index <= p.match
+        p.paused = request.prev.index <= p.match_index
     if s.leader is leader:  # otherwise the entry just committed has removed this member, and it has stepped down
         replicate(s, peer, p)
         if leader.transfer is not None:
@@ -239,8 +239,8 @@ def _distrust(s: State, peer: int, p: Progress, last_index: int) -> None:
     """Stop counting a peer towards majorities, and raise an alarm."""
     if not p.alarmed:
         p.alarmed = True
-        s.out.alarms += (PeerAlarm(peer, p.match, last_index),)
-    p.match = 0
+        s.out.alarms += (PeerAlarm(peer, p.match_index, last_index),)
+    p.match_index = 0
     p.start_over(min(last_index, s.log.last.index) + 1)
 
 
@@ -254,15 +254,15 @@ def _settle(p: Progress, seq: int) -> None:
 
 
 def _matched(s: State, leader: LeaderState, peer: int, p: Progress, match: int, current: bool) -> None:
-    if match > p.match:
-        p.match = match
+    if match > p.match_index:
+        p.match_index = match
         p.match_round = leader.round
         p.progressed_at, p.batch_bytes = s.now, min(2 * p.batch_bytes, NO_LIMIT)
-        p.next = max(p.next, match + 1)
+        p.next_index = max(p.next_index, match + 1)
     if current and p.state is ProgressState.PROBE:
         p.state = ProgressState.REPLICATE
-        p.next = p.match + 1
-    if match > s.commit:
+        p.next_index = p.match_index + 1
+    if match > s.commit_index:
         advance_commit(s)
 
 
@@ -273,7 +273,7 @@ def on_append_lost(s: State, peer: int, request: AppendRequest) -> None:
         return
     if p.state is not ProgressState.SNAPSHOT:
         # A probe is repeated at the same position, since a new leader does not know the match index yet.
-        p.start_over(p.next if p.state is ProgressState.PROBE else p.match + 1)
+        p.start_over(p.next_index if p.state is ProgressState.PROBE else p.match_index + 1)
         p.paused = p.missed = True
         if size := sum(len(entry.raw) for entry in request.entries):
             p.batch_bytes = max(1, size // 2)
@@ -286,14 +286,14 @@ def on_log_read(s: State, request: LogRead, entries: Sequence[Entry] | None) -> 
         return
     p.reading = False
     prev = s.log.id_at(request.first - 1)
-    if entries and prev is not None and p.next == request.first and not p.paused:
+    if entries and prev is not None and p.next_index == request.first and not p.paused:
         last = request.first + len(entries) - 1
         if (entries[0].index, entries[-1].index) != (request.first, last) or s.log.term_at(last) != entries[-1].term:
             raise s.broken(f"the store's entries {request.first} to {last} are not those in the log")
         send_append(s, request.peer, p, prev, entries)
     elif entries is None and prev is not None:
         # The store has purged more than this view of the log knows; a snapshot covers those entries.
-        p.next = min(p.next, s.log.purged.index)
+        p.next_index = min(p.next_index, s.log.purged.index)
     replicate(s, request.peer, p)
 
 
@@ -306,15 +306,15 @@ def on_snapshot_sent(s: State, request: SendSnapshot, last: LogId | None) -> Non
     if p.state is not ProgressState.SNAPSHOT:
         return
     if last is None:
-        p.start_over(p.next)  # the log may have the missing entries after all
+        p.start_over(p.next_index)  # the log may have the missing entries after all
         p.paused = True
         return
-    p.start_over(p.match + 1)
-    if last.index > s.commit or s.log.term_at(last.index) not in (None, last.term):
+    p.start_over(p.match_index + 1)
+    if last.index > s.commit_index or s.log.term_at(last.index) not in (None, last.term):
         raise s.broken(f"node {request.peer} installed a snapshot at {last} that is not in the log")
     p.heard(s.now)
     _matched(s, leader, request.peer, p, last.index, current=False)
-    p.next = p.match + 1
+    p.next_index = p.match_index + 1
     if s.leader is leader:
         replicate(s, request.peer, p)
 
@@ -322,14 +322,14 @@ def on_snapshot_sent(s: State, request: SendSnapshot, last: LogId | None) -> Non
 def advance_commit(s: State) -> None:
     """Commit the entries that are durable at a majority, if the last is of this term (§5.4.2, H-20)."""
     leader = s.leader
-    if leader is None or s.commit == s.log.last.index:
+    if leader is None or s.commit_index == s.log.last.index:
         return
-    match = {peer: p.match for peer, p in leader.peers.items() if p.trusted}
+    match = {peer: p.match_index for peer, p in leader.peers.items() if p.trusted}
     match[s.node_id] = s.log.durable
     index = agreed_index(s.membership, match)
-    if index <= s.commit or s.log.term_at(index) != s.term:
+    if index <= s.commit_index or s.log.term_at(index) != s.term:
         return
-    s.commit = s.out.commit = index
+    s.commit_index = s.out.commit_index = index
     leader.committed_at = s.now
     leader.commit_notice_due = s.now + s.config.heartbeat_interval / 4  # the next append most likely comes first
     if index == s.log.last.index:
@@ -339,4 +339,4 @@ def advance_commit(s: State) -> None:
         _reads.open_waiting(s, leader)
     if s.unsettled or leader.departing:
         _changes.on_commit(s, leader)
-        obey_configuration(s)
+        check_committed_membership(s)

@@ -1,6 +1,6 @@
 """The core's view of the log: every term, every configuration, and the recent entries.
 
-Terms are kept as runs, so that any position can be checked without its entry. Entries stay in memory until they are
+Terms are run-length encoded, so any position can be checked without its entry. Entries stay in memory until they are
 durable, and the newest ones beyond that, up to a bounded number of bytes. Older ones are read from the store.
 
 Invariants: purged <= durable <= last (by index); the tail holds every entry after ``durable``; the configurations
@@ -22,7 +22,7 @@ __all__ = ["LogView"]
 
 _MARK_BYTES = 1 << 20
 _ENTRY_COST = 200
-"""Bytes of memory that an entry takes beside its encoded form."""
+"""Memory overhead of an entry in bytes, in addition to its encoded form."""
 _EMPTY = Membership()
 _CONFIG = int(EntryKind.CONFIG)
 

@@ -46,7 +46,7 @@ def is_default_name(name: str) -> bool:
 
 
 def name_rule(name: object) -> str | None:
-    """Return the rule that a name breaks which somebody gives to a member, or None if it is valid."""
+    """Validate a member name: return the rule that it breaks, or None if it is valid."""
     if isinstance(name, str) and _NAME.fullmatch(name):
         return None
     return "must be 1 to 80 letters, digits and . _ -"
@@ -75,7 +75,7 @@ class Member:
 
     @property
     def last_address(self) -> str:
-        """The peer address at which the member was last, without a planned one."""
+        """The member's last known peer address, ignoring a planned move."""
         return self.former_address if self.planned else self.peer_address
 
     def __post_init__(self) -> None:
@@ -102,8 +102,8 @@ class RemoveLearner:
 class ReplaceMember:
     """Remove a member that has lost its data directory, and add it again as ``successor``, with the same name.
 
-    If the member had a vote, the successor gets one when it has caught up. It is one change, so no leader that fails in
-    the middle can leave the cluster without either.
+    If the member had a vote, the successor gets one when it has caught up. This is a single change, so a leader failure
+    cannot leave the cluster with neither of them.
     """
 
     node_id: int
@@ -115,7 +115,7 @@ class ChangeVoters:
     """Make ``voters`` the voters, through a joint configuration.
 
     Voters that are left out become learners with ``retain``, else they are removed and their ids tombstoned.
-    ``force`` allows a change that leaves fewer live voters than a quorum (H-45).
+    ``force`` allows a change that leaves fewer live voters than a quorum.
     """
 
     voters: frozenset[int]
@@ -127,8 +127,8 @@ class ChangeVoters:
 class ChangeAddress:
     """Change the addresses of a member.
 
-    :param planned: whether the member will only move there later. Otherwise it was found there, and if another member
-        had that address, it gets this member's old one. So one change corrects two members that have swapped addresses.
+    :param planned: whether the move is still in the future. If not, and another member is listed at the new address,
+        that member gets the old one. One change thus corrects two members that have swapped addresses.
     """
 
     node_id: int
@@ -147,9 +147,9 @@ class Membership:
     :param voters: the voters; in a joint configuration the incoming ones.
     :param outgoing: the old voters while the configuration is joint, else empty.
     :param members: every voter and learner by id.
-    :param auto_promote: learners that become voters by themselves.
+    :param auto_promote: learners that are promoted automatically once they have caught up.
     :param retain: outgoing voters that stay as learners when the joint configuration is left.
-    :param tombstones: ids that were members once and can never be again (H-49, J-11).
+    :param tombstones: the ids of former members, which can never be reused.
     :param levels: the feature levels at which the cluster works, once this configuration is committed.
     :param schema: describes the application's types at ``levels.application``. The core only compares it.
     """
@@ -178,7 +178,7 @@ class Membership:
 
     @property
     def all_voters(self) -> frozenset[int]:
-        """The voters of both halves."""
+        """The incoming and the outgoing voters."""
         return self.voters | self.outgoing if self.outgoing else self.voters
 
     @property
@@ -189,7 +189,7 @@ class Membership:
     def after(self, change: MembershipChange) -> Membership:
         """Return the configuration that follows from ``change``; joint if voters change.
 
-        :raises MembershipRefused: if the change makes no sense in this configuration.
+        :raises MembershipRefused: if the change is not valid in this configuration.
         """
         if self.joint:
             raise MembershipRefused("in_progress", "the configuration is joint")
@@ -346,15 +346,15 @@ class Membership:
     def decode(cls, payload: bytes) -> Membership:
         """Read the payload of a CONFIG entry.
 
-        :raises ValueError: if it is not one.
+        :raises ValueError: if the payload is not a valid configuration.
         """
         return cls.from_plain(_cbor.loads(payload, max_items=_cbor.MANY_ITEMS))
 
     @classmethod
     def from_plain(cls, plain: Any) -> Membership:
-        """Read what :meth:`to_plain` made, with a closed schema.
+        """Read the output of :meth:`to_plain`. Unknown keys are rejected.
 
-        :raises ValueError: if a key, a type or a rule does not hold.
+        :raises ValueError: if a key or type is wrong, or an invariant is violated.
         """
         id_sets = {"voters", "outgoing", "auto_promote", "retain", "tombstones"}
         names = id_sets | {"members", "levels", "schema"}

@@ -1,10 +1,10 @@
 """The messages between members, as immutable values. The network encodes them.
 
 Every request gets exactly one reply. Replies repeat the identifiers of their request, since a reply may arrive after
-the requester's term, campaign or stream has changed (J-03, J-25, J-30).
+the requester's term, campaign or stream has changed.
 
 ``repair`` in a reply is empty unless the replying member's log was repaired, and may still lack entries that the member
-had acknowledged. It is then the id of that repair, and the member counts towards no majority.
+had acknowledged. It is then the id of that repair, and the member does not count towards a quorum.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class VoteRequest:
     :param term: the term of the election; with ``pre_vote``, the term that the candidate would use.
     :param last: the candidate's last log position.
     :param campaign: the candidate's number for this attempt, which the reply repeats.
-    :param transfer: whether the leader itself asked for this election; voters then grant votes although they hear from
-        it (H-09).
+    :param transfer: whether the leader itself asked for this election; voters then grant votes even though the
+        leader is alive.
     """
 
     term: int
@@ -66,8 +66,7 @@ class HeartbeatRequest:
         log.
     :param round: the number of the leader's heartbeat round, which the reply repeats.
     :param repaired: the id of the receiver's repair once its log is complete again; otherwise empty.
-    :param distrusted: whether the receiver counts towards no majority, because its log lost acknowledged entries
-        (H-29).
+    :param distrusted: whether the receiver is excluded from quorums because its log lost acknowledged entries.
     """
 
     term: int
@@ -81,10 +80,9 @@ class HeartbeatRequest:
 class HeartbeatReply:
     """The state of the receiver's log.
 
-    :param last_index: its last durable index. If it is below the known match index, the log lost acknowledged entries
-        (H-29).
+    :param last_index: its last durable index. If it is below the known match index, the log lost acknowledged entries.
     :param commit: its commit index, which shows the leader whether it needs a newer one.
-    :param full: whether its disk is full, so that it only accepts entries with ``reserve`` (S-10).
+    :param full: whether its disk is full, so that it only accepts entries with ``reserve``.
     :param levels: the feature levels that it understands, or is willing to work at.
     :param writing: whether it is waiting for its disk, so that the leader does not blame the link.
     :param schema_id: identifies the types of its application.
@@ -128,7 +126,7 @@ class AppendReply:
 
     :param match: on success the last index that this request verified, which is durable; otherwise 0.
     :param conflict: on failure a position in the receiver's log, at or before which the logs may agree. The leader
-        limits it to a plausible range (H-26).
+        limits it to a plausible range.
     :param last_index: the receiver's last index.
     :param full: whether the entries were refused because the disk is full; then only the term is valid.
     """
@@ -163,7 +161,7 @@ class TimeoutNowReply:
 class ReadIndexRequest:
     """A follower asks for a read index (dissertation §6.4).
 
-    :param context: identifies the request, and is never used twice (J-51).
+    :param context: identifies the request, and is never used twice.
     :param last_index: the sender's last durable index.
     :param patient: whether to wait for the next regular heartbeats; otherwise the leader sends some immediately.
     """

@@ -1,4 +1,4 @@
-"""The state that a member has only while it leads, above all its view of each peer.
+"""The state that a member has only while it leads, mainly its view of each peer.
 
 A peer is *probed* with single appends until one matches. Then entries are *replicated* with several appends in flight.
 If it needs purged entries, it gets a *snapshot*. (These are etcd's progress states; H-32.)
@@ -39,11 +39,11 @@ class ProgressState(enum.Enum):
 
 @dataclass(slots=True)
 class Progress:
-    """One peer as its leader sees it. Invariant: 0 <= match < next; ``match`` only grows (H-23)."""
+    """One peer as its leader sees it. Invariant: 0 <= match_index < next_index; ``match_index`` only grows (H-23)."""
 
-    next: int
+    next_index: int
     last_ack: float
-    match: int = 0
+    match_index: int = 0
     state: ProgressState = ProgressState.PROBE
     stream: int = 0
     seq: int = 0
@@ -55,11 +55,11 @@ class Progress:
     batch_bytes: int = NO_LIMIT
     """A limit for the next append. It shrinks when one is lost, and grows again with each that arrives."""
     arrived: tuple[int, int] = (0, 0)
-    """``(index, bytes)``: the most that has arrived of the append after this index, or of the snapshot up to it."""
+    """``(index, bytes)``: how much the peer has received of the append after, or the snapshot at, this index."""
     progressed_at: float = -math.inf
     """When the peer last confirmed new bytes, or was seen waiting for a disk."""
     last_client: float = -math.inf
-    """When the peer last asked for something that one of its clients waits for: a read index, or a proposal."""
+    """When the peer last forwarded a proposal or requested a read index for one of its clients."""
     reading: bool = False
     """Whether entries for the peer are being read from the store."""
     paused: bool = False
@@ -78,16 +78,16 @@ class Progress:
     """Whether to send a newer heartbeat round after the next reply."""
     round_acked: int = 0
     match_round: int = 0
-    """The newest heartbeat round when ``match`` last grew. Only replies to later rounds can show a lost log (H-29)."""
+    """The newest heartbeat round when ``match_index`` last grew. Only later rounds can reveal a lost log (H-29)."""
     commit_sent: int = 0
     pinned: int = 0
     """While a snapshot is sent: its index, after which the log must not be purged."""
     alarmed: bool = False
-    """Whether the peer lost acknowledged entries, so that it counts towards no majority."""
+    """Whether the peer lost acknowledged entries, which excludes it from quorums."""
     full: bool = False
     """Whether the peer's disk is full, so that it gets entries only if no majority has space (S-10)."""
     repair: bytes = b""
-    """The id of the peer's repair, while its log may lack acknowledged entries and it counts towards no majority."""
+    """The id of the peer's repair, while its log may lack acknowledged entries and it is excluded from quorums."""
     repair_until: int = 0
     """The repair is over once this entry is committed without the peer, and durable there."""
     repaired: bytes = b""
@@ -100,8 +100,8 @@ class Progress:
 
     @property
     def counted(self) -> int:
-        """The match index for the commit index: 0 if the peer does not count."""
-        return self.match if self.trusted else 0
+        """The match index to use for the commit index: 0 if the peer is not trusted."""
+        return self.match_index if self.trusted else 0
 
     def heard(self, now: float) -> None:
         """Record that the peer answered in this term."""
@@ -112,7 +112,7 @@ class Progress:
     def start_over(self, next_index: int) -> None:
         """Probe from ``next_index`` on, in a new stream. Replies to earlier appends no longer count as progress."""
         self.state = ProgressState.PROBE
-        self.next = max(next_index, self.match + 1)
+        self.next_index = max(next_index, self.match_index + 1)
         self.stream += 1
         self.seq = 0
         self.inflight.clear()
@@ -125,8 +125,8 @@ class Progress:
 class PeerProgress:
     """A copy of a peer's progress. ``lag`` is in entries, ``last_contact`` is a time of the core's clock."""
 
-    match: int
-    next: int
+    match_index: int
+    next_index: int
     state: str
     lag: int
     last_contact: float
@@ -197,7 +197,7 @@ class LeaderState:
     change: PendingChange | None = None
     transfer: Transfer | None = None
     rise_waits_since: int | None = None
-    """The last index when the feature levels could first have risen, while they wait for a comparison of states."""
+    """While raising the feature levels waits for a comparison of states: the last index when the wait started."""
     hand_over_at: float = 0.0
     """When a leader with a full disk may next try to transfer its leadership."""
     confirmed: int = 0

@@ -22,7 +22,7 @@ def _halves(membership: Membership) -> tuple[frozenset[int], ...]:
 
 
 def has_quorum(membership: Membership, ids: Collection[int]) -> bool:
-    """Return whether ``ids`` hold a majority of each half; never, without voters."""
+    """Return whether ``ids`` include a majority of each set of voters; false if there are no voters."""
     return bool(membership.voters) and all(
         len(half.intersection(ids)) >= majority(len(half)) for half in _halves(membership)
     )
@@ -34,7 +34,7 @@ def is_lost(membership: Membership, refused: Collection[int]) -> bool:
 
 
 def agreed_index(membership: Membership, match: Mapping[int, int]) -> int:
-    """Return the greatest index that a majority of each half has reached; 0 without voters.
+    """Return the greatest index that a majority of each set of voters has reached; 0 without voters.
 
     :param match: the index that each voter has reached; 0 for those that are missing.
     """

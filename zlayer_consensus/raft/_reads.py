@@ -1,4 +1,4 @@
-"""Linearizable reads by ReadIndex (dissertation §6.4): batched at the leader, and asked for by followers.
+"""Linearizable reads by ReadIndex (dissertation §6.4): batched at the leader, also on behalf of followers.
 
 A read is served at the commit index of a heartbeat round that began after the read arrived and that a quorum
 acknowledged; rounds are never reused (H-72, J-51). A leader that has not committed an entry of its own term holds reads
@@ -24,7 +24,7 @@ _OPEN_ROUNDS = 2
 
 
 def read(s: State, token: Token, patient: bool) -> None:
-    """Begin a read. A follower asks its leader. Patient reads do not delay others."""
+    """Start a read. A follower asks its leader; its patient reads are sent separately, so as not to delay others."""
     if s.leader is not None:
         add(s, s.leader, PendingRead(token), patient)
     elif s.leader_id is not None and patient:
@@ -44,16 +44,16 @@ def add(s: State, leader: LeaderState, pending: PendingRead, patient: bool) -> N
 
 
 def open_waiting(s: State, leader: LeaderState) -> None:
-    """Begin a heartbeat round for waiting reads, unless enough rounds are in progress."""
+    """Start a heartbeat round for waiting reads, unless enough rounds are in progress."""
     if leader.ready and leader.waiting_reads and len(leader.open_reads) < _OPEN_ROUNDS:
         send_round(s, leader, leader.round_streak.spared)
         assign(s, leader)
 
 
 def assign(s: State, leader: LeaderState) -> None:
-    """Assign the waiting reads to the heartbeat round that has just begun."""
+    """Assign the waiting reads to the heartbeat round that has just started."""
     if leader.ready and leader.waiting_reads:
-        leader.open_reads.append((leader.round, s.commit, leader.waiting_reads))
+        leader.open_reads.append((leader.round, s.commit_index, leader.waiting_reads))
         leader.waiting_reads = []
     confirm(s, leader)
 
@@ -86,15 +86,15 @@ def on_read_index(s: State, token: Token, sender: int, message: ReadIndexRequest
     if leader is None or message.term > s.term:
         s.answer(token, ReadIndexReply(s.term, message.context, 0, s.repair))
     elif leader.ready and _acknowledges(leader, sender, message) and has_quorum(s.membership, {s.node_id, sender}):
-        s.answer(token, ReadIndexReply(s.term, message.context, s.commit, s.repair))
+        s.answer(token, ReadIndexReply(s.term, message.context, s.commit_index, s.repair))
     else:
         add(s, leader, PendingRead(token, message.context), message.patient)
 
 
 def _acknowledges(leader: LeaderState, sender: int, message: ReadIndexRequest) -> bool:
-    """Return whether the sender's word counts. If its log lacks something, it may also have forgotten a vote."""
+    """Return whether the request counts as an acknowledgement. A sender that lost entries may have lost a vote too."""
     p = leader.peers.get(sender)
-    return p is not None and p.trusted and not message.repair and message.last_index >= p.match
+    return p is not None and p.trusted and not message.repair and message.last_index >= p.match_index
 
 
 def _ask(s: State) -> None:

@@ -37,7 +37,7 @@ _CONFIG = int(EntryKind.CONFIG)
 _SPARED_SECONDS = 0.025
 _SPARED_ENTRIES = 64
 _SPARED_BYTES = 64 << 10
-"""A spared peer gets an append after so many seconds, or as soon as so many entries or bytes wait for it."""
+"""A spared peer gets an append after this many seconds, or once this many entries or bytes are pending."""
 
 
 def check_space(s: State, leader: LeaderState) -> None:
@@ -53,7 +53,7 @@ def check_space(s: State, leader: LeaderState) -> None:
 def append_local(s: State, new_entries: Sequence[NewEntry], time_ms: int) -> int:
     """Append entries to the leader's log, and replicate them; return the first index.
 
-    :param time_ms: the wall clock; 0 or less stands for the time of the last entry.
+    :param time_ms: the wall clock; 0 or less means the time of the last entry.
     """
     assert s.leader is not None
     term, index = s.term, s.log.last.index
@@ -78,7 +78,7 @@ def sync_peers(s: State) -> None:
     members = s.membership.members
     for node_id in members:
         if node_id != s.node_id and node_id not in leader.peers:
-            leader.peers[node_id] = Progress(next=s.log.last.index + 1, last_ack=s.now)
+            leader.peers[node_id] = Progress(next_index=s.log.last.index + 1, last_ack=s.now)
         leader.departing.pop(node_id, None)
     for node_id in leader.peers:
         if node_id not in members and node_id not in leader.departing:
@@ -99,42 +99,42 @@ def replicate(s: State, peer: int, p: Progress) -> None:
         return
     reserve = p.full and s.leader is not None and bool(s.leader.full_members)
     if p.state is ProgressState.SNAPSHOT:
-        if not (reserve and s.log.id_at(p.next - 1)):
+        if not (reserve and s.log.id_at(p.next_index - 1)):
             return
-        p.start_over(p.next)  # it must store entries in its reserve now, and may lack space for the snapshot
-    if p.full and p.next <= s.log.last.index and not reserve:
+        p.start_over(p.next_index)  # it must store entries in its reserve now, and may lack space for the snapshot
+    if p.full and p.next_index <= s.log.last.index and not reserve:
         # A majority has space without this peer, so it waits until its heartbeat replies show that it has space, too.
         # The entries that would free space may be among those that it lacks, so it may get a snapshot, if that fits.
-        if s.snapshot is not None and s.snapshot.last.index >= p.next:
+        if s.snapshot is not None and s.snapshot.last.index >= p.next_index:
             _start_snapshot(s, peer, p)
         return
     config = s.config
     while _has_room(s, p) and not _is_spared(s, peer, p):
-        prev = s.log.id_at(p.next - 1)
+        prev = s.log.id_at(p.next_index - 1)
         if prev is None:
             _start_snapshot(s, peer, p)
             return
         entries: Sequence[Entry] | None = ()
         max_bytes = min(config.max_payload_bytes, p.batch_bytes)
-        if p.next <= s.log.last.index:
-            entries = s.log.entries(p.next, s.log.last.index, config.max_payload_entries, max_bytes)
+        if p.next_index <= s.log.last.index:
+            entries = s.log.entries(p.next_index, s.log.last.index, config.max_payload_entries, max_bytes)
         if entries is None:
             p.reading = True
-            last = min(s.log.last.index, p.next + config.max_payload_entries - 1)
-            s.out.log_reads += (LogRead(peer, s.term, p.stream, p.next, last, max_bytes),)
+            last = min(s.log.last.index, p.next_index + config.max_payload_entries - 1)
+            s.out.log_reads += (LogRead(peer, s.term, p.stream, p.next_index, last, max_bytes),)
             return
         send_append(s, peer, p, prev, entries)
 
 
 def _has_room(s: State, p: Progress) -> bool:
     """Return whether to send the peer another append now."""
-    under_way = len(p.inflight)
+    in_flight = len(p.inflight)
     if p.state is ProgressState.PROBE:
-        return under_way == 0
+        return in_flight == 0
     config = s.config
-    if p.next > s.log.last.index:
-        return p.owes_append and under_way == 0
-    return under_way < config.max_inflight_appends and p.inflight_bytes < config.max_inflight_bytes
+    if p.next_index > s.log.last.index:
+        return p.owes_append and in_flight == 0
+    return in_flight < config.max_inflight_appends and p.inflight_bytes < config.max_inflight_bytes
 
 
 def _is_spared(s: State, peer: int, p: Progress) -> bool:
@@ -147,10 +147,10 @@ def _is_spared(s: State, peer: int, p: Progress) -> bool:
         return False
     if peer not in s.membership.voters or s.now < p.last_client + s.config.heartbeat_interval:
         return False
-    waiting = s.log.last.index + 1 - p.next
+    waiting = s.log.last.index + 1 - p.next_index
     if s.now >= p.last_append + _SPARED_SECONDS or waiting >= min(_SPARED_ENTRIES, s.config.max_payload_entries):
         return False
-    entries = s.log.entries(p.next, s.log.last.index, waiting, _SPARED_BYTES)
+    entries = s.log.entries(p.next_index, s.log.last.index, waiting, _SPARED_BYTES)
     return entries is not None and len(entries) == waiting and len(entries[0].raw) < _SPARED_BYTES
 
 
@@ -172,37 +172,37 @@ def send_append(s: State, peer: int, p: Progress, prev: LogId, entries: Sequence
             entries = entries[:count]
             break
     reserve = s.leader is not None and bool(s.leader.full_members)
-    s.send(peer, AppendRequest(s.term, p.stream, p.seq, prev, tuple(entries), s.commit, reserve))
+    s.send(peer, AppendRequest(s.term, p.stream, p.seq, prev, tuple(entries), s.commit_index, reserve))
     p.inflight.append((p.seq, size))
     p.inflight_bytes += size
     p.seq += 1
     p.owes_append = False
     p.last_append = s.now
     last = prev.index + len(entries)
-    p.commit_sent = max(p.commit_sent, min(s.commit, last))
+    p.commit_sent = max(p.commit_sent, min(s.commit_index, last))
     if p.state is ProgressState.REPLICATE:
-        p.next = last + 1
+        p.next_index = last + 1
 
 
 def _start_snapshot(s: State, peer: int, p: Progress) -> None:
     """Send a snapshot, since the log lacks entries for the peer (H-60); keep the log after it meanwhile (H-65)."""
-    if s.snapshot is None or s.snapshot.last.index < p.next - 1:
-        raise s.broken(f"entry {p.next - 1} was purged, but there is no snapshot that covers it")
-    p.start_over(p.next)
+    if s.snapshot is None or s.snapshot.last.index < p.next_index - 1:
+        raise s.broken(f"entry {p.next_index - 1} was purged, but there is no snapshot that covers it")
+    p.start_over(p.next_index)
     p.state = ProgressState.SNAPSHOT
     p.pinned = s.snapshot.last.index
     s.out.snapshots += (SendSnapshot(peer, s.term, p.stream),)
 
 
 def send_round(s: State, leader: LeaderState, spared: Collection[int] = ()) -> int:
-    """Begin a new heartbeat round; return its number.
+    """Start a new heartbeat round; return its number.
 
-    :param spared: the peers that get it only if it tells them of a commit.
+    :param spared: peers to skip, unless the heartbeat would advance their commit index.
     """
     leader.round += 1
     leader.commit_notice_due = math.inf
     for peer, progress in leader.peers.items():
-        if peer not in spared or progress.commit_sent < min(progress.match, s.commit):
+        if peer not in spared or progress.commit_sent < min(progress.match_index, s.commit_index):
             send_heartbeat(s, leader, peer, progress)
     return leader.round
 
@@ -214,10 +214,10 @@ def send_heartbeat(s: State, leader: LeaderState, peer: int, p: Progress) -> Non
         return
     p.owes_round = False
     p.heartbeats += 1
-    commit = min(p.match, s.commit)
+    commit = min(p.match_index, s.commit_index)
     p.commit_sent = max(p.commit_sent, commit)
     # The repair is over once the entry was committed without the peer, and is durable there.
-    done = p.repair if p.repair and min(p.match, s.commit) >= p.repair_until else b""
+    done = p.repair if p.repair and min(p.match_index, s.commit_index) >= p.repair_until else b""
     s.send(peer, HeartbeatRequest(s.term, commit, leader.round, done, p.alarmed))
 
 

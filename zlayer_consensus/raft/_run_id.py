@@ -1,4 +1,4 @@
-"""The lives of a data directory, one per start. They show whether two nodes use copies of one directory."""
+"""Run ids. A data directory gets a new one at each start, which reveals copies of the directory and rollbacks."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ __all__ = ["MAX_NONCES", "NONCE_BYTES", "NO_RUN_ID", "RunId"]
 
 NONCE_BYTES = 8
 MAX_NONCES = 8
-"""How many ids are kept. Of earlier lives only the count is known."""
+"""How many random ids are kept. Earlier runs are only counted."""
 
 
 class RunId(NamedTuple):
-    """The time between two starts of a node on one data directory.
+    """Identifies one run of a node on a data directory, from a start to the next.
 
     :param count: the number of starts on this directory, including this one.
-    :param ids: the random ids of this life and of earlier ones, newest first, each of :data:`NONCE_BYTES`; at most
+    :param ids: the random ids of this run and of earlier ones, newest first, each of :data:`NONCE_BYTES`; at most
         :data:`MAX_NONCES`. An unknown id is all zeros.
     """
 
@@ -23,12 +23,12 @@ class RunId(NamedTuple):
     ids: bytes
 
     def next(self, nonce: bytes, skipped: int = 0) -> RunId:
-        """Return the next life, after ``skipped`` unknown ones."""
+        """Return the id of the next run, after ``skipped`` unknown runs."""
         ids = nonce + bytes(NONCE_BYTES * skipped) + self.ids
         return RunId(self.count + skipped + 1, ids[: NONCE_BYTES * MAX_NONCES])
 
     def continues(self, other: RunId) -> bool:
-        """Return whether ``other`` is this life or an earlier one of the same directory, as far as is known.
+        """Return whether ``other`` is this run or an earlier one of the same directory, as far as is known.
 
         If not, ``other`` is later, or belongs to a copy of the directory that was started separately.
         """
@@ -44,4 +44,4 @@ class RunId(NamedTuple):
 
 
 NO_RUN_ID = RunId(0, b"")
-"""Stands for a node whose life is unknown. Every life continues it."""
+"""An unknown run id. Every run id continues it."""

@@ -87,9 +87,9 @@ class State:
     ) -> None:
         self.node_id = node_id
         self.levels = levels
+        """The feature levels that this member understands."""
         self.states_agree_at = MAX_INDEX
         """See ``RaftCore.states_agree``."""
-        """The feature levels that this member understands."""
         self.initial_state = initial_state
         self.schema = schema
         self.schema_id = schema_id(schema)
@@ -103,20 +103,20 @@ class State:
         self.voted_for = start.hard_state.voted_for
         self.snapshot: SnapshotPoint | None = start.snapshot
         # What was applied is committed, although the hint on disk may be older (H-68).
-        floor = max(start.applied, start.snapshot.last.index if start.snapshot else 0)
-        self.commit = max(floor, min(start.hard_state.commit, self.log.last.index))
+        floor = max(start.last_applied, start.snapshot.last.index if start.snapshot else 0)
+        self.commit_index = max(floor, min(start.hard_state.commit, self.log.last.index))
         """The commit index. It rises in ``advance_commit`` (leader), ``follow_commit`` and ``install`` (follower)."""
-        self.verified = self.commit
+        self.verified = self.commit_index
         """The log is known to equal the current leader's up to this index."""
         self.time_ms, self.elapsed_ms = _last_times(start)
         """The wall-clock time and the cluster time of the last entry, in ms."""
         self.role = Role.FOLLOWER if self.is_voter else Role.LEARNER
         self.unsettled = True
-        """Whether there is more to do for the configuration when the commit index next rises."""
+        """Whether the configuration must be checked again when the commit index next rises."""
         self.leader_id: int | None = None
-        self.stranger_claim = 0, 0, 0, 0
-        """``(term, node id, index, cluster time)`` of the last stranger that this member has followed. The index is the
-        last one of this term that the log had before, or 0. The time is that of the last entry before."""
+        self.non_member_claim = 0, 0, 0, 0
+        """``(term, node id, index, cluster time)`` of the last non-member that this member followed. Index and time
+        describe the last entry before the claim; the index is 0 if that entry has an older term."""
         self.leader_contact = float("-inf")
         self.election_deadline = now
         self.campaign = 0
@@ -141,14 +141,14 @@ class State:
         self.repair = start.repair
         """The id of a repair, while the log may lack acknowledged entries and this member does not vote."""
         self.clearing = b""
-        """The repair whose mark is being removed."""
+        """The repair whose marker is being removed."""
         self.distrusted = False
         """Whether the leader does not count this member, because its log lost acknowledged entries."""
         self.full = False
         """Whether this member's disk is full."""
         self.stalled = False
         """Whether this member stepped down because of a slow disk. It does not campaign until a write completes."""
-        self.rests_until = -math.inf
+        self.no_campaign_until = -math.inf
         """After this member stepped down because its entries did not arrive: when it may campaign again."""
         self.removed = False
         self.stopped = False
@@ -172,7 +172,9 @@ class State:
         if self.node_id in self.membership.all_voters:
             return True
         log = self.log
-        return log.membership_index > self.commit and self.node_id in log.membership_at(self.commit).all_voters
+        return (
+            log.membership_index > self.commit_index and self.node_id in log.membership_at(self.commit_index).all_voters
+        )
 
     @property
     def takes_proposals(self) -> bool:
@@ -182,7 +184,7 @@ class State:
     @property
     def offered_levels(self) -> FeatureLevels:
         """The feature levels that this member is willing to work at."""
-        return self.log.membership_at(self.commit).levels if self.config.hold_feature_levels else self.levels
+        return self.log.membership_at(self.commit_index).levels if self.config.hold_feature_levels else self.levels
 
     def member(self, node_id: int) -> Member | None:
         """Return a member, or one that is being removed and still has to learn of it."""
@@ -209,7 +211,7 @@ class State:
 
     @property
     def writing(self) -> bool:
-        """Whether a write is under way."""
+        """Whether a write is in progress."""
         return bool(self._issued)
 
     def oldest_write_age(self) -> float:
@@ -219,7 +221,7 @@ class State:
     # -- effects
 
     def broken(self, what: str) -> InvariantBroken:
-        """Return the error for a broken invariant; raised, it stops the node."""
+        """Return the error for a broken invariant. Raising it stops the node."""
         return InvariantBroken(f"node {self.node_id}, term {self.term}: {what}")
 
     def send(self, peer: int, message: Request) -> None:
@@ -254,7 +256,7 @@ class State:
         self.update_role()
 
     def update_role(self) -> None:
-        """Be a learner without a vote, and a follower with one, unless this member campaigns or leads."""
+        """Switch between learner and follower to match the configuration. Candidates and leaders keep their role."""
         if self.role in (Role.FOLLOWER, Role.LEARNER):
             self.role = Role.FOLLOWER if self.is_voter else Role.LEARNER
 
@@ -263,8 +265,10 @@ class State:
 
         The entry before them may not be in memory, so the caller must append others, or set :attr:`elapsed_ms`.
         """
-        if after < self.commit:
-            raise self.broken(f"asked to remove entry {after + 1}, which is committed (commit index {self.commit})")
+        if after < self.commit_index:
+            raise self.broken(
+                f"asked to remove entry {after + 1}, which is committed (commit index {self.commit_index})"
+            )
         if "entries" in self._write:
             self._issue()
         self.log.truncate(after)
@@ -294,8 +298,8 @@ class State:
         self.term, self.voted_for = term, voted_for
         self._write["hard_state"] = True
         if newer:
-            # What the last leader's appends said does not count any more, nor may those that are held be taken.
-            self.verified = self.commit
+            # Discard what the previous leader's appends verified, and any of its appends that are still held.
+            self.verified = self.commit_index
             self.drop_inbox()
 
     def when_persisted(self, action: Callable[[], None]) -> None:
@@ -321,7 +325,7 @@ class State:
         self._gated.append((seq, action))
 
     def _issue(self) -> None:
-        state = HardState(self.term, self.voted_for, min(self.commit, self.log.durable))
+        state = HardState(self.term, self.voted_for, min(self.commit_index, self.log.durable))
         explicit = self._write.pop("hard_state", False)
         if explicit or state.commit > self._written.commit:
             self._write["hard_state"] = self._written = state
@@ -341,7 +345,7 @@ class State:
             raise self.broken(f"write {seq} completed before it was issued")
         while self._issued and self._issued[0].seq <= seq:
             self._issued.popleft()
-        # Entries that a write under way will remove are not safe, even if a later one brings them back (J-24).
+        # Entries that a pending write will remove are not safe, even if a later one brings them back (J-24).
         self.log.set_durable(last, min([MAX_INDEX, *[issued.keeps for issued in self._issued]]))
         self.stalled = False
         while self._gated and self._gated[0][0] <= seq:

@@ -19,17 +19,17 @@ from dataclasses import dataclass
 __all__ = ["Streak"]
 
 _QUICK = 0.005
-"""The most seconds between two decisions of a streak. If a member of the majority stalls, clients lose this time."""
+"""Maximum seconds between two decisions of a streak. If a member of the majority stalls, clients wait this long."""
 _LONG_ENOUGH = 8
-"""From so many decisions on, a streak spares peers. Shorter bursts would save little."""
+"""A streak starts to spare peers after this many decisions. Shorter bursts would save little."""
 
 
 @dataclass(slots=True)
 class Streak:
     """Decisions that follow each other quickly: commits, or confirmations of heartbeat rounds.
 
-    Only decisions that leave nothing undecided count. Over slow links, others can follow each other quickly although
-    each took long.
+    A decision counts only if it leaves nothing pending. Pipelined decisions can follow each other quickly even over a
+    slow link.
     """
 
     length: int = 0
@@ -37,12 +37,12 @@ class Streak:
     spared: Collection[int] = ()
     """The peers whose messages may wait."""
     ends_at: float = math.inf
-    """When the leader has to send what it has held back, and to begin a new streak. Each decision postpones this."""
+    """When the leader has to send what it has held back, and to start a new streak. Each decision postpones this."""
 
     def extend(self, now: float, unneeded: Collection[int]) -> None:
         """Record a decision.
 
-        :param unneeded: the peers without which it was reached.
+        :param unneeded: the peers that were not needed to reach it.
         """
         if now - self.last_at > _QUICK and self.length < _LONG_ENOUGH:
             self.length = 0

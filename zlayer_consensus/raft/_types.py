@@ -32,7 +32,7 @@ __all__ = [
 ]
 
 MAX_TERM = (1 << 62) - 1
-"""Largest legal term. A message with a larger one is refused (H-15)."""
+"""Largest legal term. A message with a larger one is refused."""
 MAX_INDEX = (1 << 62) - 1
 """Largest legal log index."""
 MAX_ELAPSED_MS = (1 << 62) - 1
@@ -83,9 +83,9 @@ NO_LOG = LogId(0, 0)
 
 
 class FeatureLevels(NamedTuple):
-    """What a member understands, as two numbers that new releases increase.
+    """The features that a member supports, as two numbers that increase with new releases.
 
-    The configuration has the levels at which the cluster works: all members understand them. They never fall.
+    The configuration records the levels that the cluster uses, which all members support. They never decrease.
 
     :param toolkit: the kinds of entries, which this package defines.
     :param application: the version of the application.
@@ -114,7 +114,7 @@ FIRST_LEVELS = FeatureLevels(1, 1)
 
 @lru_cache(maxsize=8)
 def schema_id(schema: bytes) -> bytes:
-    """Return the 8 bytes by which members compare their schemas; none for an empty schema."""
+    """Return the 8 bytes by which members compare their schemas; empty for an empty schema."""
     return sha256(schema).digest()[:8] if schema else b""
 
 
@@ -142,7 +142,7 @@ class Entry(NamedTuple):
     """One log entry and its encoded form.
 
     ``raw`` is a little-endian header (index, term, wall-clock time, elapsed time, session, sequence: u64 each; kind:
-    u8) followed by the payload. The fields beside it repeat what the core needs without decoding.
+    u8) followed by the payload. The other fields repeat what the core needs without decoding.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed
@@ -192,7 +192,7 @@ class Entry(NamedTuple):
 
     @property
     def time_ms(self) -> int:
-        """The leader's wall clock, in ms since 1970. It is for people, and may jump forwards and backwards.
+        """The leader's wall clock, in ms since 1970. It is informational, and may jump forwards and backwards.
 
         Entries that the leader appends by itself have the time of the entry before.
         """
@@ -214,7 +214,7 @@ class Entry(NamedTuple):
         return int(_U64.unpack_from(self.raw, 40)[0])
 
     def command(self) -> tuple[int, int, int, int, bytes]:
-        """Return ``(time_ms, elapsed_ms, session, sequence, payload)``, read in one go."""
+        """Return ``(time_ms, elapsed_ms, session, sequence, payload)``, decoded in one call."""
         raw = self.raw
         time_ms, elapsed_ms, session, sequence = _COMMAND.unpack_from(raw)
         return time_ms, elapsed_ms, session, sequence, raw[ENTRY_OVERHEAD:]

@@ -163,7 +163,7 @@ class ILogStore(Interface):
     )
 
     def open() -> Deferred[RecoveredState]:
-        """Recover the log, and fire with its state. The caller sets the fields ``snapshot`` and ``applied``.
+        """Recover the log, and fire with its state. The caller sets the fields ``snapshot`` and ``last_applied``.
 
         Everything reported is durable: a tail that may never have been synced is synced first.
 

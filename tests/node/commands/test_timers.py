@@ -209,7 +209,7 @@ class MistakeTests(TimersTestCase):
         self.set("a", 0)
         cause = self.cluster.result(lead.when_stopped())
         assert isinstance(cause, ApplyFailed)
-        self.assertEqual((cause.command, cause.index), ("a timer", lead.metrics().applied + 1))
+        self.assertEqual((cause.command, cause.index), ("a timer", lead.metrics().last_applied + 1))
         self.cluster.close()
         self.assertTrue(self.flushLoggedErrors(DomainError))
 

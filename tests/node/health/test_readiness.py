@@ -36,7 +36,7 @@ class ReadinessTests(NodeTestCase):
         self.fill()
         self.cluster.network.default.delay = (0.1, 0.1)
         node = self.cluster.make(victim)
-        acknowledged = self.lead.metrics().applied
+        acknowledged = self.lead.metrics().last_applied
         seen: list[str] = []
 
         def ready() -> bool:
@@ -45,7 +45,7 @@ class ReadinessTests(NodeTestCase):
             return metrics.ready
 
         self.cluster.until(ready)
-        self.assertGreaterEqual(node.metrics().applied, acknowledged)
+        self.assertGreaterEqual(node.metrics().last_applied, acknowledged)
         self.assertTrue([reason for reason in seen if "entries that the cluster" in reason], set(seen))
 
     def test_without_a_majority_nobody_is(self) -> None:
@@ -91,7 +91,7 @@ class ReadinessTests(NodeTestCase):
         self.cluster.crash(node.node_id)
         again = self.cluster.make(node.node_id, self.cluster.emptied(node.node_id))
         self.cluster.run(10.0)
-        self.assertEqual(again.metrics().applied, self.lead.metrics().applied)
+        self.assertEqual(again.metrics().last_applied, self.lead.metrics().last_applied)
         self.assertIn("does not count towards a quorum", again.metrics().not_ready)
 
     def test_a_learner_that_stays_one_is(self) -> None:

@@ -257,7 +257,7 @@ class BootstrapTests(SynchronousTestCase):
         victim = self.cluster.followers()[0]
         removing = leader.remove_voter(victim.node_id)
         self.cluster.until(lambda: victim.node_id not in victim.voter_ids)
-        self.assertLess(victim.metrics().commit, victim.metrics().last.index)
+        self.assertLess(victim.metrics().commit_index, victim.metrics().last.index)
         self.cluster.crash(victim.node_id)
         log = self.cluster.logs[victim.node_id].reopened()
         log.identity = dataclasses.replace(log.identity, origin=b"")

@@ -179,7 +179,7 @@ class MembershipTests(NodeTestCase):
         told = node.when_stopped()
         removing = self.lead.remove_voter(node.node_id)
         self.cluster.until(lambda: node.node_id in parts(node).core.committed_membership.tombstones)
-        self.cluster.until(lambda: node.metrics().applied >= node.metrics().commit)
+        self.cluster.until(lambda: node.metrics().last_applied >= node.metrics().commit_index)
         self.cluster.result(node.trigger("snapshot"))
         self.cluster.result(removing)
         self.assertIsInstance(self.cluster.result(told), NodeRemoved)

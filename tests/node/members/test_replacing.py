@@ -79,7 +79,7 @@ class ReplacingTests(NodeTestCase):
 
     def test_nobody_reads_what_is_in_between(self) -> None:
         """Old reads and linearizable ones wait for the new state, also those that the old one would have had."""
-        known = self.node.metrics().applied
+        known = self.node.metrics().last_applied
         self.begin()
         self.let_through(5)
         self.assertTrue(self.node.metrics().replacing)

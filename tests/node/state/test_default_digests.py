@@ -130,9 +130,9 @@ class CostTests(DigestCase):
         term = self.lead.metrics().term
         self.write(1)
         run_by_turns(self.cluster.clock, lambda: slow.machine.busy)
-        index = slow.metrics().applied
+        index = slow.metrics().last_applied
         write = self.lead.propose(["set", "a", 2])
-        run_by_turns(self.cluster.clock, lambda: write.called and slow.metrics().commit > index)
+        run_by_turns(self.cluster.clock, lambda: write.called and slow.metrics().commit_index > index)
         self.assertEqual((slow.machine.busy, slow.machine.state), (1, {"a": 1}))
         run_by_turns(self.cluster.clock, lambda: not slow.machine.busy)
         slow.machine.seconds = 0.0

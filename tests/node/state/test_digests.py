@@ -166,7 +166,7 @@ class ComparisonTests(DigestCase):
         """They know it, and up to where."""
         self.work(200)
         self.compare()
-        applied = self.lead.metrics().applied
+        applied = self.lead.metrics().last_applied
         self.compare()
         for node in self.cluster.nodes.values():
             digest: Any = node.metrics().digest
@@ -308,7 +308,7 @@ class MessageTests(DigestCase):
         node = self.follower
         before = self.cluster.result(self.ask(node, "", 0, b""))
         self.assertEqual(before.kind, "sum 1")
-        self.assertEqual([each.index for each in before.digests], [64, node.metrics().applied])
+        self.assertEqual([each.index for each in before.digests], [64, node.metrics().last_applied])
         old = before.digests[0]
         for kind, index, digest in (
             ("sum 1", old.index, old.digest),

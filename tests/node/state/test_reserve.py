@@ -120,7 +120,7 @@ class NothingLeftTests(SynchronousTestCase):
             _ = leader.propose(["set", f"new{number}", "v" * 900]).addErrback(lambda _: None)
         while any(node.metrics().last.index < wanted for node in others):
             c.clock.advance(0.0002)
-        self.assertTrue(any(node.metrics().commit < wanted for node in others))
+        self.assertTrue(any(node.metrics().commit_index < wanted for node in others))
         c.crash(leader.node_id)
         heir = c.leader({node.node_id for node in others})
         self.assertIs(True, c.outcome(heir.propose(["delete", "k1"], frees_space=True, timeout=60.0), 60.0))

@@ -64,13 +64,13 @@ class SnapshotTests(NodeTestCase):
         cluster.result(lead.propose_many([["time"]] * 20))
         self.assertIsNone(lead.metrics().snapshot)
         cluster.result(lead.trigger("snapshot"))
-        self.assertEqual(lead.metrics().snapshot, LogId(1, lead.metrics().applied))
+        self.assertEqual(lead.metrics().snapshot, LogId(1, lead.metrics().last_applied))
         cluster.result(lead.trigger("snapshot"))
         self.assertLess(lead.metrics().purged, 5)
         cluster.result(lead.trigger("purge", upto=7))
         self.assertEqual(lead.metrics().purged, 7)
         cluster.result(lead.trigger("purge"))
-        self.assertEqual(lead.metrics().purged, lead.metrics().applied)
+        self.assertEqual(lead.metrics().purged, lead.metrics().last_applied)
 
     def test_a_follower_that_was_away_at_the_election_gets_entries(self) -> None:
         """The new leader's first append to it is lost, and tells nothing: what it lacks is in the log."""
@@ -424,5 +424,5 @@ class ReceiverTests(NodeTestCase):
     def test_old_term_and_known_position(self) -> None:
         """A-25, H-61: replayed chunks are answered and ignored."""
         self.assertEqual(self.give(term=0, manifest=self.manifest)[0], "stale")
-        known = LogId(self.lead.metrics().term, self.node.metrics().applied)
+        known = LogId(self.lead.metrics().term, self.node.metrics().last_applied)
         self.assertEqual(self.give(last=known, manifest=self.manifest)[0], "installed")

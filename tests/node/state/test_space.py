@@ -104,7 +104,7 @@ class FullDiskTests(SynchronousTestCase):
             c.result(leader.propose(["set", f"k{number}", "v" * 1000]))
         m = full.metrics()
         self.assertEqual((False, True), (m.stopped, leader.metrics().replication[full.node_id].full))
-        self.assertLess(m.applied, leader.metrics().applied)
+        self.assertLess(m.last_applied, leader.metrics().last_applied)
         self.assertLess(m.free_bytes or 0, 100_000)
         asked = c.clock.seconds()
         self.assertEqual(leader.node_id, c.error(full.read_state(len), NotLeader).leader_id)
@@ -154,10 +154,10 @@ class FullDiskTests(SynchronousTestCase):
         c.result(leader.trigger("snapshot"))
         c.limit(full.node_id, room=100_000)
         c.run(10.0)
-        self.assertLess(full.metrics().applied, leader.metrics().applied)
+        self.assertLess(full.metrics().last_applied, leader.metrics().last_applied)
         for number in range(200):
             c.result(leader.propose(["delete", f"k{number}"]))
-        c.until(lambda: full.metrics().applied == leader.metrics().applied, 60.0)
+        c.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 60.0)
 
     def test_all_full_nodes_are_left_by_deleting(self) -> None:
         """S-10, S-11: with what is deleted, with snapshots and purging; nobody has to start or to tell anything."""
@@ -197,12 +197,12 @@ class FullDiskTests(SynchronousTestCase):
         c.limit(first, room=50_000)
         c.until(lambda: c.nodes[first].metrics().full)
         c.put_all(c.leader(set(others)), 200, 230)
-        self.assertLess(c.nodes[first].metrics().applied, 210)
+        self.assertLess(c.nodes[first].metrics().last_applied, 210)
         for node_id in others:
             c.result(c.nodes[node_id].trigger("snapshot"))
         c.limit(*others, room=-200_000)  # that much is freed with the older snapshot
         c.until(lambda: all(c.nodes[i].metrics().full for i in others))
-        c.until(lambda: c.nodes[first].metrics().applied >= 230, 30.0)
+        c.until(lambda: c.nodes[first].metrics().last_applied >= 230, 30.0)
         c.run(5.0)  # a new leader's first entry comes last
         self.assertTrue(c.nodes[first].metrics().full)
         self.assertEqual(230, c.result(c.nodes[first].read_state(lambda state: len(state))))
@@ -384,7 +384,7 @@ class QuotaTests(SynchronousTestCase):
         c.run(200.0, 0.02)
         self.assertTrue(0 < sum(sent) < 20_000_000, sum(sent))
         quota.capacity = None
-        c.until(lambda: late.metrics().applied == leader.metrics().applied, 120.0)
+        c.until(lambda: late.metrics().last_applied == leader.metrics().last_applied, 120.0)
 
 
 class SmallValueDisks(SmallDisks):
@@ -482,7 +482,7 @@ class FullDiskWithValuesTests(SynchronousTestCase):
         assert newest is not None
         self.assertGreater(newest.size, 200_000)
         c.limit(full.node_id, room=100_000)
-        c.until(lambda: full.metrics().applied == leader.metrics().applied, 300.0)
+        c.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 300.0)
 
     def full_and_behind(self, c: SmallValueDisks) -> tuple[ConsensusNode, ConsensusNode, ConsensusNode]:
         """Begin a cluster; return the leader, a follower that is full and lacks entries, and the other one."""
@@ -505,7 +505,7 @@ class FullDiskWithValuesTests(SynchronousTestCase):
         c.run(10.0)
         self.assertEqual(0, leader.metrics().purged)
         c.limit(full.node_id, room=250_000)
-        c.until(lambda: full.metrics().applied == leader.metrics().applied, 120.0)
+        c.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 120.0)
 
     def test_one_full_node_goes_on_with_entries_of_another_leader(self) -> None:
         """A new leader does not know what the node has. It has the entries, so it offers no snapshot as needed."""
@@ -518,7 +518,7 @@ class FullDiskWithValuesTests(SynchronousTestCase):
         c.run(5.0)
         self.assertTrue(0 < other.metrics().purged < full.metrics().last.index)
         c.limit(full.node_id, room=250_000)
-        c.until(lambda: full.metrics().applied == other.metrics().applied, 120.0)
+        c.until(lambda: full.metrics().last_applied == other.metrics().last_applied, 120.0)
 
     def test_a_blank_node_on_a_disk_with_little_space(self) -> None:
         """It has nothing of which a snapshot could be taken."""
@@ -543,7 +543,7 @@ class FullDiskWithValuesTests(SynchronousTestCase):
         c.run(20.0)
         self.assertFalse(node.metrics().stopped)
         c.disks[4].capacity = None
-        c.until(lambda: node.metrics().applied == leader.metrics().applied, 120.0)
+        c.until(lambda: node.metrics().last_applied == leader.metrics().last_applied, 120.0)
 
     def test_files_are_not_counted_twice(self) -> None:
         """The next snapshot takes what its stream takes: the files are there already."""

@@ -275,7 +275,7 @@ class Member:
     # -- effects
 
     def _call(self, name: str, *args: Any) -> None:
-        was_leader, before, config = self.core.role is Role.LEADER, self.core.commit, latest_config(self.log)
+        was_leader, before, config = self.core.role is Role.LEADER, self.core.commit_index, latest_config(self.log)
         effects: Effects = getattr(self.core, name)(*args)
         if effects.fatal is not None:
             raise Violation(f"node {self.node_id} stopped: {effects.fatal}")
@@ -291,10 +291,10 @@ class Member:
             if isinstance(answer.message, VoteReply) and answer.message.granted and not answer.message.pre_vote:
                 self._vote(answer.message.term, asked.source)
             self.sent.append(asked._replace(reply=answer.message))
-        if self.core.commit < before:
-            raise Violation(f"node {self.node_id} took its commit index back from {before} to {self.core.commit}")
-        if self.core.commit > before:
-            log = self.log[: self.core.commit]
+        if self.core.commit_index < before:
+            raise Violation(f"node {self.node_id} took its commit index back from {before} to {self.core.commit_index}")
+        if self.core.commit_index > before:
+            log = self.log[: self.core.commit_index]
             # A request can only commit what another leader has committed, even if this member led before.
             led = was_leader and name != "request"
             self.commits.append(Committed(log, self.core.term, config if led else None))

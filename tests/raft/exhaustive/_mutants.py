@@ -136,13 +136,13 @@ _CHANGE_MEMBERSHIP = _changes.change_membership
 _TRUNCATE = _log.LogView.truncate
 
 _SINGLE: Patch = (Membership, "_towards", _without_joint)
-_AT_COMMIT: Patch = (State, "membership", property(lambda s: s.log.membership_at(max(s.commit, 1)), _ignore))
+_AT_COMMIT: Patch = (State, "membership", property(lambda s: s.log.membership_at(max(s.commit_index, 1)), _ignore))
 _SLOW = (2, 3)
 """Nodes whose state machine has applied nothing but the first entry yet."""
 _AT_APPLY: Patch = (
     State,
     "membership",
-    property(lambda s: s.log.membership_at(1 if s.node_id in _SLOW else max(s.commit, 1)), _ignore),
+    property(lambda s: s.log.membership_at(1 if s.node_id in _SLOW else max(s.commit_index, 1)), _ignore),
 )
 
 _COUNTED: Patch = (Progress, "trusted", property(lambda p: not p.alarmed))

@@ -107,7 +107,7 @@ class World:
             epoch=member.epoch,
             log=self.history.number(member.log),
             durable=self.history.number(member.disk.log),
-            commit=core.commit,
+            commit=core.commit_index,
             led=member.led,
             majorities=_majorities(member.node_id, core.membership) if self.scenario.whole_elections else (),
             may_campaign=s.is_voter and not s.stalled and not s.repair,

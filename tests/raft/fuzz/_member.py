@@ -93,11 +93,11 @@ class Member:
             random=Random(self.random.random()).random,
             now=world.now,
         )
-        self.applied = start.applied
-        self.digest = self.checker.states[start.applied]
-        self.commit = self.core.commit
+        self.applied = start.last_applied
+        self.digest = self.checker.states[start.last_applied]
+        self.commit = self.core.commit_index
         self.term = self.core.term
-        world.trace("start", self.node_id, start.hard_state, start.purged, start.last, "applied", start.applied)
+        world.trace("start", self.node_id, start.hard_state, start.purged, start.last, "applied", start.last_applied)
         if self.core.last == NO_LOG and self.core.snapshot is None and self.node_id in world.first.members:
             self.step(self.core.bootstrap(world.first, world.now))
         else:
@@ -165,8 +165,17 @@ class Member:
         snapshot = core.snapshot.last.index if core.snapshot else 0
         last = core.last
         require(last == mirror.last and core.purged == mirror.purged, "node", node, "and its disk differ")
-        require(core.purged.index <= snapshot <= core.commit <= last.index, "node", node, "has its indexes in disorder")
-        require(self.applied <= core.commit and (self.loading is not None or snapshot <= self.applied), node, "applied")
+        require(
+            core.purged.index <= snapshot <= core.commit_index <= last.index,
+            "node",
+            node,
+            "has its indexes in disorder",
+        )
+        require(
+            self.applied <= core.commit_index and (self.loading is not None or snapshot <= self.applied),
+            node,
+            "applied",
+        )
         on_disk = max(self.disk.durable.last.index, self.disk.snapshot.point.last.index if self.disk.snapshot else 0)
         require(core.durable <= last.index and core.durable <= on_disk, "node", node, "believes in", core.durable)
         require(core.term >= self.term, "node", node, "went back to term", core.term)
@@ -183,10 +192,10 @@ class Member:
     def _look_at_progress(self, core: RaftCore) -> None:
         """What the newest leader believes to be on a peer's disk is there."""
         for peer, progress in core.progress().items():
-            term = core.term_at(progress.match)
-            if progress.match and term is not None:
-                there = self.world.disks[peer].holds(progress.match, term)
-                require(there, "node", self.node_id, "believes that node", peer, "has", progress.match)
+            term = core.term_at(progress.match_index)
+            if progress.match_index and term is not None:
+                there = self.world.disks[peer].holds(progress.match_index, term)
+                require(there, "node", self.node_id, "believes that node", peer, "has", progress.match_index)
 
     _membership = Membership()
 
@@ -209,7 +218,7 @@ class Member:
         owned = core.role is Role.LEADER and bool(write.entries) and write.entries[0].term == core.term
         if owned and any(entry.kind == EntryKind.CONFIG for entry in write.entries):
             earlier = max((e.index for e in mirror.entries if e.kind == EntryKind.CONFIG), default=0)
-            checker.own_config(self.node_id, earlier, core.commit, core.leads)
+            checker.own_config(self.node_id, earlier, core.commit_index, core.leads)
         self.disk.issue(persist)
         if write.reset is not None:
             snapshot = self.disk.snapshot
@@ -288,14 +297,16 @@ class Member:
     # -- the state machine
 
     def _commit(self, core: RaftCore, membership: Membership) -> None:
-        if core.commit == self.commit:
+        if core.commit_index == self.commit:
             return
-        require(core.commit > self.commit, "node", self.node_id, "takes back commit", self.commit, core.commit)
+        require(
+            core.commit_index > self.commit, "node", self.node_id, "takes back commit", self.commit, core.commit_index
+        )
         leads = core.role is Role.LEADER or self.role is Role.LEADER
         first = max(self.commit, self.disk.written.purged.index) + 1
-        for entry in self.disk.written.available(first, core.commit):
+        for entry in self.disk.written.available(first, core.commit_index):
             self.checker.commits(self.node_id, core.term, entry, membership if leads else None, self.world.disks)
-        self.commit = core.commit
+        self.commit = core.commit_index
         self._apply_later()
 
     def _apply_later(self) -> None:
@@ -307,10 +318,10 @@ class Member:
         self.applying = False
         core = self.core
         assert core is not None
-        if self.loading is not None or self.applied >= core.commit:
+        if self.loading is not None or self.applied >= core.commit_index:
             return
         first = self.applied + 1
-        upto = min(core.commit, self.applied + self.random.randint(1, self.world.knobs.apply_batch))
+        upto = min(core.commit_index, self.applied + self.random.randint(1, self.world.knobs.apply_batch))
         entries = core.entries(first, upto, 1 << 20)
         if entries is None:
             # Not beyond ``durable``: the disk may still hold what the core has truncated.
@@ -323,7 +334,7 @@ class Member:
             if self.proposed.pop(entry.index, None) == entry.term:
                 self.world.acknowledged.append(entry.id)
         self._keep_applied()
-        if self.applied < core.commit:
+        if self.applied < core.commit_index:
             self._apply_later()
 
     def _keep_applied(self) -> None:

@@ -109,7 +109,7 @@ class Incoming:
             member.disk.publish(snapshot)
         effects = core.install(snapshot.point, member.world.now)
         resets = any(persist.write.reset is not None for persist in effects.persist)
-        require(resets == needed and core.commit >= snapshot.point.last.index, "install of", snapshot.point.last)
+        require(resets == needed and core.commit_index >= snapshot.point.last.index, "install of", snapshot.point.last)
         member.step(effects)
 
     def settle(self) -> None:
@@ -120,7 +120,7 @@ class Incoming:
         waiting, self.held = self.held, []
         for snapshot, rpc in waiting:
             index = snapshot.point.last.index
-            if core.durable >= index and core.commit >= index and self.member.loading is None:
+            if core.durable >= index and core.commit_index >= index and self.member.loading is None:
                 self.member.world.chunk_reply(rpc, self.member, "installed")
             else:
                 self.held.append((snapshot, rpc))

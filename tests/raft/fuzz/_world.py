@@ -304,7 +304,7 @@ class World:
             member = self.members[node_id]
             if member.core is None:
                 return f"node {node_id} is down, removed: {member.removed}"
-            have = (member.core.last, member.core.commit, member.applied)
+            have = (member.core.last, member.core.commit_index, member.applied)
             if have != want or member.core.durable != want[1] or member.core.leader_id != leader.node_id:
                 return f"node {node_id} of {leader.node_id} is at {have}, not {want}: {leader.core.progress()}"
         for member in self.alive():

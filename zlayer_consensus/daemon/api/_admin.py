@@ -67,7 +67,7 @@ class AdminApi:
     def status(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/status``."""
         Options(request.uri, ())
-        # Read in the same step as the digest, so that the digest belongs to ``metrics.applied``.
+        # Read in the same step as the digest, so that the digest belongs to ``metrics.last_applied``.
         metrics = self._node.metrics()
         # While a snapshot replaces the state, it has no content.
         has_keys = isinstance(self._machine, KeyValueMachineBase) and not metrics.replacing
@@ -88,8 +88,8 @@ class AdminApi:
             "term": metrics.term,
             "leader_id": metrics.leader_id,
             "leader_client_address": leader.client_address if leader else None,
-            "commit": metrics.commit,
-            "applied": metrics.applied,
+            "commit": metrics.commit_index,
+            "applied": metrics.last_applied,
             "durable": metrics.durable,
             "last": _log_id(metrics.last),
             "purged": _log_id(metrics.purged),
@@ -114,7 +114,7 @@ class AdminApi:
                 "held_back_by": list(metrics.held_back_by),
             },
             "replication": [_peer(peer, each) for peer, each in sorted(metrics.replication.items())],
-            "digest": None if digest is None else {"index": metrics.applied, "value": digest},
+            "digest": None if digest is None else {"index": metrics.last_applied, "value": digest},
             "agreement": _agreement(metrics.digest),
             "scrub": _scrub(metrics.scrub),
             "loop": _loop(metrics.loop),
@@ -310,8 +310,8 @@ def _peer(peer: int, metrics: Any) -> dict[str, Any]:
     contact = metrics.last_contact
     return {
         "id": peer,
-        "match": metrics.match,
-        "next": metrics.next,
+        "match": metrics.match_index,
+        "next": metrics.next_index,
         "state": metrics.state,
         "lag": metrics.lag,
         "alarmed": metrics.alarmed,

@@ -246,8 +246,8 @@ def _member(m: Metrics) -> Iterator[Metric]:
 
 def _log(m: Metrics) -> Iterator[Metric]:
     """Yield how far the log is, and what waits for it. Like etcd, we call two indexes totals."""
-    yield _gauge("etcd_server_proposals_committed_total", "The commit index that the node knows.", m.commit)
-    yield _gauge("etcd_server_proposals_applied_total", "The index of the last applied entry.", m.applied)
+    yield _gauge("etcd_server_proposals_committed_total", "The commit index that the node knows.", m.commit_index)
+    yield _gauge("etcd_server_proposals_applied_total", "The index of the last applied entry.", m.last_applied)
     yield _gauge("zconsensus_last_index", "The index of the last entry in the log.", m.last.index)
     yield _gauge("zconsensus_durable_index", "The index of the last entry that is durable on the node.", m.durable)
     yield _gauge(

@@ -68,7 +68,7 @@ class Applier(Part):
         """What the present entry has changed, if anybody has subscribed. It is published once the entry is applied."""
         self._pieces = node.pieces
         self._exceptions_are_results = getattr(state.machine, "exceptions_are_results", False)
-        self._may_apply = core.commit
+        self._may_apply = core.commit_index
         """Entries up to this index are committed, and may be applied."""
         self._outer_exception: BaseException | None = None
         """The exception that the applier's caller is handling. It is not a cause of exceptions in ``apply``."""
@@ -366,7 +366,7 @@ class Applier(Part):
     def restored(self) -> None:
         """Resume after :meth:`load`, and announce the new applied index."""
         self._observers.publish(SnapshotRestored(self._state.index))
-        self.committed(self._core.commit)
+        self.committed(self._core.commit_index)
         self.resume()
         self._proposals.superseded(self._state.index)
         self._progress()

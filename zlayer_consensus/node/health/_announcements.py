@@ -100,7 +100,7 @@ class Announcements(Part):
         core = self._core
         if core.commit_wait(self._clock.seconds()) <= self._limit or core.full_members:
             return ""
-        durable = {peer: each.match for peer, each in core.progress().items()} | {self._me.node_id: core.durable}
+        durable = {peer: each.match_index for peer, each in core.progress().items()} | {self._me.node_id: core.durable}
         lacking = [str(voter) for voter in sorted(core.membership.all_voters) if durable[voter] < core.last.index]
         return f"writes do not commit, because these voters have not stored them: {', '.join(lacking)}"
 
@@ -161,7 +161,7 @@ class Announcements(Part):
             "{peer} had entries up to {match} and now ends at {last}: its log fell back, and it no longer counts "
             "towards a quorum. Stop it, empty its data directory, start it again, and replace the member.",
             peer=self._who(alarm.peer),
-            match=alarm.match,
+            match=alarm.match_index,
             last=alarm.last_index,
         )
 

@@ -250,7 +250,7 @@ class Peers(Part):
         if not isinstance(reply, _REPLIES[type(send.message)]):
             self._log.error("Node {peer} answered with the wrong message", peer=send.peer)
             self._driver.unanswered(send.peer, send.message)
-        elif not self._core.believes(send.peer, answer.term):
+        elif not self._core.accepts_term(send.peer, answer.term):
             what = f"answers in the impossible term {answer.term}"
             self._complain(send.peer, f"{what}: remove it, and add a node with an empty data directory instead")
             self._driver.unanswered(send.peer, send.message)

@@ -27,9 +27,9 @@ async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore,
         point = manifest.point
         if must_yield:
             start = await _reset(start, point, log_store)
-        start = dataclasses.replace(start, snapshot=point, applied=point.last.index)
+        start = dataclasses.replace(start, snapshot=point, last_applied=point.last.index)
     last = start.last.index
-    if not start.tail and last > start.applied:  # the cluster time continues from the last entry
+    if not start.tail and last > start.last_applied:  # the cluster time continues from the last entry
         start = dataclasses.replace(start, tail=tuple(await log_store.read(last, last, 1)))
     return start
 

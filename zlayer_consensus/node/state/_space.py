@@ -404,7 +404,7 @@ class Space(Part):
 
         They accept no entries, not even deletions, but may have room for a newer and smaller snapshot.
         """
-        full = [peer.match for peer in self._core.progress().values() if peer.full]
+        full = [peer.match_index for peer in self._core.progress().values() if peer.full]
         if not full:
             self._snapshots_for_others.start_over()
         elif min(full) < self._applied.index and self._snapshots_for_others.is_due(now) and self._may_be_smaller():

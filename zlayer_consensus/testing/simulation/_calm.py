@@ -386,7 +386,7 @@ class Calm:
         wrong = [
             f"node {m.node_id}: {found}, not {wanted}"
             for m in seen
-            if (found := (m.leader_id, m.term, m.last, m.durable, m.commit, m.applied)) != wanted
+            if (found := (m.leader_id, m.term, m.last, m.durable, m.commit_index, m.last_applied)) != wanted
         ]
         if wrong:
             return "leader, term, last, durable, commit, applied: " + "; ".join(wrong)

@@ -362,7 +362,7 @@ class Checker:
         run_id = self._run_ids[node_id]
         if inside.diverged:
             raise self.violated("digests", f"node {node_id} says that the members' states differ, and they do not")
-        term, commit, applied, role = core.term, core.commit, inside.applied, core.role
+        term, commit, applied, role = core.term, core.commit_index, inside.applied, core.role
         if term < run_id.term or commit < run_id.commit or applied < run_id.applied:
             before = (run_id.term, run_id.commit, run_id.applied)
             raise self.violated("monotone", f"node {node_id} fell from {before} to {(term, commit, applied)}")
@@ -413,13 +413,14 @@ class Checker:
         taken = snapshot.last.index if snapshot is not None else 0
         hint, last = self.mirrors[node_id].latest.state.commit, core.last.index
         former = self._taken.get(node_id, 0)
-        ordered = core.purged.index <= taken <= core.commit <= last and applied <= core.commit
+        ordered = core.purged.index <= taken <= core.commit_index <= last and applied <= core.commit_index
         # While the node installs a snapshot, the state machine is still behind it.
         loaded = taken <= applied or installing
-        if not (ordered and loaded and former <= taken and hint <= core.commit and core.durable <= last):
+        if not (ordered and loaded and former <= taken and hint <= core.commit_index and core.durable <= last):
             text = (
                 f"node {node_id}: purged {core.purged.index}, snapshot {taken} (it had {former}), "
-                f"applied {applied}, commit {core.commit} ({hint} in its log), durable {core.durable}, last {last}"
+                f"applied {applied}, commit {core.commit_index} ({hint} in its log), "
+                f"durable {core.durable}, last {last}"
             )
             raise self.violated("order of indexes", text)
         self._taken[node_id] = taken
@@ -447,7 +448,7 @@ class Checker:
 
     def _change(self, configured: LogId, positions: list[LogId], core: RaftCore) -> str:
         """Return the problem with a configuration that a leader has just appended (H-40, J-60, J-67)."""
-        if core.term_at(core.commit) not in (configured.term, None):
+        if core.term_at(core.commit_index) not in (configured.term, None):
             return "nothing of its term is committed"
         before = [position for position in positions if position.index < configured.index]
         if not before:
@@ -456,7 +457,7 @@ class Checker:
         ahead = [i for i in new.members if i != core.node_id and self._reported.get(i, FIRST_LEVELS) < new.levels]
         if new.levels != old.levels and ahead:
             return f"the feature levels go from {old.levels} to {new.levels}, which nodes {ahead} have never reported"
-        if before[-1].index > core.commit:
+        if before[-1].index > core.commit_index:
             return f"{before[-1]} is not committed"
         if old.outgoing:
             return "" if new.voters == old.voters and not new.outgoing else f"{old} was joint, and {new} follows"

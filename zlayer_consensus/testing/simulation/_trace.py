@@ -111,7 +111,7 @@ class Recorder:
         if core is None:
             return
         applied = inside.applied
-        state = (core.role.value, core.term, core.leader_id, core.last, core.durable, core.commit, applied)
+        state = (core.role.value, core.term, core.leader_id, core.last, core.durable, core.commit_index, applied)
         before = self._states.get(inside, (None,) * len(state))
         if before == state:
             return
@@ -121,7 +121,7 @@ class Recorder:
             led = "" if role == "leader" else f", led by {leader}" if leader else ", without a leader"
             self._line(node_id, "state", f"is {role} in term {term}{led}")
         if state[3:] != before[3:]:
-            text = f"last {brief(core.last)}, durable {core.durable}, commit {core.commit}, applied {applied}"
+            text = f"last {brief(core.last)}, durable {core.durable}, commit {core.commit_index}, applied {applied}"
             self._line(node_id, "state", text)
 
 

@@ -140,7 +140,7 @@ class NonMemberFaults:
 
 
 def _state(core: RaftCore) -> tuple[object, ...]:
-    return core.term, core.voted_for, core.leader_id, core.role, core.last, core.commit, core.elapsed_ms
+    return core.term, core.voted_for, core.leader_id, core.role, core.last, core.commit_index, core.elapsed_ms
 
 
 def _offences(process: Process, core: RaftCore, random: Random) -> Iterator[tuple[dict[str, Any], RpcRequest]]:
@@ -156,8 +156,8 @@ def _offences(process: Process, core: RaftCore, random: Random) -> Iterator[tupl
         yield {}, VoteRequest(core.term + 1, newest, 1, transfer=True)
     if core.leader_id in core.membership.members:
         yield {}, HeartbeatRequest(core.term, 0, 1)
-    if core.term_at(core.commit):
-        yield {}, AppendRequest(core.term + 1, 1, 0, LogId(core.term + 1, core.commit), (), 0)
+    if core.term_at(core.commit_index):
+        yield {}, AppendRequest(core.term + 1, 1, 0, LogId(core.term + 1, core.commit_index), (), 0)
     yield {"target_run_id": process.log_store.run_id.next(b"stranger")}, HeartbeatRequest(core.term + 1, 0, 1)
     if process.inside.applied and (digests := process.node.metrics().digest) is not None:
         yield {}, DigestRequest(digests.kind, process.inside.applied, b"false")
