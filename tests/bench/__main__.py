@@ -1,7 +1,6 @@
 """``python -m tests.bench [PART ...]``: measure clusters of real nodes on this machine; ``make bench`` does it.
 
-The parts are requests of clients; proposals in the process of the leader; declared types; clusters of three, five and
-seven nodes; numbers of keys and of entries; idle nodes; and kills of the leader. Finally, it shows which goals are met.
+Each part is described in ``docs/performance.rst``.
 """
 
 from __future__ import annotations
@@ -17,13 +16,14 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from ._clusters import Etcd, HttpCluster, ZLayer
-from ._goals import judge
 from ._idle import measure_idle
 from ._lost_leader import measure_lost_leaders
 from ._machine import describe
 from ._measure import ENCRYPTED, OURS, Row
+from ._messages import measure_messages
 from ._propose import measure_proposals, missing_pysyncobj
-from ._report import GOALS, TABLES, Column, cells, save
+from ._protocols import measure_protocols, missing_h2load
+from ._report import TABLES, Column, cells, save
 from ._requests import CONNECTIONS, KINDS, PLACES, cases, measure_requests
 from ._sizes import measure_entries, measure_keys, measure_nodes
 from ._types import measure_types
@@ -56,23 +56,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     # So that the nodes end, too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     signal.signal(signal.SIGHUP, lambda *_: sys.exit(1))
-    for missing in filter(None, [Etcd.missing(), missing_pysyncobj()]):
+    for missing in filter(None, [Etcd.missing(), missing_h2load(), missing_pysyncobj()]):
         print(f"Left out: {missing}", file=sys.stderr)
     directory = tempfile.mkdtemp(prefix="zconsensus-bench-")
-    results = {}
     try:
         about = describe(directory) | {"rounds": str(options.rounds)}
         for part in options.parts or TABLES:
             home = os.path.join(directory, part)
             os.mkdir(home)
-            results[part] = _tell(part, TABLES[part], _measure(part, home, options))
-            if options.save:
-                save(part, about, results[part])
+            rows = _print(part, TABLES[part], _measure(part, home, options))
+            if options.save and rows:
+                save(part, about, rows)
             shutil.rmtree(home)
     finally:
         shutil.rmtree(directory)
-    if verdicts := list(judge(results)):
-        _tell("goals", GOALS, verdicts)
     return 0
 
 
@@ -84,6 +81,10 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             wanted = cases(options.kinds, options.at, options.sizes, options.connections)
             with _clusters(home, options.against) as clusters:
                 yield from measure_requests(clusters, wanted, options.rounds, seconds)
+        case "protocols":
+            yield from measure_protocols(home, options.connections, options.rounds, seconds)
+        case "messages":
+            yield from measure_messages()
         case "proposals":
             yield from measure_proposals(home, options.rounds, seconds, options.against)
         case "types":
@@ -120,11 +121,11 @@ def _clusters(home: str, against: str | None, *, also_encrypted: bool = False) -
         if against:
             start("against", ZLayer(os.path.join(home, "against"), source=against))
         if not Etcd.missing():
-            start("etcd", Etcd(os.path.join(home, "etcd")))
+            start(Etcd.name(), Etcd(os.path.join(home, "etcd")))
         yield clusters
 
 
-def _tell(title: str, columns: Sequence[Column], rows: Iterable[Row]) -> list[Row]:
+def _print(title: str, columns: Sequence[Column], rows: Iterable[Row]) -> list[Row]:
     """Print the rows as they come, and return them."""
     widths = [max(len(column.heading), column.width) for column in columns]
     print(

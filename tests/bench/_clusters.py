@@ -5,15 +5,17 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import ssl
 import subprocess
 import time
 from abc import ABC, abstractmethod
 from base64 import b64encode
 from collections.abc import Callable, Mapping
-from http.client import HTTPConnection, HTTPException
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Any, Self, TypeVar
 
 from zlayer_consensus.demo._local_cluster import LocalCluster, child_environment, free_ports
+from zlayer_consensus.tls import CertificateAuthority
 
 __all__ = ["Cluster", "Etcd", "HttpCluster", "ZLayer", "ask", "post", "wait_for"]
 
@@ -51,6 +53,9 @@ class Cluster(ABC):
 class HttpCluster(Cluster):
     """A cluster that serves keys and values by HTTP."""
 
+    tls = False
+    """Whether clients have to use TLS."""
+
     @abstractmethod
     def wait_ready(self) -> None:
         """Wait until all nodes serve clients."""
@@ -74,6 +79,7 @@ class ZLayer(HttpCluster):
     :param directory: where they keep their data.
     :param source: the checkout whose code they run; by default this one.
     :param encrypted: whether they use TLS between them.
+    :param client_tls: whether they use TLS towards clients.
     :param transport: how they call each other; by default as a node does whose configuration does not say.
     """
 
@@ -87,11 +93,16 @@ class ZLayer(HttpCluster):
         storage: Mapping[str, Any] | None = None,
         application: str = "kv",
         encrypted: bool = False,
+        client_tls: bool = False,
         transport: str = "",
     ) -> None:
         os.makedirs(directory)
         self.nodes = nodes
         environment = child_environment() | {"ZCONSENSUS_NODE__TRANSPORT": transport}
+        self.tls = client_tls
+        if client_tls:
+            files = _certificate(os.path.join(directory, "server"))
+            environment |= {f"ZCONSENSUS_TLS__CLIENT__{kind.upper()}": files[kind] for kind in ("certificate", "key")}
         if source is not None:
             environment["PYTHONPATH"] = os.path.abspath(source)
         # Without a reactor: nothing here sends requests through it.
@@ -111,7 +122,7 @@ class ZLayer(HttpCluster):
             for node in self.processes.nodes.values():
                 if not node.running:
                     raise RuntimeError(f"a node has ended: {node.last_words()}")
-            return all(ask(self.address(node), "/ready") for node in range(self.nodes))
+            return all(ask(self.address(node), "/ready", tls=self.tls) for node in range(self.nodes))
 
         wait_for(ready, seconds=600)  # its data may be large
 
@@ -126,7 +137,7 @@ class ZLayer(HttpCluster):
 
     def status(self, node: int) -> dict[str, Any]:
         """Return a node's status, or nothing while it does not answer."""
-        return ask(self.address(node), "/v1/status") or {}
+        return ask(self.address(node), "/v1/status", tls=self.tls) or {}
 
     def leader(self) -> int:
         def leading() -> list[int]:
@@ -145,18 +156,27 @@ class ZLayer(HttpCluster):
 
 
 class Etcd(HttpCluster):
-    """Members of etcd, with its JSON gateway."""
+    """Members of etcd, with its JSON gateway.
 
-    def __init__(self, directory: str, nodes: int = 3) -> None:
-        self.nodes = nodes
+    :param tls: whether both ports use TLS. Members then verify each other's certificates.
+    """
+
+    def __init__(self, directory: str, nodes: int = 3, *, tls: bool = False) -> None:
+        self.nodes, self.tls = nodes, tls
+        scheme, certificates = "https" if tls else "http", {}
+        if tls:
+            files = _certificate(os.path.join(directory, "server"))
+            own = {"cert-file": files["certificate"], "key-file": files["key"]}
+            certificates = own | {f"peer-{name}": path for name, path in own.items()}
+            certificates |= {"peer-trusted-ca-file": files["authority"], "peer-client-cert-auth": "true"}
         ports = free_ports(2 * nodes)
         self._clients, peers = ports[:nodes], ports[nodes:]
-        members = ",".join(f"n{number}=http://{HOST}:{port}" for number, port in enumerate(peers))
+        members = ",".join(f"n{number}={scheme}://{HOST}:{port}" for number, port in enumerate(peers))
         self._processes = []
         for number in range(nodes):
             home = os.path.join(directory, f"n{number}")
             os.makedirs(home)
-            peer, client = (f"http://{HOST}:{ports[number]}" for ports in (peers, self._clients))
+            peer, client = (f"{scheme}://{HOST}:{ports[number]}" for ports in (peers, self._clients))
             arguments = {
                 "name": f"n{number}",
                 "data-dir": home,
@@ -168,13 +188,14 @@ class Etcd(HttpCluster):
                 # The default, 2 GiB, is full after some minutes of large values.
                 "quota-backend-bytes": str(8 << 30),
                 "log-level": "error",
+                **certificates,
             }
             with open(os.path.join(home, "log.txt"), "wb") as log:
                 command = ["etcd", *(f"--{name}={value}" for name, value in arguments.items())]
                 self._processes.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
 
     def wait_ready(self) -> None:
-        wait_for(lambda: all(ask(self.address(node), "/health") for node in range(self.nodes)))
+        wait_for(lambda: all(ask(self.address(node), "/health", tls=self.tls) for node in range(self.nodes)))
 
     @staticmethod
     def missing() -> str:
@@ -187,6 +208,11 @@ class Etcd(HttpCluster):
         said = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout
         return said.splitlines()[0].rpartition(" ")[2]
 
+    @classmethod
+    def name(cls, protocol: str = "JSON") -> str:
+        """Return its name in the results: every comparison names the version and the protocol."""
+        return f"etcd {cls.version()}, {protocol}"
+
     def address(self, node: int) -> tuple[str, int]:
         return HOST, self._clients[node]
 
@@ -195,7 +221,9 @@ class Etcd(HttpCluster):
 
     def leader(self) -> int:
         def leading() -> list[int]:
-            found = [ask(self.address(node), "/v3/maintenance/status", {}) or {} for node in range(self.nodes)]
+            found = [
+                ask(self.address(node), "/v3/maintenance/status", {}, tls=self.tls) or {} for node in range(self.nodes)
+            ]
             return [
                 node for node, each in enumerate(found) if each and each["header"]["member_id"] == each.get("leader")
             ]
@@ -215,6 +243,12 @@ class Etcd(HttpCluster):
             process.wait(20)
 
 
+def _certificate(directory: str) -> dict[str, str]:
+    """Issue a certificate for the loopback address, and return the paths of its files."""
+    CertificateAuthority(directory).issue({"server": [HOST]})
+    return {kind: os.path.join(directory, "server", f"{kind}.pem") for kind in ("certificate", "key", "authority")}
+
+
 def post(path: str, body: Any) -> bytes:
     """Return a request with a body of JSON."""
     head = "POST {} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{}"
@@ -222,9 +256,13 @@ def post(path: str, body: Any) -> bytes:
     return head.format(path, len(text), text).encode()
 
 
-def ask(address: tuple[str, int], path: str, body: Any = None, timeout: float = 5.0) -> Any:
+def ask(address: tuple[str, int], path: str, body: Any = None, timeout: float = 5.0, *, tls: bool = False) -> Any:
     """Return the JSON of an answer with status 200, else None; POST the body if there is one."""
     connection = HTTPConnection(*address, timeout=timeout)
+    if tls:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        connection = HTTPSConnection(*address, timeout=timeout, context=context)
     try:
         text = None if body is None else json.dumps(body)
         connection.request("GET" if body is None else "POST", path, text, {"Content-Type": "application/json"})

@@ -18,10 +18,9 @@ import attrs
 from tests import ROOT
 
 from ._chart import Panel, draw, thousands
-from ._goals import judge
 from ._measure import OURS, Row
 
-__all__ = ["DIRECTORY", "GOALS", "TABLES", "cells", "load", "render", "save", "write"]
+__all__ = ["DIRECTORY", "TABLES", "cells", "load", "render", "save", "write"]
 
 DIRECTORY: Final = ROOT / "docs" / "benchmark"
 _RESULTS: Final = "results.json"
@@ -68,6 +67,19 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("client CPU (µs)", "client_us"),
         Column("refused", "refused"),
     ),
+    "protocols": (
+        Column("request", "kind"),
+        Column("TLS", "tls"),
+        Column("at a time", "connections"),
+        _CLUSTER,
+        *_LATENCIES,
+    ),
+    "messages": (
+        Column("message", "message", 22),
+        Column("bytes", "bytes"),
+        Column("bytes as JSON", "json_bytes"),
+        Column("saved (%)", "saved_percent"),
+    ),
     "proposals": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES),
     "types": (Column("commands", "cluster", 11), *_LATENCIES, Column("objects", "objects"), *_COSTS[2:]),
     "nodes": (Column("nodes", "nodes"), _CLUSTER, *_LATENCIES, *_COSTS),
@@ -88,12 +100,6 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
     ),
 }
 """What each part of the benchmark shows."""
-GOALS: Final = (
-    Column("figure", "figure", 46),
-    Column("goal", "goal", 24),
-    Column("measured", "measured", 20),
-    Column("reached", "reached"),
-)
 
 
 def cells(columns: Sequence[Column], row: Row) -> list[str]:
@@ -151,8 +157,27 @@ def render(results: Mapping[str, Any]) -> dict[str, str]:
             files[f"{name}.csv"] = _table(TABLES[part], group)
         if part in _CHARTS:
             files[f"{part}.svg"] = _CHARTS[part](rows)
-    files["goals.csv"] = _table(GOALS, judge({part: found["rows"] for part, found in results.items()}))
+    files["summary.csv"] = _summary({part: found["rows"] for part, found in results.items()})
     return files
+
+
+def _summary(results: Mapping[str, Sequence[Row]]) -> str:
+    """Return our throughput for values of 100 bytes as a multiple of etcd's, by the number of requests at a time."""
+    ours: dict[tuple[str, int], float] = {}
+    lines: dict[tuple[str, str], dict[int, str]] = {}
+    for part in ("protocols", "requests"):
+        for row in results.get(part, ()):
+            if row.get("size", 100) != 100 or row["kind"] == "mixed":
+                continue
+            what = f"{row['kind']} at {_PLACES[row.get('at', 'leader')]}{', TLS' if row.get('tls') == 'yes' else ''}"
+            case = what, row["connections"]
+            if row["cluster"] == OURS:
+                ours[case] = row["per_second"]
+            elif row["cluster"].startswith("etcd"):
+                lines.setdefault((what, row["cluster"]), {})[case[1]] = f"{ours[case] / row['per_second']:.2f}"
+    counts = sorted({count for line in lines.values() for count in line})
+    rows = [[*names, *(line.get(count, "–") for count in counts)] for names, line in lines.items()]
+    return _csv(["request", "compared with", *(f"{count} at a time" for count in counts)], rows)
 
 
 def _table(columns: Sequence[Column], rows: Iterable[Row]) -> str:

@@ -30,7 +30,7 @@ def measure_nodes(directory: str, counts: Sequence[int], rounds: int, seconds: f
         OVER_HTTP: partial(ZLayer, transport="http"),
     }
     if not Etcd.missing():
-        kinds["etcd"] = Etcd
+        kinds[Etcd.name()] = Etcd
     for count in counts:
         with ExitStack() as stack:
             clusters, starts = {}, {}
