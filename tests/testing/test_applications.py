@@ -476,7 +476,7 @@ class StoreTests(SynchronousTestCase):
         self.assertIsNone(machine.get(b"j"))
 
     def test_clients_do_everything_and_no_command_twice(self) -> None:
-        actions, random = store.key_value_store().actions(Plan.draw(1).without(faults=()), lambda: 1), Random(1)
+        actions, random = store.key_value_store().actions(Plan.draw(1).evolve(faults=()), lambda: 1), Random(1)
         made = [actions(random, client) for client in (1, 2) for _ in range(400)]
         requests = [action.request for action in made if isinstance(action, Propose)]
         self.assertEqual(len(requests), len(set(requests)))

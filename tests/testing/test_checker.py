@@ -95,7 +95,7 @@ class VacuousTests(SynchronousTestCase):
     def run_with(self, *faults: Fault) -> Outcome:
         plan = Plan.draw(7)
         knobs = attrs.evolve(plan.knobs, loss=0.0, duplicate=0.0, reply_loss=0.0, straggle=0.0, early_faults=False)
-        return run_plan(plan.without(faults=faults, knobs=knobs))
+        return run_plan(plan.evolve(faults=faults, knobs=knobs))
 
     def test_a_run_without_harm(self) -> None:
         outcome = self.run_with(Fault(0.1, "snapshot", 1))
@@ -112,7 +112,7 @@ class RotTests(SynchronousTestCase):
         config = attrs.evolve(plan.knobs.config, scrub_bytes_per_second=10_000_000, scrub_interval=0.1)
         knobs = attrs.evolve(plan.knobs, config=config)
         faults = tuple(Fault(plan.knobs.duration * (0.5 + at / 50), "bit rot while running", at) for at in range(4))
-        outcome = run_plan(plan.without(faults=faults, knobs=knobs))
+        outcome = run_plan(plan.evolve(faults=faults, knobs=knobs))
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertGreaterEqual(outcome.counts.get("bit rot refused", 0), 1, outcome.counts)
 
@@ -122,7 +122,7 @@ class UpgradeTests(SynchronousTestCase):
 
     def run_with(self, seed: int = 1) -> Outcome:
         plan = Plan.draw(7)
-        return run_plan(plan.without(faults=(Fault(0.2 * plan.knobs.duration, "upgrade", seed),)))
+        return run_plan(plan.evolve(faults=(Fault(0.2 * plan.knobs.duration, "upgrade", seed),)))
 
     def test_new_commands_are_used_once_all_nodes_are_upgraded(self) -> None:
         outcome = self.run_with()
@@ -144,7 +144,7 @@ class OperatorsWorldTests(SynchronousTestCase):
         """H-81."""
         plan = Plan.draw(7)
         faults = tuple(Fault(plan.knobs.duration * at, "failing apply", 1) for at in (0.2, 0.5))
-        outcome = run_plan(plan.without(faults=faults))
+        outcome = run_plan(plan.evolve(faults=faults))
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertGreaterEqual(outcome.counts["stop apply_failed"], 1)
 
@@ -152,8 +152,8 @@ class OperatorsWorldTests(SynchronousTestCase):
         """H-29, J-11: without a vote that was forgotten."""
         plan = Plan.draw(7)
         config = attrs.evolve(plan.knobs.config, replace_lost=True)
-        plan = plan.without(faults=(Fault(0.2 * plan.knobs.duration, "lost disk", 2),))
-        outcome = run_plan(plan.without(knobs=attrs.evolve(plan.knobs, config=config)))
+        plan = plan.evolve(faults=(Fault(0.2 * plan.knobs.duration, "lost disk", 2),))
+        outcome = run_plan(plan.evolve(knobs=attrs.evolve(plan.knobs, config=config)))
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertEqual((outcome.counts["lost disk"], outcome.counts["lost disk replaced"]), (1, 1))
 
@@ -161,6 +161,6 @@ class OperatorsWorldTests(SynchronousTestCase):
         plan = Plan.draw(7)
         kinds = ("hanging name", "taken address", "overload", "streams")
         faults = tuple(Fault(plan.knobs.duration * (0.2 + at / 7), kind, 1) for at, kind in enumerate(kinds))
-        outcome = run_plan(plan.without(faults=faults))
+        outcome = run_plan(plan.evolve(faults=faults))
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertEqual([outcome.counts.get(kind) for kind in kinds], [1, 1, 1, 1])

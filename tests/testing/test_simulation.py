@@ -21,7 +21,7 @@ from zlayer_consensus.testing import simulate
 from zlayer_consensus.testing.linearizability import Operation, VersionedRegister
 from zlayer_consensus.testing.simulation import Scenario, _run, key_value_store
 from zlayer_consensus.testing.simulation._checker import Violation
-from zlayer_consensus.testing.simulation._plan import APART, KINDS, Plan
+from zlayer_consensus.testing.simulation._plan import KINDS, SEPARATE_KINDS, Plan
 from zlayer_consensus.testing.simulation._plan_file import dump_plan, load_plan
 from zlayer_consensus.testing.simulation._pool import run_many
 from zlayer_consensus.testing.simulation._report import Report
@@ -73,7 +73,7 @@ class EqualRunTests(SynchronousTestCase):
         self.assertEqual(one, self.digests("77", self.SEEDS[::-1]))
 
     def test_every_fault_that_a_plan_can_have_is_there(self) -> None:
-        self.assertEqual(set(World(Plan.draw(1), key_value_store()).faults.kinds), {*KINDS, *APART})
+        self.assertEqual(set(World(Plan.draw(1), key_value_store()).faults.kinds), {*KINDS, *SEPARATE_KINDS})
 
     def test_nobody_who_looks_changes_a_run(self) -> None:
         plan = Plan.draw(3)
@@ -87,7 +87,7 @@ class EqualRunTests(SynchronousTestCase):
 
     def test_a_difference_in_one_fault_shows(self) -> None:
         plan = Plan.draw(3)
-        self.assertNotEqual(run_plan(plan).digest, run_plan(plan.without(faults=plan.faults[1:])).digest)
+        self.assertNotEqual(run_plan(plan).digest, run_plan(plan.evolve(faults=plan.faults[1:])).digest)
 
 
 class VerdictTests(SynchronousTestCase):
@@ -99,7 +99,7 @@ class VerdictTests(SynchronousTestCase):
                 rig(self)
                 self.timeline.run(10.0)
 
-            def shortage(self) -> str:
+            def vacuous_reason(self) -> str:
                 return "" if enough else "nothing was written"
 
         self.patch(_run, "World", Rigged)
@@ -404,7 +404,7 @@ class PoolTests(SynchronousTestCase):
         self.assertIn("exit code 7", outcomes[1].text)
 
     def test_a_process_that_hangs_is_ended(self) -> None:
-        outcomes = sorted(run_many(iter(range(4)), hang, 2, lambda: False, patience=3.0), key=lambda each: each.seed)
+        outcomes = sorted(run_many(iter(range(4)), hang, 2, lambda: False, timeout=3.0), key=lambda each: each.seed)
         self.assertEqual([each.verdict for each in outcomes], ["passed", "crash", "passed", "passed"])
         self.assertIn("longer than 3 s", outcomes[1].text)
 

@@ -1,4 +1,4 @@
-"""A network inside one process, with delays, losses and partitions that a single random source decides."""
+"""An in-process network whose delays, losses and partitions all come from one random source."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _log = Logger()
 
 @dataclass
 class Link:
-    """The settings of the link from one address to another, for requests and replies. They may change at any time.
+    """The settings of the link from one address to another, for requests and replies. They can be changed at any time.
 
     :param delay: the shortest and the longest delay in seconds. It is drawn for each message, so messages may overtake
         each other.
@@ -47,11 +47,10 @@ class Link:
     :param cut: whether all messages are lost.
     :param straggle: the probability that a message is delayed further, by up to ``straggle_delay`` seconds.
     :param clogged: whether messages are held back until :meth:`MemoryNetwork.unclog`.
-    :param hangs: whether the name of the target does not resolve: calls fail at their timeout, and send nothing.
+    :param hangs: whether name resolution for the target hangs: calls time out without sending anything.
     :param max_bytes: larger requests are lost, as on a link with a wrong MTU; 0 for no limit.
-    :param streams: whether the requests of each kind of traffic, and their replies, share a connection. Each message
-        then waits for those before it. After a lost one nothing more arrives, until a call runs into its timeout; then
-        all calls on this connection fail.
+    :param streams: whether each kind of traffic shares one ordered connection for its requests and replies. After a
+        lost message nothing more arrives until a call times out, which fails all calls on the connection.
     """
 
     delay: tuple[float, float] = (0.0, 0.0)
@@ -68,10 +67,10 @@ class Link:
 
 
 _ITSELF = Link()
-"""The link from a machine to itself: no message is lost or late."""
+"""The link from a machine to itself, which never loses or delays a message."""
 
 Enter = Callable[..., object]
-"""``enter(call, *args)`` makes a call in the life of a process: now, later, or never if the process is dead."""
+"""``enter(call, *args)`` runs a call inside a process: now, later, or never if the process is dead."""
 
 
 def _at_once(call: Callable[..., object], *args: Any) -> None:
@@ -83,14 +82,14 @@ class _Stream:
 
     def __init__(self) -> None:
         self.calls: dict[_Call, None] = {}
-        """The calls under way."""
+        """The calls in flight."""
         self.stuck = False
         """Whether a message was lost, so that nothing arrives any more."""
         self._ways: dict[str, deque[_Message]] = {}
-        """The messages on their way, by the address that they come from."""
+        """The messages in transit, by source address."""
 
     def send(self, source: str, arrive: Callable[[], object]) -> Callable[[], None]:
-        """Add a message; return what has to be called when it would arrive if there were no others."""
+        """Queue a message; return a function to call after its delay, which delivers it in order."""
         way = self._ways.setdefault(source, deque())
         message = _Message(arrive)
         way.append(message)
@@ -103,7 +102,7 @@ class _Stream:
         return here
 
     def close(self) -> list[_Call]:
-        """Lose all messages; return the calls under way, which have to fail."""
+        """Drop all messages; return the calls in flight, which the caller must fail."""
         for way in self._ways.values():
             way.clear()
         return list(self.calls)
@@ -111,14 +110,14 @@ class _Stream:
 
 @dataclass
 class _Message:
-    """A message on its way through a stream."""
+    """A message in transit on a stream."""
 
     arrive: Callable[[], object]
     here: bool = False
 
 
 class MemoryNetwork:
-    """Connects the nodes of a test. Messages are delivered by calls of ``clock``, in an order that ``random`` decides.
+    """Connects the nodes of a test. ``clock`` delivers the messages, in an order that ``random`` determines.
 
     Each node calls its peers through the :class:`~zlayer_consensus.network.INetwork` that :meth:`endpoint` returns
     for its address, and serves requests through the service that was attached to this address. An address without a
@@ -134,26 +133,28 @@ class MemoryNetwork:
         self.default = Link()
         """The settings of all links that have none of their own."""
         self.watch: Callable[[str, str, str, Any], object] | None = None
-        """Called with ``request`` when a request leaves, ``execute`` when it arrives, and ``reply`` or ``error`` when
-        its outcome leaves; then with the addresses of the caller and of the called node, and with the message."""
+        """An observer, called as ``watch(kind, source, target, message)``. ``kind`` is ``request`` when a request is
+        sent, ``execute`` when it arrives, and ``reply`` or ``error`` when the response is sent. ``source`` is always
+        the address of the caller.
+        """
         self.sent: Callable[[str], object] = lambda _: None
-        """Called when a request or its outcome has left, with the address that it left from."""
+        """Called with the sender's address just after a request or a response was sent."""
         self.latest = clock.seconds()
-        """When the last of the messages on their way will arrive, apart from those that are held back."""
+        """The arrival time of the last message in transit, not counting those that are held back."""
         self.tap: Callable[[str, Envelope, RpcRequest], object] | None = None
         """Called with the address of the called node, the envelope and the request, when a request arrives."""
         self.request: Any = None
-        """The request that belongs to the outcome in the present call of ``watch``."""
+        """The request that belongs to the response in the current call of ``watch``."""
         self.addressee = 0
-        """The id of the node for which this request was meant."""
-        self.troubles = 0
-        """How many messages were lost, held, doubled or late, requests and replies."""
+        """The id of the node that :attr:`request` was addressed to."""
+        self.disturbed = 0
+        """How many requests and replies were lost, held back, duplicated or delayed."""
         self._random = random
         self._links: dict[tuple[str, str], Link] = {}
         self._cuts: set[tuple[str, str]] = set()
         self._held: dict[tuple[str, str], list[Callable[[], object]]] = {}
         self.aliases: dict[str, str] = {}
-        """Addresses that lead to other ones now, as when a name gets a new machine."""
+        """Addresses that are redirected to other addresses, like a DNS name that points to a new machine."""
         self._services: dict[str, tuple[IRaftService, Enter]] = {}
         self._endpoints: dict[str, _Endpoint] = {}
         self._calls: dict[_Call, None] = {}
@@ -163,7 +164,7 @@ class MemoryNetwork:
         """Return the network as seen from ``address``, always the same object until it is stopped.
 
         :param clock: the clock of the caller, for its timeouts; by default that of the network.
-        :param enter: delivers outcomes in the life of the caller's process.
+        :param enter: delivers responses inside the caller's process.
         """
         endpoint = self._endpoints.get(address)
         if endpoint is None or endpoint.stopped:
@@ -173,7 +174,7 @@ class MemoryNetwork:
     def attach(self, address: str, service: IRaftService, enter: Enter = _at_once) -> None:
         """Send requests for ``address`` to this service. Replaces an earlier one.
 
-        :param enter: delivers requests in the life of the service's process.
+        :param enter: delivers requests inside the service's process.
         """
         self.detach(address)
         self._services[address] = service, enter
@@ -185,8 +186,7 @@ class MemoryNetwork:
     def detach(self, address: str, *, silent: bool = False) -> None:
         """Remove the service of an address: calls that it is executing fail, and their replies are dropped.
 
-        :param silent: these calls run into their timeouts instead, since nobody resets the connections of a machine
-            that has lost its power.
+        :param silent: let these calls time out instead, as after a power loss, when nothing resets the connections.
         """
         for call in self._close(address, silent):
             call.enter(call.fail, "the connection was lost")
@@ -215,7 +215,7 @@ class MemoryNetwork:
     def kill(self, address: str, *, silent: bool = False) -> None:
         """Kill the process at an address: its service is removed, and its own calls never fire.
 
-        May be called while this process is running: the callers that it serves are told in a later call of the clock.
+        May be called from inside this process: its callers are notified in a later call of the clock.
 
         :param silent: see :meth:`detach`.
         """
@@ -229,7 +229,7 @@ class MemoryNetwork:
             self._forget_streams(address)
 
     def link(self, source: str, target: str) -> Link:
-        """Return the settings of one direction of a link, to change them. They begin as a copy of the defaults."""
+        """Return the mutable settings of one direction of a link. They start as a copy of the defaults."""
         pair = (source, target)
         if pair not in self._links:
             self._links[pair] = Link(**vars(self.default))
@@ -248,7 +248,7 @@ class MemoryNetwork:
     def partition(self, *groups: Iterable[str]) -> set[tuple[str, str]]:
         """Lose all messages between addresses of different groups, in both directions. Earlier cuts stay.
 
-        :returns: the pairs ``(source, target)`` that were cut, for :meth:`mend`.
+        :returns: the pairs ``(source, target)`` that were cut, for :meth:`reconnect`.
         """
         sets = [set(group) for group in groups]
         pairs = {(a, b) for one in sets for other in sets if one is not other for a in one for b in other}
@@ -259,11 +259,11 @@ class MemoryNetwork:
         """Undo all cuts and partitions, or those that concern one of ``addresses``. The settings of links stay."""
         self._cuts = {pair for pair in self._cuts if addresses and not set(addresses) & set(pair)}
 
-    def mend(self, pairs: Iterable[tuple[str, str]]) -> None:
+    def reconnect(self, pairs: Iterable[tuple[str, str]]) -> None:
         """Undo the cuts of these pairs ``(source, target)``."""
         self._cuts.difference_update(pairs)
 
-    def usual(self, source: str, target: str) -> None:
+    def reset_link(self, source: str, target: str) -> None:
         """Give one direction of a link the default settings again, and deliver the messages that were held back."""
         self._links.pop((source, target), None)
         self._release(source, target)
@@ -272,7 +272,7 @@ class MemoryNetwork:
         """Undo all cuts, and the settings of all links; deliver the messages that were held back."""
         self._cuts.clear()
         for source, target in list(self._links):
-            self.usual(source, target)
+            self.reset_link(source, target)
 
     def clog(self, source: str, target: str) -> None:
         """Hold back all messages from ``source`` to ``target`` from now on."""
@@ -295,7 +295,7 @@ class MemoryNetwork:
         def here() -> None:
             link = self._settings(source, target)
             if link.clogged:
-                self.troubles += 1
+                self.disturbed += 1
                 self._held.setdefault((source, target), []).append(here)
             elif self._passes(source, target):
                 arrive()
@@ -310,16 +310,16 @@ class MemoryNetwork:
         self.clock.callLater(delay, arrive)
 
     def _passes(self, source: str, target: str) -> bool:
-        """Decide whether a message arrives. Called on arrival, so that a cut also affects messages on their way."""
+        """Decide whether a message arrives. Called on arrival, so that a cut also affects messages in transit."""
         link = self._settings(source, target)
         if link.cut or (source, target) in self._cuts:
-            self.troubles += 1
+            self.disturbed += 1
             return False
         return not self._happens(link.loss)
 
     def _happens(self, probability: float) -> bool:
         happens = probability > 0 and self._random.random() < probability
-        self.troubles += happens
+        self.disturbed += happens
         return happens
 
     def _delay(self, source: str, target: str) -> float:
@@ -331,7 +331,7 @@ class MemoryNetwork:
         return delay
 
     def _execute(self, source: str, target: str, frame: tuple[Envelope, Any], done: _Call) -> None:
-        """A request arrives: let the service execute it, and send the outcome back."""
+        """Execute a request that has arrived, and send the response back."""
         attached = self._services.get(target)
         if attached is None:
             # The refusal can be lost like any other message. Another copy of the request may still be executed.
@@ -349,7 +349,7 @@ class MemoryNetwork:
             self.tap(target, envelope, request)
         reply = maybeDeferred(_handle, service, envelope, request)
 
-        def answer(result: Any) -> None:
+        def respond(result: Any) -> None:
             if self._services.get(target, (None,))[0] is service:
                 if self.watch is not None:
                     self.request, self.addressee = request, envelope.target_id
@@ -359,10 +359,10 @@ class MemoryNetwork:
                 self._return(source, target, done, _as_received(result, envelope, target))
                 self.sent(target)
 
-        _ = reply.addBoth(answer)
+        _ = reply.addBoth(respond)
 
     def _return(self, source: str, target: str, done: _Call, result: Any) -> None:
-        """Send an outcome from ``target`` back to ``source``."""
+        """Send a response from ``target`` back to ``source``."""
         lost = self._happens(self._settings(source, target).reply_loss)
         if not lost:
             self._travel(target, source, lambda: done.enter(done.finish, result), done.stream)
@@ -371,7 +371,7 @@ class MemoryNetwork:
 
 
 def _handle(service: IRaftService, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
-    """Hand a request to a service as it comes out of the wire codec."""
+    """Pass a request to a service, after a round trip through the wire codec."""
     try:
         frame = decode_request(*encode_request(envelope, request))
     except InvalidMessage:
@@ -381,7 +381,7 @@ def _handle(service: IRaftService, envelope: Envelope, request: RpcRequest) -> D
 
 
 def _as_received(result: Any, envelope: Envelope, target: str) -> Any:
-    """Return a reply or an error as it comes out of the wire codec."""
+    """Return a reply or an error after a round trip through the wire codec."""
     if isinstance(result, Failure):
         error = result.value
         assert error is not None
@@ -397,7 +397,7 @@ def _as_received(result: Any, envelope: Envelope, target: str) -> Any:
 
 
 class _Call:
-    """One call. Its Deferred fires once, with the reply, or when a timeout, a crash or a stop comes first."""
+    """One call. Its Deferred fires once: with the reply, or with an error after a timeout, a crash or a stop."""
 
     def __init__(self, network: MemoryNetwork, endpoint: _Endpoint, target: str, timeout: float) -> None:
         self.source = endpoint.address
@@ -432,7 +432,7 @@ class _Call:
         self.result.callback(result)
 
     def forget(self) -> None:
-        """Never fire, since the caller is dead."""
+        """Drop the call without firing its Deferred."""
         self._calls.pop(self, None)
         if self.stream is not None:
             self.stream.calls.pop(self, None)
@@ -471,7 +471,7 @@ class _Endpoint:
         link = network._settings(source, address)
         if link.hangs:
             done.sent = False
-            network.troubles += 1
+            network.disturbed += 1
             return done.result
         if link.streams:
             done.stream = network._streams.setdefault((source, address, ENDPOINT_OF[type(request)].lane), _Stream())
@@ -479,7 +479,7 @@ class _Endpoint:
         elif network._happens(link.duplicate):
             done.copies = 2
         if link.max_bytes and len(encode_request(envelope, request)[1]) > link.max_bytes:
-            network.troubles += 1
+            network.disturbed += 1
             if done.stream is not None:
                 done.stream.stuck = True
             return done.result
@@ -495,7 +495,7 @@ class _Endpoint:
         return "memory"
 
     def stop(self) -> Deferred[None]:
-        """Fail the calls under way."""
+        """Fail the calls in flight."""
         if not self.stopped:
             self.stopped = True
             for call in [each for each in self._network._calls if each.source == self.address]:

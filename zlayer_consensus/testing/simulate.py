@@ -71,7 +71,7 @@ class _Options:
         click.secho(text, fg=colour, err=self.as_json)
 
 
-@click.command(epilog="Exit codes: 0 well, 10 safety, 12 crash, 11 liveness, 13 vacuous, 2 usage, 130 interrupted.")
+@click.command(epilog="Exit codes: 0 passed, 10 safety, 12 crash, 11 liveness, 13 vacuous, 2 usage, 130 interrupted.")
 @click.option(
     "--seeds", metavar="A..B", callback=_seeds, help="A seed, or a range of seeds: 1..1000, or 1.. without an end."
 )
@@ -81,15 +81,15 @@ class _Options:
     "--jobs", type=click.IntRange(min=1), default=os.cpu_count() or 1, help="Processes; by default one for each core."
 )
 @click.option("--first", is_flag=True, help="Stop at the first seed that fails.")
-@click.option("--minutes", type=click.FloatRange(min=0, min_open=True), help="Begin no further seed after this time.")
-@click.option("--scenario", default="", metavar="MODULE:NAME", help="Play this Scenario, not that of the store.")
+@click.option("--minutes", type=click.FloatRange(min=0, min_open=True), help="Start no further seed after this time.")
+@click.option("--scenario", default="", metavar="MODULE:NAME", help="Run this Scenario, not the default one.")
 @click.option("--trace", is_flag=True, help="Show every event. Needs --seed or --plan.")
 @click.option("--trace-disk", is_flag=True, help="Show the operations of the disks, too.")
 @click.option("--shrink/--no-shrink", "shrinking", default=True, help="Search for smaller plans that still fail.")
 @click.option("--shrink-seconds", type=click.FloatRange(min=0), default=60.0, help="Time for each kind of failure.")
 @click.option("--save-plan", type=NewFile(dir_okay=False), help="Write the plan, or the first one that fails, shrunk.")
 @click.option("--html", type=NewFile(dir_okay=False), help="Draw a history that is not linearizable as a web page.")
-@click.option("--quiet", is_flag=True, help="Leave out what happened in the runs.")
+@click.option("--quiet", is_flag=True, help="Leave out the event counts.")
 @click.option("--json", "as_json", is_flag=True, help="Print the summary as JSON, and everything else to stderr.")
 def main(
     *,
@@ -106,7 +106,7 @@ def main(
 ) -> None:
     """Run whole clusters under faults, one for each seed, and search for violations.
 
-    A seed decides everything about its run: settings, faults, requests of the clients, and the course of time.
+    A seed determines everything about its run: settings, faults, client requests and timing.
     """
     if sum(given is not None for given in (seeds, seed, plan_file)) > 1:
         raise click.UsageError("--seeds, --seed and --plan exclude each other")
@@ -234,7 +234,7 @@ def _shrink(plan: Plan, outcome: Outcome, scenario: Scenario, options: _Options)
     def spent(_runs: int) -> bool:
         return time.monotonic() - began >= options.shrink_seconds
 
-    # First the same plan again: a failure that cannot be repeated cannot be shrunk.
+    # Run the same plan again first: a failure that cannot be reproduced cannot be shrunk.
     if not fails(plan):
         options.say("The failure cannot be repeated: the run depends on more than its seed.", colour="red")
         return plan

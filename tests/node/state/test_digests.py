@@ -265,7 +265,7 @@ class ComparisonTests(DigestCase):
         self.assertFalse(wrong.metrics().stopped)
         self.asked.clear()
         self.cluster.run(9.0)
-        network.usual(self.lead.address, wrong.address)
+        network.reset_link(self.lead.address, wrong.address)
         self.cluster.until(lambda: wrong.metrics().stopped, seconds=2.0)
         told = [request for target, request in self.asked if target == wrong.address]
         self.assertEqual({self.cause(wrong).index}, {request.index for request in told})

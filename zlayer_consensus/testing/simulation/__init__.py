@@ -1,6 +1,6 @@
-"""A simulator of whole clusters: the shipped node, stores and codecs in a world that one seed decides.
+"""A deterministic simulator of whole clusters, which runs the real node, stores and codecs from one seed.
 
-Time, network, disks and processes are simulated, and fail; see the documentation, "Simulation"::
+Time, network, disks and processes are simulated, with faults; see "Simulation" in the documentation::
 
     simulate(application, commands=lambda random, client: ["add", random.randint(1, 9)])
 """

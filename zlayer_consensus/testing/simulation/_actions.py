@@ -38,7 +38,7 @@ class Propose:
 
     :param request: the command.
     :param name: the name under which the report counts it.
-    :param records: its operations in the history, if a model checks one: one for each key that it works on.
+    :param records: its operations in the history, if the scenario has a model: one for each key that it works on.
     :param results: turns the command's result into the results of the records.
     :param seen: called with the command's result, so that later commands can build on it.
     :param frees_space: whether the command makes the state smaller. Nodes accept such commands even with full disks.

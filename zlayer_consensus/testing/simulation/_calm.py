@@ -1,22 +1,21 @@
-"""The second phase: one quorum is healed, all other machines stay broken, and the quorum must converge in time.
+"""The calm phase, which ends a run: one quorum is healed and must converge in time. All other machines stay broken.
 
-The nodes are a quorum in the newest committed configuration, and in every configuration that may still take effect:
-those that were appended later, and those that a change under way leads to. All their disks are intact.
+The healed nodes form a quorum in the latest committed configuration, and in every configuration that may still take
+effect: those appended later, and those that a pending change leads to. All their disks are intact.
 
-The time limit counts from the end of the last pause and of the last stalled disk in the quorum. It allows for
+The time limit starts when the last pause and the last disk stall in the quorum have ended. It is measured on the
+slowest clock, and allows for:
 
-- 20 of the longest election timeouts: old ones have to run out, votes may split, a slow disk may cost a term;
-- requests that were sent before: 2 ``rpc_timeout``, 2 ``snapshot_timeout``;
+- 20 maximum election timeouts: old timers have to expire, votes may split, and a slow disk may cost a term;
+- requests that were sent earlier: 2 ``rpc_timeout`` and 2 ``snapshot_timeout``;
 - catching up: two round trips, with their writes, for every message of the log or the snapshot;
-- 5 seconds, in which a node that knows no cluster asks for one;
+- 5 seconds for a node that has not joined yet to find the cluster.
 
-all by the slowest clock.
+The quorum does not count as converged while messages from the fault phase may still arrive. One of them may ask a node
+to take over, for a leadership transfer that was aborted long ago.
 
-The quorum is not at rest while messages from the first phase may still arrive: a leader may have asked a node to take
-over, and given the transfer up long ago.
-
-A cluster whose timers repeat would never be at rest. So leaders append no timer entries in this phase, except while it
-is checked that the next timer fires.
+A cluster with repeating timers would never converge. Leaders therefore append no timer entries in this phase, except
+during the check that the next timer fires.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ def _change_voters(voters: frozenset[int], node: ConsensusNode, seconds: float) 
 
 
 class Calm:
-    """The second phase of a run."""
+    """Runs the calm phase."""
 
     def __init__(
         self,
@@ -87,31 +86,33 @@ class Calm:
         self._random = Random(f"{context.plan.seed} calm")
         self._slow = 1.0 / (1.0 - max(0.05, context.knobs.drift))
         self._latest = 0.0
-        """When everything that was sent before has arrived."""
+        """The time by which all messages of the fault phase have arrived."""
         self._rest_since: float | None = None
         self._core: set[int] = set()
-        """The quorum: the ids of the nodes that must go on."""
+        """The ids of the nodes in the healed quorum."""
 
     def converge(self) -> None:
-        """Carry out the second phase.
+        """Run the calm phase.
 
-        :raises Violation: ``liveness``, with what is missing.
+        :raises Violation: ``liveness``, with the reason why the quorum has not converged.
         """
         if self._choose():
             self._begin()
             self._check()
 
-    # The choice of the quorum
+    # Choosing the quorum
 
     def _choose(self) -> bool:
         """Choose the quorum; return whether there is one."""
         random, lost = self._random, self._quorums.lost
-        intact = [h for h in self._cluster.hosts.values() if not h.gone and h.attic is None and h.node_id not in lost]
+        intact = [
+            h for h in self._cluster.hosts.values() if not h.gone and h.own_disk is None and h.node_id not in lost
+        ]
         committed = self._quorums.committed()
         if not committed.members:
             core = {host.node_id for host in intact if host.founder}
         else:
-            # A change that is under way may still add nodes that are no members yet.
+            # A pending change may still add nodes that are not members yet.
             core = {host.node_id for host in intact if host.node_id not in committed.tombstones}
             if not self._suffices(core):
                 self._context.count("unrecoverable")
@@ -127,7 +128,7 @@ class Calm:
 
     def _suffices(self, core: set[int]) -> bool:
         everybody = {*self._cluster.hosts, *(i for config in self._quorums.possible() for i in config.members)}
-        return self._quorums.stand(everybody - core)
+        return self._quorums.tolerates(everybody - core)
 
     def _bare(self, core: set[int]) -> set[int]:
         """Leave nodes out, in random order, as long as the rest is a quorum."""
@@ -138,10 +139,10 @@ class Calm:
                 core = core - {node_id}
         return core
 
-    # The course
+    # Running the phase
 
     def _begin(self) -> None:
-        """Heal the quorum, and break the rest for ever."""
+        """Heal the quorum, and break all other machines permanently."""
         self._context.begin_calm()
         self._context.timers_held = True
         self._traffic.disarm()
@@ -159,7 +160,7 @@ class Calm:
     def _heal(self, host: Host) -> None:
         host.files.capacity = None
         host.at_start.clear()
-        host.sluggish = 1.0
+        host.slowdown = 1.0
         if host.upgraded is not self._context.upgrading or host.holds_back:
             host.upgraded, host.holds_back = self._context.upgrading, False
             host.kill()
@@ -168,7 +169,7 @@ class Calm:
             host.process.listen_everywhere()
 
     def _break(self, host: Host) -> None:
-        """Leave a machine dead, cut off, deaf, mute, or paused for the rest of the run."""
+        """Leave a machine dead, isolated, unable to receive (deaf) or to send (mute), or paused."""
         host.abandoned = True
         ways = ["dead", "dead", "cut off", "mute", "still"]
         if self._config.enable_prevote:
@@ -216,7 +217,7 @@ class Calm:
         return [process for i in sorted(self._core) if (process := hosts[i].process) is not None]
 
     def _check(self) -> None:
-        """Wait until the quorum is at rest; then check that it serves proposals and reads, and keeps its leader.
+        """Wait until the quorum has converged; then check that it serves proposals and reads, and keeps its leader.
 
         :raises Violation: ``liveness``.
         """
@@ -235,7 +236,7 @@ class Calm:
         every = self._config.election_timeout_max / 4
         timeline.run(max(begun, self._latest) + self._slow * LATENESS * self._config.election_timeout_min)
         if not timeline.run(end, self._at_rest, every):
-            # Nodes that were still starting could not tell before how long their logs are.
+            # Compute the limit again: the log lengths of nodes that were still starting were unknown before.
             end = begun + self._limit()
             if not timeline.run(end, self._at_rest, every):
                 self._failed(begun)
@@ -248,7 +249,7 @@ class Calm:
         if not timeline.run(max(end, timeline.now + every), lambda: not self._missing(), every):
             self._failed(begun)
         elif self._leader() != leader:
-            text = f"node {leader[0]} led term {leader[1]}, and without need {self._leader()} does"
+            text = f"node {leader[0]} led term {leader[1]}, but was needlessly replaced by {self._leader()}"
             raise self._checker.violated("liveness", text)
         else:
             self._await_timer()
@@ -294,12 +295,12 @@ class Calm:
         """
         random, core = self._random, self._core
         leader, voters = self._leader()[0], self._quorums.committed().voters
-        heirs = sorted((voters & core) - {leader})
-        if not heirs:
+        targets = sorted((voters & core) - {leader})
+        if not targets:
             return
-        heir = random.choice(heirs)
-        self._succeed("a transfer", lambda node, seconds: node.transfer_leadership(heir, timeout=seconds))
-        fewer = voters - {random.choice(sorted(voters - {heir}))}
+        target = random.choice(targets)
+        self._succeed("a transfer", lambda node, seconds: node.transfer_leadership(target, timeout=seconds))
+        fewer = voters - {random.choice(sorted(voters - {target}))}
         if 2 * len(fewer & core) > len(fewer):
             for chosen in dict.fromkeys((fewer, fewer | (voters & core))):
                 change = functools.partial(_change_voters, chosen)
@@ -307,7 +308,7 @@ class Calm:
         self._proposal(max(end, self._timeline.now + self._limit()))
 
     def _succeed(self, what: str, call: Callable[[ConsensusNode, float], Deferred[Any]]) -> None:
-        """Ask the leader for an operation until it succeeds. It must do so in time."""
+        """Retry an operation at the leader until it succeeds, which it must do within the time limit."""
         timeline, limit = self._timeline, self._limit()
         end, error = timeline.now + limit, "there is no leader"
         while timeline.now < end:
@@ -321,7 +322,7 @@ class Calm:
                 if done and (already or not isinstance(done[0], Failure)):
                     self._context.count(f"calm: {what.partition(' of ')[0]}")
                     return
-                error = str(done[0].value) if done else "no answer"
+                error = str(done[0].value) if done else "no response"
             timeline.run(timeline.now + self._config.election_timeout_max / 4)
         if self._learner_in_the_way():
             self._context.count("unrecoverable")
@@ -330,7 +331,7 @@ class Calm:
         raise self._checker.violated("liveness", text)
 
     def _at_rest(self) -> bool:
-        """Return whether nothing has been missing for the longest delay of a message."""
+        """Return whether the quorum has stayed converged for the maximum delay of a message."""
         now = self._timeline.now
         if self._missing():
             self._rest_since = None
@@ -339,7 +340,7 @@ class Calm:
         return self._rest_since is not None and now - self._rest_since >= self._network.default.delay[1]
 
     def _failed(self, begun: float) -> None:
-        # A change that was under way may have led to a configuration with too many broken nodes.
+        # A pending change may have led to a configuration with too many broken nodes.
         broken = bool(self._quorums.committed().members) and not self._suffices(self._core)
         if broken or self._learner_in_the_way():
             self._context.count("unrecoverable")
@@ -348,10 +349,10 @@ class Calm:
         raise self._checker.violated("liveness", text)
 
     def _learner_in_the_way(self) -> bool:
-        """Return whether no node can be elected because a learner has the newest log: a gap of Raft (docs/core.rst).
+        """Return whether no node can be elected because a learner has the newest log.
 
-        The learner is a voter in a change that is not committed, but does not know of it. It refuses its vote to
-        candidates with older logs, and does not campaign itself.
+        This is a known gap in Raft (docs/core.rst). An uncommitted change makes the learner a voter, but the learner
+        does not know that. It refuses its vote to candidates with older logs, and does not campaign itself.
         """
         processes = [process for process in self._processes() if not process.stopped]
         cores = {each.host.node_id: core for each in processes if (core := each.inside.core) is not None}
@@ -374,7 +375,7 @@ class Calm:
         return [m for m in found if m.node_id in members]
 
     def _missing(self) -> str:
-        """Return why the quorum is not at rest; empty if it is."""
+        """Return why the quorum has not converged, or an empty string if it has."""
         if self._workload.busy:
             return f"{self._workload.busy} client operations have not ended"
         seen = self._metrics()
@@ -416,15 +417,15 @@ class Calm:
         processes = [p for p in self._processes() if p.host.node_id in members]
         writer = self._random.choice(processes)
         # A follower may need a snapshot to get the last entry.
-        patience = self._limit()
+        timeout = self._limit()
         if not self._config.forward_proposals:
             writer = next(p for p in processes if p.host.node_id == self._leader()[0])
-        self._do(writer, end, "a proposal", lambda: writer.node.register_session(timeout=patience))
+        self._do(writer, end, "a proposal", lambda: writer.node.register_session(timeout=timeout))
         for process in processes:
-            self._do(process, end, "a read", functools.partial(process.node.ensure_linearizable, patience))
+            self._do(process, end, "a read", functools.partial(process.node.ensure_linearizable, timeout))
 
     def _do(self, process: Process, end: float, what: str, call: Callable[[], Deferred[Any]]) -> None:
-        """Call a node; try again while its queue is full of requests of the first phase, or a new leader is unknown."""
+        """Call a node, and retry while it is overloaded by earlier requests or does not know the new leader."""
         timeline = self._timeline
         done: list[Any] = []
 

@@ -45,7 +45,7 @@ class Violation(Exception):
         self.text = text
 
 
-class _Run:
+class _Observed:
     """The last known state of a process."""
 
     __slots__ = (
@@ -71,17 +71,17 @@ class _Run:
         self.membership: Membership | None = None
         """The configuration in effect."""
         self.newest: list[LogId] = []
-        """The position of the newest configuration in the log; empty if there is none."""
+        """The position of the latest configuration in the log; empty if there is none."""
         self.snapshot: SnapshotPoint | None = None
         self.purging: LogId | None = None
         self.configured: LogId | None = None
-        """The position of a new configuration that the node has appended in the present step."""
+        """The position of a new configuration that the node has appended in the current step."""
         self.transfer: tuple[object, float] = None, 0.0
         """The last leadership transfer and its deadline, by the node's clock."""
 
 
 class Checker:
-    """Sees every write, every message and every state, and compares them between the nodes."""
+    """Observes every write, message and state change, and compares them across nodes."""
 
     def __init__(self) -> None:
         self.committed: list[Mark] = []
@@ -97,7 +97,7 @@ class Checker:
         """Called with the id of a node that has just appended a new configuration."""
         self.on_entry: Callable[[Entry, int | None], object] | None = None
         """Called with each entry that a node writes, and the term of the entry before it."""
-        self.on_whole: Callable[[int], object] | None = None
+        self.on_repair_cleared: Callable[[int], object] | None = None
         """Called with the id of a node whose repaired log is complete again."""
         self.elections = 0
         self.snapshots = 0
@@ -105,12 +105,12 @@ class Checker:
         self.received = 0
         """How often a node installed a snapshot that it received."""
         self.raised = 0
-        """How often the feature levels rose."""
+        """How often the feature levels were raised."""
         self.violation: Violation | None = None
         """The first violation. It is kept here because the code under test may swallow the exception."""
-        self._run_ids: dict[int, _Run] = {}
+        self._observed: dict[int, _Observed] = {}
         self._taken: dict[int, int] = {}
-        """The last index in the newest snapshot of each node. Unlike ``_run_ids``, it outlasts a restart."""
+        """The last index in the newest snapshot of each node. Unlike ``_observed``, it survives a restart."""
         self._leaders: dict[int, int] = {}
         self._reported: dict[int, FeatureLevels] = {}
         """The highest feature levels that each node has ever reported."""
@@ -118,49 +118,49 @@ class Checker:
         """The end of each candidate's log, by (term, candidate)."""
         self._votes: dict[tuple[int, int], int] = {}
         self._known: dict[tuple[int, int], tuple[int, int | None]] = {}
-        """The check sum and the term of the predecessor for every entry that any node ever had, by (index, term)."""
-        self._ghosts: dict[int, Copy] = {}
+        """The checksum and the term of the predecessor for every entry that any node ever had, by (index, term)."""
+        self._before_repair: dict[int, Copy] = {}
         """The durable logs of repaired nodes before the repair, until their logs are complete again."""
 
     def violated(self, invariant: str, text: str) -> Violation:
-        """Return the exception to raise."""
+        """Record a violation, and return it for the caller to raise."""
         violation = Violation(invariant, text)
         if self.violation is None:
             self.violation = violation
         return violation
 
-    # A host
+    # Events of hosts
 
     def forget(self, node_id: int) -> None:
-        """The disk of a node was wiped or damaged: nothing is expected of it any more."""
+        """Forget the log of a node whose disk was wiped or damaged."""
         self._taken.pop(node_id, None)
         self.mirrors[node_id] = Mirror()
 
     def started(self, node_id: int) -> None:
-        """A process begins."""
-        self._run_ids[node_id] = _Run()
+        """Record that a process has started."""
+        self._observed[node_id] = _Observed()
         self.mirrors.setdefault(node_id, Mirror())
 
     def died(self, node_id: int) -> None:
-        """A process ended, perhaps in the middle of a step."""
-        run_id, mirror = self._run_ids.get(node_id), self.mirrors.get(node_id)
-        if run_id is not None and mirror is not None and run_id.purging is not None:
+        """Record that a process has ended, possibly in the middle of a step."""
+        observed, mirror = self._observed.get(node_id), self.mirrors.get(node_id)
+        if observed is not None and mirror is not None and observed.purging is not None:
             # It was purging entries that it committed in this very step. They will be gone when it starts again.
             latest = mirror.latest
             memberships = [self.configs[position] for position in latest.configs[-1:]]
-            memberships += [run_id.membership] if run_id.membership is not None else []
-            self._commit(node_id, run_id.commit, run_id.purging.index, latest.state.term, tuple(memberships))
-        self._run_ids.pop(node_id, None)
+            memberships += [observed.membership] if observed.membership is not None else []
+            self._commit(node_id, observed.commit, observed.purging.index, latest.state.term, tuple(memberships))
+        self._observed.pop(node_id, None)
 
     def repaired(self, node_id: int, start: RecoveredState) -> None:
-        """The damaged log of a node was cut short and repaired: it may have lost entries and votes.
+        """Record that a node's damaged log was truncated by a repair, so that it may have lost entries and votes.
 
-        If the lost part had truncated an older end of the log, this older end is back. Entries that the node
-        acknowledged before the repair still count for a leader that has not heard of it: the node does not vote, so
-        the next leader needs the votes of the other nodes that hold these entries.
+        If the lost part contained a truncation, the entries that it removed are back. Entries that the node
+        acknowledged before the repair still count for a leader that does not know of the repair. That is safe: the node
+        does not vote, so the next leader needs the votes of the other nodes that hold these entries.
         """
         self._taken.pop(node_id, None)
-        self._ghosts[node_id] = self.mirrors[node_id].durable
+        self._before_repair[node_id] = self.mirrors[node_id].durable
         left = list(positions(start))
         unknown = [each for each in left if (each.index, each.term) not in self._known]
         self._require("repair", f"left are {unknown}, which nobody ever had" if unknown else "", f"node {node_id}")
@@ -169,21 +169,21 @@ class Checker:
         self.mirrors[node_id] = Mirror.repaired(start, marks, configs)
         self._votes = {key: candidate for key, candidate in self._votes.items() if key[1] != node_id}
 
-    def whole(self, node_id: int) -> None:
-        """The leader has confirmed that a repaired log is complete, and the mark of the repair is gone."""
-        self._ghosts.pop(node_id, None)
-        if self.on_whole is not None:
-            self.on_whole(node_id)
+    def repair_cleared(self, node_id: int) -> None:
+        """Record that the leader has confirmed a repaired log as complete, and that the repair marker is gone."""
+        self._before_repair.pop(node_id, None)
+        if self.on_repair_cleared is not None:
+            self.on_repair_cleared(node_id)
 
-    # The log stores
+    # Events of log stores
 
     def opened(self, node_id: int, start: RecoveredState) -> None:
-        """A log was recovered."""
+        """Check a log that was recovered at startup."""
         self._require("durability", self.mirrors[node_id].opened(start), f"node {node_id}")
 
     def written(self, node_id: int, write: LogWrite) -> LogWrite:
-        """A node asks for a write."""
-        if node_id not in self._run_ids:  # it died in the middle of this step, and nothing reaches its disk any more
+        """Check and record a write that a node submits."""
+        if node_id not in self._observed:  # it died in the middle of this step, and nothing reaches its disk any more
             return write
         mirror = self.mirrors[node_id]
         latest = mirror.latest
@@ -198,7 +198,7 @@ class Checker:
         for entry in write.entries:
             if entry.kind == EntryKind.CONFIG and entry.id not in self.configs:
                 self.configs[entry.id] = Membership.decode(entry.payload)
-                self._run_ids[node_id].configured = entry.id
+                self._observed[node_id].configured = entry.id
                 news = news or bool(entry.term)
             self._match(node_id, entry, latest.term_at(entry.index - 1))
         if news and self.on_configuration is not None:
@@ -215,14 +215,14 @@ class Checker:
             self.on_entry(entry, before)
 
     def durable(self, node_id: int, write: LogWrite) -> None:
-        """A write was acknowledged."""
-        if node_id in self._run_ids:
+        """Record that the log store has acknowledged a write."""
+        if node_id in self._observed:
             self._require("durability", self.mirrors[node_id].completed(write), f"node {node_id}")
             if write.hard_state is not None and write.hard_state.voted_for == node_id:
                 self.evidence.voted(write.hard_state.term, node_id, node_id)
 
     def read(self, node_id: int, first: int, entries: list[Entry]) -> None:
-        """Entries were read."""
+        """Check entries that were read from the log."""
         mirror = self.mirrors[node_id]
         for number, entry in enumerate(entries):
             # A truncation may be waiting for this read to finish.
@@ -231,18 +231,18 @@ class Checker:
                 raise self.violated("durability", f"node {node_id} read another entry {entry.id} at {first + number}")
 
     def purged(self, node_id: int, upto: LogId) -> None:
-        """A node purges entries."""
-        self._run_ids[node_id].purging = upto  # checked later: the commit may belong to the same step
+        """Record that a node purges entries."""
+        self._observed[node_id].purging = upto  # checked later: the commit may belong to the same step
 
-    # The messages
+    # Messages
 
     def message(self, kind: str, sender: int, target: int, message: Any, request: Any = None) -> None:
-        """A request or a reply leaves a node: everything that it promises must be durable (H-01, J-21, J-22).
+        """Check a request or a reply as it is sent: everything that it promises must be durable.
 
         :param kind: ``request`` or ``reply``; other kinds are ignored.
         :param sender: the node that sent the request.
         :param target: the node that the request was sent to.
-        :param request: the request that a reply answers.
+        :param request: for a reply, the corresponding request.
         """
         if kind == "request":
             self._request(sender, target, message)
@@ -265,7 +265,7 @@ class Checker:
             self.evidence.followed(message.term, target, sender)
 
     def _reply(self, sender: int, target: int, message: Any, request: Any) -> None:
-        """``target`` answers ``sender``."""
+        """Check a reply from ``target`` to ``sender``."""
         durable = self.mirrors[target].durable
         wrong = ""
         if isinstance(message, VoteReply):
@@ -276,7 +276,7 @@ class Checker:
                 wrong = self._acknowledged(durable, message.match, request)
         elif isinstance(message, HeartbeatReply):
             if message.last_index > durable.last:
-                wrong = f"tells of {message.last_index}, durable is {durable.last}"
+                wrong = f"reports last index {message.last_index}, durable is {durable.last}"
             if message.term == request.term:
                 self.evidence.answered(message.term, sender, message.round, target)
             self._reported[target] = max(message.levels, self._reported.get(target, message.levels))
@@ -316,24 +316,24 @@ class Checker:
         self.evidence.voted(term, voter, candidate)
 
     def confirmed(self, what: str, node_id: int, since: int) -> None:
-        """A node has answered a linearizable read.
+        """Check that a quorum confirmed a linearizable read that a node has served.
 
-        :param since: the moment at which the read began.
+        :param since: the value of :attr:`Evidence.moment` when the read started.
         """
         if not self.evidence.confirms(since):
             raise self.violated("read by a quorum", f"node {node_id} answered {what}, and no quorum followed a leader")
 
-    # The state machines
+    # Events of state machines
 
     def applied(self, node_id: int, index: int, restored: bool) -> None:
-        """A state machine applied a command or a timer, or was restored from a snapshot."""
-        run_id = self._run_ids[node_id]
-        if not restored and index <= run_id.machine:
-            raise self.violated("apply order", f"node {node_id} applies {index} after {run_id.machine}")
-        run_id.machine = index
-        self.received += restored and run_id.role is not None
+        """Record that a state machine has applied a command or a timer, or was restored from a snapshot."""
+        observed = self._observed[node_id]
+        if not restored and index <= observed.machine:
+            raise self.violated("apply order", f"node {node_id} applies {index} after {observed.machine}")
+        observed.machine = index
+        self.received += restored and observed.role is not None
 
-    # The feature levels
+    # Feature levels
 
     def levels(self, index: int | None = None) -> FeatureLevels:
         """Return the feature levels of the newest committed configuration, or of that in effect at an index."""
@@ -348,62 +348,64 @@ class Checker:
         own = [each for each in mirror.latest.configs if each.index <= index] if mirror is not None else []
         return self.configs[own[-1]].levels if own else self.levels(index)
 
-    # The nodes
+    # Node state
 
     def _own_commit(self, node_id: int) -> int:
-        run_id = self._run_ids.get(node_id)
-        return run_id.commit if run_id else 0
+        observed = self._observed.get(node_id)
+        return observed.commit if observed else 0
 
     def observe(self, node_id: int, inside: Inside) -> None:
-        """Look at a node after a step."""
+        """Check the state of a node after a step."""
         core = inside.core
         if core is None or not inside.running:
-            return  # a stopped core still takes input, but nothing of it is written or sent
-        run_id = self._run_ids[node_id]
+            return  # a stopped core still takes input, but none of its output is written or sent
+        observed = self._observed[node_id]
         if inside.diverged:
             raise self.violated("digests", f"node {node_id} says that the members' states differ, and they do not")
         term, commit, applied, role = core.term, core.commit_index, inside.applied, core.role
-        if term < run_id.term or commit < run_id.commit or applied < run_id.applied:
-            before = (run_id.term, run_id.commit, run_id.applied)
+        if term < observed.term or commit < observed.commit or applied < observed.applied:
+            before = (observed.term, observed.commit, observed.applied)
             raise self.violated("monotone", f"node {node_id} fell from {before} to {(term, commit, applied)}")
-        if commit > run_id.commit:
+        if commit > observed.commit:
             if role is Role.LEADER and core.term_at(commit) not in (term, None):
                 text = (
                     f"node {node_id} leads term {term} and commits {commit} of term {core.term_at(commit)} by counting"
                 )
                 raise self.violated("commit of its own term", text)
-            # In the same step it may have appended further configurations, and committed with one of them alone.
-            since = run_id.newest[0].index if run_id.newest else 0
+            # In the same step it may have appended further configurations, and used any one of them to commit.
+            since = observed.newest[0].index if observed.newest else 0
             further = [self.configs[each] for each in self.mirrors[node_id].latest.configs if each.index > since]
-            memberships = (run_id.membership or core.membership, *further, core.membership)
-            known = {peer for peer, each in core.progress().items() if each.repair} if self._ghosts else set()
-            self._commit(node_id, run_id.commit, commit, term, memberships, known)
-        former = run_id.membership
-        self._configuration(node_id, run_id, core)
-        new = role is Role.LEADER and (run_id.role is not Role.LEADER or term != run_id.term)
+            memberships = (observed.membership or core.membership, *further, core.membership)
+            known = {peer for peer, each in core.progress().items() if each.repair} if self._before_repair else set()
+            self._commit(node_id, observed.commit, commit, term, memberships, known)
+        former = observed.membership
+        self._configuration(node_id, observed, core)
+        new = role is Role.LEADER and (observed.role is not Role.LEADER or term != observed.term)
         if new:
             self._elected(node_id, term)
             wrong = self.evidence.elected(term, node_id, (former or core.membership, core.membership))
             self._require("election by a quorum", wrong, f"node {node_id}")
         if role is Role.LEADER and (new or core.membership is not former):
             self.evidence.leads(term, node_id, core.membership)
-        if run_id.purging is not None:
-            if run_id.purging.index > commit:
-                text = f"node {node_id} purges up to {run_id.purging}, and commits up to {commit}"
+        if observed.purging is not None:
+            if observed.purging.index > commit:
+                text = f"node {node_id} purges up to {observed.purging}, and commits up to {commit}"
                 raise self.violated("purge", text)
-            self.mirrors[node_id].purged(run_id.purging)
-            run_id.purging = None
-        run_id.term, run_id.commit, run_id.applied, run_id.role = term, commit, applied, role
+            self.mirrors[node_id].purged(observed.purging)
+            observed.purging = None
+        observed.term, observed.commit, observed.applied, observed.role = term, commit, applied, role
         self._order(node_id, core, applied, inside.installing)
         if transfer := inside.transfer():
-            self._transfer(node_id, run_id, core, *transfer)
+            self._transfer(node_id, observed, core, *transfer)
 
-    def _transfer(self, node_id: int, run_id: _Run, core: RaftCore, transfer: object, now: float, limit: float) -> None:
+    def _transfer(
+        self, node_id: int, observed: _Observed, core: RaftCore, transfer: object, now: float, limit: float
+    ) -> None:
         """Check that a leader aborts an overdue transfer, because it refuses proposals meanwhile (H-90)."""
-        if transfer is not run_id.transfer[0]:
-            run_id.transfer = transfer, now + limit
+        if transfer is not observed.transfer[0]:
+            observed.transfer = transfer, now + limit
         # After a pause, other inputs may come before the tick that is due.
-        elif now > run_id.transfer[1] and (core.next_wake or now) > now:
+        elif now > observed.transfer[1] and (core.next_wake or now) > now:
             text = f"node {node_id} is still transferring leadership to node {core.transferring} after {limit:g} s"
             raise self.violated("liveness", text)
 
@@ -425,22 +427,22 @@ class Checker:
             raise self.violated("order of indexes", text)
         self._taken[node_id] = taken
 
-    def _configuration(self, node_id: int, run_id: _Run, core: RaftCore) -> None:
+    def _configuration(self, node_id: int, observed: _Observed, core: RaftCore) -> None:
         """Check that the newest configuration in the log is in effect, and that a snapshot has that of its index."""
-        if run_id.configured is not None:
-            configured, run_id.configured = run_id.configured, None
+        if observed.configured is not None:
+            configured, observed.configured = observed.configured, None
             wrong = self._change(configured, self.mirrors[node_id].latest.configs, core) if configured.term else ""
             self._require("membership change", wrong, f"node {node_id} appends configuration {configured}")
         newest = self.mirrors[node_id].latest.configs[-1:]
-        if core.membership is not run_id.membership or newest != run_id.newest:
-            run_id.membership, run_id.newest = core.membership, newest
+        if core.membership is not observed.membership or newest != observed.newest:
+            observed.membership, observed.newest = core.membership, newest
             if newest and core.membership != self.configs[newest[0]]:
-                text = f"node {node_id} goes by {core.membership}, and {newest[0]} is {self.configs[newest[0]]}"
+                text = f"node {node_id} uses {core.membership}, and {newest[0]} is {self.configs[newest[0]]}"
                 raise self.violated("configuration in effect", text)
         snapshot = core.snapshot
-        if snapshot is not run_id.snapshot and snapshot is not None:
-            self.snapshots += run_id.role is not None  # otherwise the node has just started with this snapshot
-            run_id.snapshot = snapshot
+        if snapshot is not observed.snapshot and snapshot is not None:
+            self.snapshots += observed.role is not None  # otherwise the node has just started with this snapshot
+            observed.snapshot = snapshot
             found = [each for each in self._committed_configs if each.index <= snapshot.last.index]
             if found and snapshot.membership != self.configs[found[-1]]:
                 text = f"node {node_id} has {snapshot.membership} at {snapshot.last}, and {found[-1]} is another one"
@@ -473,11 +475,11 @@ class Checker:
         memberships: tuple[Membership, ...],
         repaired: Set[int] = frozenset(),
     ) -> None:
-        """Check that entries that a node commits are on a quorum, and were not committed otherwise before.
+        """Check that newly committed entries are on a quorum, and match what was committed before.
 
-        :param seen: the former commit index of the node.
-        :param memberships: the configurations that the node may have counted with.
-        :param repaired: the nodes of whose repair it has heard.
+        :param seen: the previous commit index of the node.
+        :param memberships: the configurations that the node may have used to count the quorum.
+        :param repaired: the nodes that it knows to be repaired.
         """
         latest, committed = self.mirrors[node_id].latest, self.committed
         for index in range(max(seen, latest.base.index) + 1, commit + 1):
@@ -514,10 +516,10 @@ class Checker:
     def _has(self, node_id: int, index: int, found: Mark, before: bool) -> bool:
         """Return whether a node has an entry durably.
 
-        :param before: whether entries count that the node had before its log was repaired.
+        :param before: whether to count entries that the node had before its log was repaired.
         """
-        mirror, ghost = self.mirrors.get(node_id), self._ghosts.get(node_id)
-        if before and ghost is not None and ghost.covers(index, found):
+        mirror, earlier = self.mirrors.get(node_id), self._before_repair.get(node_id)
+        if before and earlier is not None and earlier.covers(index, found):
             return True
         return mirror is not None and mirror.durable.covers(index, found)
 

@@ -1,4 +1,4 @@
-"""A client: it chooses requests and nodes, waits for the answers, and tries again."""
+"""A simulated client, which chooses requests and nodes, waits for responses, and retries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ._context import Context
 from ._host import Host, Process
 from ._time import Timer
 
-__all__ = ["Accounts", "Attempt", "Client", "Task"]
+__all__ = ["Attempt", "Client", "Task", "Tracker"]
 
 _OLD = 6
 """How many finished commands of its session a client remembers, to send them again."""
@@ -48,13 +48,13 @@ class Task:
         self.handles: Any = None
         """Its operations in the history."""
         self.attempt: Attempt | None = None
-        """The attempt whose answer the client is waiting for."""
+        """The attempt whose response the client is waiting for."""
         self.sent = self.refused = 0
         """How many attempts there were, and how many certainly had no effect."""
         self.over = ""
-        """The outcome for the client: ``ok``, ``failed`` or ``unknown``; empty while it is under way."""
+        """The outcome for the client: ``ok``, ``failed`` or ``unknown``; empty while it is in progress."""
         self.first: Any = None
-        """Index and encoded outcome of its command, from the first node that answered."""
+        """Index and encoded outcome of its command, from the first node that responded."""
         self.barrier = False
 
     @property
@@ -63,14 +63,14 @@ class Task:
         return self.raw != b""
 
     def send(
-        self, process: Process, timeout: float | None, forward: bool | None, style: float, patience: float
+        self, process: Process, timeout: float | None, forward: bool | None, style: float, read_timeout: float
     ) -> Deferred[Any]:
         """Send the request to a node.
 
         :param timeout: the timeout in seconds that the node is given; None for its default.
         :param forward: whether the node may forward the request; None for its default.
         :param style: a number in [0, 1) that decides between equivalent calls.
-        :param patience: how many seconds a read from the disk may take.
+        :param read_timeout: the timeout in seconds for reading a value from disk.
         """
         action, node = self.action, process.node
         if isinstance(action, Propose):
@@ -88,13 +88,13 @@ class Task:
                 frees_space=action.frees_space,
             )
         if isinstance(action, Query):
-            return process.read(action.read, timeout, forward).addCallback(_arrived, process.clock, patience)
+            return process.read(action.read, timeout, forward).addCallback(_arrived, process.clock, read_timeout)
         if self.barrier:
             return node.ensure_linearizable(timeout, forward=forward)
         return node.register_session(timeout=timeout, forward=forward)
 
 
-def _arrived(found: tuple[int, Any], clock: Any, patience: float) -> Any:
+def _arrived(found: tuple[int, Any], clock: Any, read_timeout: float) -> Any:
     """Wait for a value that is being read from the disk, and return it with its index."""
     index, value = found
     if not isinstance(value, Deferred):
@@ -103,7 +103,7 @@ def _arrived(found: tuple[int, Any], clock: Any, patience: float) -> Any:
     def too_late(_result: object, seconds: float) -> None:
         raise DeadlineExceeded("read", seconds)
 
-    return value.addTimeout(patience, clock, too_late).addCallback(lambda arrived: (index, arrived))
+    return value.addTimeout(read_timeout, clock, too_late).addCallback(lambda arrived: (index, arrived))
 
 
 class Attempt:
@@ -119,44 +119,44 @@ class Attempt:
         self.ask: tuple[float | None, bool | None, float] = (None, None, 0.0)
         """Timeout, forward and style: see :meth:`Task.send`."""
         self.deadline = 0.0
-        """When the node must have answered, by the clock of its process."""
+        """The time by which the node must respond, on the clock of its process."""
         self.order = 0
         """The number of this attempt among those of all clients."""
         self.moment = 0
-        """When the request arrived, as :class:`Evidence` counts it."""
+        """The value of :attr:`Evidence.moment` when the request arrived."""
         self.since_ms = 0.0
-        """For how many milliseconds the cluster had worked when the request arrived."""
+        """The cluster's working time in milliseconds when the request arrived."""
         self.open = 0
         """How many Deferreds have not fired."""
         self.timer: Timer | None = None
         """Fires when the client stops waiting."""
 
 
-class Accounts(Protocol):
-    """Keeps accounts of the requests of all clients."""
+class Tracker(Protocol):
+    """Tracks the requests of all clients."""
 
     def begin(self, task: Task, *, misuse: bool = False) -> None:
-        """A client begins a task.
+        """Record that a client starts a task.
 
-        :param misuse: whether the command must never be carried out.
+        :param misuse: whether the command reuses a sequence number, and so must never be executed.
         """
 
-    def hand_over(self, attempt: Attempt) -> None:
-        """A request arrives at a node. Called in the life of the node's process."""
+    def deliver(self, attempt: Attempt) -> None:
+        """Deliver a request to a node. Called inside the node's process."""
 
     def end(self, task: Task, kind: str, code: str) -> None:
-        """A client gives a task up.
+        """Record that a client gives up on a task.
 
         :param kind: ``failed``, if it certainly did nothing, or ``unknown``.
         """
 
 
 class Client:
-    """One client, or several that share a connection: up to ``bound`` tasks are under way at a time.
+    """One client, or several that share a connection: up to ``bound`` tasks are in flight at a time.
 
-    :param number: its number, from 1 on.
+    :param number: its number, starting at 1.
     :param cluster: the nodes that it can ask.
-    :param accounts: takes every request, and answers through :meth:`hears`.
+    :param tracker: receives every request, and reports the response to :meth:`on_response`.
     :param actions: ``actions(random, number)`` returns the next action.
     :param encode: encodes a command.
     """
@@ -166,46 +166,46 @@ class Client:
         number: int,
         context: Context,
         cluster: Cluster,
-        accounts: Accounts,
+        tracker: Tracker,
         actions: Callable[[Random, int], Action],
         encode: Callable[[Any], bytes],
     ) -> None:
         self.number = number
         self._context = context
         self._cluster = cluster
-        self._accounts = accounts
+        self._tracker = tracker
         self._actions = actions
         self._encode = encode
         self.random = random = Random(f"{context.plan.seed} client {number}")
         choice = random.choice
         self.bound = choice((1, 1, 2, 4, 8))
         self.uses_session = random.random() < 0.45
-        self.patience = choice((0.3, 1.2, 1.2, 3.0))
-        """How long it waits for an answer, in default timeouts of a node."""
+        self.response_timeout = choice((0.3, 1.2, 1.2, 3.0))
+        """How long it waits for a response, as a multiple of the node's default timeout."""
         self.timeout = choice((None, None, 0.4, 2.0))
         """The timeout that it gives to a node, in the same unit."""
         self.forward = choice((None, None, None, True, False))
-        self.faithful = random.random() < 0.8
-        """Whether it returns to the node that served it, and goes to the leader that it was told of."""
+        self.sticky = random.random() < 0.8
+        """Whether it prefers the node that served it last, and follows leader hints."""
         self.batch = choice((0.0, 0.0, 0.1, 0.5))
-        """How often it sends several requests at once."""
-        self.rude = random.random() < 0.1
+        """The probability that it sends several requests at once."""
+        self.ignores_window = random.random() < 0.1
         """Whether it exceeds the window of its session."""
-        self.loses = choice((0.0, 0.0, 0.05))
-        """How often it loses an answer."""
+        self.response_loss = choice((0.0, 0.0, 0.05))
+        """The probability that it loses a response."""
         self.home: Host | None = None
         self.session = 0
         self.sequence = 0
         self.registering = False
-        self.flight: dict[Task, None] = {}
+        self.in_flight: dict[Task, None] = {}
         self.old: list[Task] = []
         self._window = context.config.session_window
 
     # Requests
 
     def tick(self) -> None:
-        """Begin the next operation, unless too many are under way."""
-        if len(self.flight) >= self.bound:
+        """Start the next operation, unless too many are in flight."""
+        if len(self.in_flight) >= self.bound:
             return
         if self.uses_session and not self.session:
             if not self.registering:
@@ -222,7 +222,7 @@ class Client:
         else:
             count = 1
             if random.random() < self.batch and self.bound > 1:
-                count = min(random.randint(2, 5), self.bound - len(self.flight))
+                count = min(random.randint(2, 5), self.bound - len(self.in_flight))
             tasks = [each for _ in range(count) if (each := self._next()) is not None]
             if tasks:
                 self._begin(tasks)
@@ -234,8 +234,8 @@ class Client:
             return task
         task.raw = self._encode(action.request)
         if self.uses_session:
-            lowest = min((each.sequence for each in self.flight if each.session == self.session), default=0)
-            if lowest and self.sequence + 1 - lowest >= self._window and not self.rude:
+            lowest = min((each.sequence for each in self.in_flight if each.session == self.session), default=0)
+            if lowest and self.sequence + 1 - lowest >= self._window and not self.ignores_window:
                 return None
             self.sequence += 1
             task.session, task.sequence = self.session, self.sequence
@@ -243,8 +243,8 @@ class Client:
 
     def _begin(self, tasks: list[Task]) -> None:
         for task in tasks:
-            self.flight[task] = None
-            self._accounts.begin(task)
+            self.in_flight[task] = None
+            self._tracker.begin(task)
         self._try(tasks)
 
     def _ask_again(self, old: Task) -> None:
@@ -258,8 +258,8 @@ class Client:
                 return
             other.name, other.tries = "misuse", 1
             other.session, other.sequence = old.session, old.sequence
-            self.flight[other] = None
-            self._accounts.begin(other, misuse=True)
+            self.in_flight[other] = None
+            self._tracker.begin(other, misuse=True)
             self._send([other], host.process)
         else:
             self._send([old], host.process)
@@ -271,7 +271,7 @@ class Client:
         if old and self.random.random() < 0.3:
             return self.random.choice(old)  # a former leader that may not know of its successor yet
         home = self.home
-        if self.faithful and home is not None and home.process is not None and self.random.random() < 0.9:
+        if self.sticky and home is not None and home.process is not None and self.random.random() < 0.9:
             return home
         return self._cluster.any_host(self.random, alive=True)
 
@@ -279,7 +279,7 @@ class Client:
         host = self._choose()
         if host is None or host.process is None:
             for task in tasks:
-                self._again_or(task, "unreachable")
+                self._retry_or_give_up(task, "unreachable")
             return
         self.home = host
         self._send(tasks, host.process)
@@ -291,17 +291,17 @@ class Client:
         timeout = None if self.timeout is None else self.timeout * usual
         attempt.ask = (timeout, forward, random.random())
         attempt.many = len(tasks) > 1 and not self.uses_session and all(task.effect for task in tasks)
-        attempt.timer = self._context.timeline.later(self.patience * usual, self._impatient, attempt)
+        attempt.timer = self._context.timeline.later(self.response_timeout * usual, self._timed_out, attempt)
         for task in tasks:
             task.sent += 1
             if not task.over:
                 task.attempt = attempt
-        process.clock.enter(self._accounts.hand_over, attempt)
+        process.clock.enter(self._tracker.deliver, attempt)
 
-    # Answers
+    # Responses
 
-    def hears(self, task: Task, attempt: Attempt, kind: str, code: str, leader: int | None) -> bool:
-        """Take an answer; return whether it is a result that the client is still waiting for.
+    def on_response(self, task: Task, attempt: Attempt, kind: str, code: str, leader: int | None) -> bool:
+        """Handle a response; return whether it is a successful result that the client was still waiting for.
 
         :param kind: ``ok``, ``refused`` or ``unknown``.
         :param code: the code of the error, if there was one.
@@ -309,7 +309,7 @@ class Client:
         """
         if task.over or task.attempt is not attempt:
             return False
-        if self.loses and self.random.random() < self.loses:
+        if self.response_loss and self.random.random() < self.response_loss:
             return False
         task.attempt = None
         if leader is not None:
@@ -323,24 +323,24 @@ class Client:
         if code in ("session_sequence_stale", "result_unavailable"):
             task.tries = 0
         if kind == "refused" or task.session or not task.effect:
-            self._again_or(task, code)
+            self._retry_or_give_up(task, code)
         else:
             self._give_up(task, code)
         return False
 
-    def _impatient(self, attempt: Attempt) -> None:
-        """The client stops waiting for an answer."""
+    def _timed_out(self, attempt: Attempt) -> None:
+        """Stop waiting for a response, because the client's timeout has expired."""
         for task in attempt.tasks:
             if task.attempt is attempt and not task.over:
                 task.attempt = None
                 self.home = None
                 if task.session or not task.effect:
-                    self._again_or(task, "impatient")
+                    self._retry_or_give_up(task, "impatient")
                 else:
                     self._give_up(task, "impatient")
 
-    def _again_or(self, task: Task, code: str) -> None:
-        """Try again after a while, perhaps at another node; or give up."""
+    def _retry_or_give_up(self, task: Task, code: str) -> None:
+        """Retry after a delay, possibly at another node, or give up if no attempts are left."""
         task.tries -= 1
         if task.tries <= 0 or self._context.calm or code == "session_expired":
             self._give_up(task, code)
@@ -356,11 +356,11 @@ class Client:
 
     def _give_up(self, task: Task, code: str) -> None:
         kind = "failed" if task.refused == task.sent or not task.effect else "unknown"
-        self._accounts.end(task, kind, code)
+        self._tracker.end(task, kind, code)
 
     def ended(self, task: Task) -> None:
-        """A task is over."""
-        del self.flight[task]
+        """Remove a finished task."""
+        del self.in_flight[task]
         if task.name == "register":
             self.registering = False
         elif task.session and task.over == "ok":
@@ -368,5 +368,5 @@ class Client:
             del self.old[:-_OLD]
 
     def registered(self, session: int) -> None:
-        """The client has a new session."""
+        """Switch to a newly registered session."""
         self.session, self.sequence = session, 0

@@ -1,4 +1,4 @@
-"""The machines of a run, and the operations of administrators."""
+"""The machines of a run, and the administrative operations on them."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ __all__ = ["Cluster"]
 class Cluster:
     """All machines.
 
-    :param hosts: the machines by node id, empty at first; no other part adds any.
+    :param hosts: the machines by node id. It starts empty, and only this class adds to it.
     :param make: ``make(node_id, founder=...)`` makes a machine.
     """
 
     def __init__(self, context: Context, hosts: dict[int, Host], make: Callable[..., Host]) -> None:
         self.hosts = hosts
         self.asked: dict[int, tuple[str, Process]] = {}
-        """The operations of administrators that have not ended: their names, and the processes that were asked."""
+        """The pending administrative operations, each with its name and the process that was called."""
         self._ended = 0
         self._context = context
         self._make = make
@@ -40,10 +40,10 @@ class Cluster:
         return host
 
     def add_successor(self, host: Host) -> Host:
-        """Add a machine with an empty disk and the configuration of ``host``, in the place of that machine."""
+        """Add a machine that replaces ``host``, with the same configuration and an empty disk."""
         node_id = host.node_id + 1000
         successor = self.hosts[node_id] = self._make(node_id, founder=False)
-        successor.called = host.called
+        successor.configured_id = host.configured_id
         successor.upgraded, successor.holds_back = host.upgraded, host.holds_back
         return successor
 
@@ -53,7 +53,7 @@ class Cluster:
         return all(host.has_belonged for host in self.hosts.values() if host.founder)
 
     def leaders(self) -> list[Host]:
-        """Return the hosts whose nodes lead, the newest term first."""
+        """Return the hosts whose nodes are leaders, highest term first."""
         found = [
             (-core.term, host.node_id, host)
             for host in self.hosts.values()
@@ -62,19 +62,19 @@ class Cluster:
         return [host for _, _, host in sorted(found)]
 
     def any_host(self, random: Random, *, alive: bool) -> Host | None:
-        """Choose a host whose process lives, or one whose process does not."""
+        """Choose a random host whose process is running or, without ``alive``, is not."""
         hosts = [host for host in self.hosts.values() if (host.process is not None) is alive and not host.gone]
         return random.choice(hosts) if hosts else None
 
     def victim(self, random: Random) -> Host | None:
-        """Choose a running host for a fault; often the leader's, where most happens."""
+        """Choose a running host for a fault, with a bias towards the leader."""
         leaders = self.leaders()
         if leaders and random.random() < 0.4:
             return leaders[0]
         return self.any_host(random, alive=True)
 
     def ask(self, process: Process, what: str, waiting: Deferred[Any]) -> None:
-        """Wait for an operation of an administrator, and count its outcome. It must end before the run does."""
+        """Track an administrative operation, and count its outcome. It must finish before the run ends."""
         number = len(self.asked) + self._ended
         self.asked[number] = (what, process)
 

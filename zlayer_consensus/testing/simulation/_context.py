@@ -1,4 +1,4 @@
-"""The context that every part of a run is given: the plan, the time, and a place to report events."""
+"""The context that all parts of a run share: the plan, the time, and event reporting."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Context:
 
     :param plan: the plan that is run.
     :param timeline: the simulated time.
-    :param recorder: takes the events that a trace shows.
+    :param recorder: records the events for the trace.
     """
 
     def __init__(self, plan: Plan, timeline: Timeline, recorder: Recorder) -> None:
@@ -34,9 +34,9 @@ class Context:
         self.harmed = 0
         """How many faults hit a process, a disk, a clock or a link."""
         self.calm = False
-        """Whether the second phase has begun: no further faults, and no new operations of clients."""
+        """Whether the calm phase has started: there are no further faults, and clients start no operations."""
         self.upgrading = False
-        """Whether an upgrade has begun."""
+        """Whether an upgrade has started."""
         self.timers_held = False
         """Whether leaders are kept from appending timer entries."""
         self._recorder = recorder
@@ -58,7 +58,7 @@ class Context:
         self.harmed += 1
 
     def crashed(self, failure: Failure) -> None:
-        """Report an unexpected exception. The first one ends the run after the present event."""
+        """Report an unexpected exception. The first one ends the run after the current event."""
         if self._error is None:
             self._error = failure.value
 
@@ -71,11 +71,11 @@ class Context:
     # Time
 
     def begin_calm(self) -> None:
-        """Begin the second phase."""
+        """Start the calm phase."""
         self.calm = True
 
     def later(self, delay: float, call: Callable[..., object], *args: Any) -> None:
-        """Call a function after ``delay`` seconds, unless the second phase has begun by then."""
+        """Call a function after ``delay`` seconds, unless the calm phase has started by then."""
         self.timeline.later(delay, lambda: None if self.calm else call(*args))
 
     def span(self, random: Random) -> float:

@@ -1,4 +1,4 @@
-"""What the voters have really said: their votes, their answers to heartbeats, and their requests for read indexes."""
+"""Records what voters actually sent: votes, heartbeat replies and read index requests."""
 
 from __future__ import annotations
 
@@ -17,51 +17,51 @@ def quorum(membership: Membership, having: set[int]) -> bool:
 
 
 class _Leadership:
-    """What was said to one leader in one term."""
+    """The messages that one leader exchanged in one term."""
 
     def __init__(self) -> None:
         self.rounds: list[int] = []
         self.moments: list[int] = []
-        """When each of these rounds began."""
+        """The moment at which each of these rounds started."""
         self.answered: dict[int, int] = {}
-        """The newest round that each node has answered."""
+        """The latest round that each node has replied to."""
         self.followed: dict[int, int] = {}
         """When each node last asked the leader for a read index."""
         self.configurations: list[tuple[int, Membership]] = []
-        """The configurations that the leader went by, and since when."""
+        """The configurations that the leader used, each with the moment at which it took effect."""
 
 
 class Evidence:
-    """Collects these from the messages, to judge elections and reads by them.
+    """Collects votes and confirmations of leadership from the messages, to validate elections and reads.
 
-    Moments are counted in messages, since several events can share one simulated time.
+    A *moment* is a count of messages. Simulated time would not do, since several events can have the same time.
     """
 
     def __init__(self) -> None:
         self.moment = 0
-        """The present moment."""
+        """The current moment."""
         self._votes: dict[tuple[int, int], set[int]] = {}
         """The voters of each candidate, by (term, candidate)."""
         self._leaderships: dict[tuple[int, int], _Leadership] = {}
         """By (term, leader)."""
 
     def voted(self, term: int, voter: int, candidate: int) -> None:
-        """A vote leaves its voter, or is durable, if a candidate votes for itself."""
+        """Record a vote when it is sent or, for a candidate's own vote, when it is durable."""
         self._votes.setdefault((term, candidate), set()).add(voter)
 
     def elected(self, term: int, leader: int, configurations: Iterable[Membership]) -> str:
-        """Return the problem with an election; empty if a quorum of one of the configurations has voted so."""
+        """Return why an election is invalid, or an empty string if a quorum of any configuration voted for it."""
         voters = self._votes.get((term, leader), set())
         if any(quorum(each, voters) for each in configurations):
             return ""
         return f"was elected in term {term} by {sorted(voters)} only"
 
     def leads(self, term: int, leader: int, configuration: Membership) -> None:
-        """A leader goes by a configuration from now on."""
+        """Record that a leader uses a configuration from now on."""
         self._leaderships.setdefault((term, leader), _Leadership()).configurations.append((self.moment, configuration))
 
     def asked(self, term: int, leader: int, number: int) -> None:
-        """A heartbeat leaves a leader.
+        """Record that a leader sends a heartbeat.
 
         :param number: the number of its round.
         """
@@ -72,17 +72,17 @@ class Evidence:
             found.moments.append(self.moment)
 
     def answered(self, term: int, leader: int, number: int, voter: int) -> None:
-        """The answer to a heartbeat leaves a follower in the leader's term."""
+        """Record that a follower replies to a heartbeat, in the leader's term."""
         found = self._leaderships.setdefault((term, leader), _Leadership())
         found.answered[voter] = max(number, found.answered.get(voter, 0))
 
     def followed(self, term: int, leader: int, voter: int) -> None:
-        """A request for a read index leaves a follower."""
+        """Record that a follower sends a read index request."""
         self.moment += 1
         self._leaderships.setdefault((term, leader), _Leadership()).followed[voter] = self.moment
 
     def confirms(self, since: int) -> bool:
-        """Return whether a quorum has followed some leader since a moment: a read that began then may be answered."""
+        """Return whether a quorum has confirmed any leader after ``since``, as a read started then requires."""
         for (_, leader), found in reversed(self._leaderships.items()):
             at = bisect_left(found.moments, since + 1)
             having = {leader, *(voter for voter, moment in found.followed.items() if moment > since)}

@@ -1,4 +1,4 @@
-"""An executor whose work takes simulated time: a thread with one disk behind it."""
+"""An executor that simulates a disk thread: its calls take simulated time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 
 @implementer(IExecutor)
 class SimulatedExecutor:
-    """Runs one call after another. Each takes some time, and does its work at the beginning or at the end of it.
+    """Runs calls one at a time. Each takes some time, and does its work at the start or at the end of that time.
 
     If the process dies in between, the work may be done, not done, or half done: see :meth:`break_off`.
 
@@ -66,13 +66,13 @@ class SimulatedExecutor:
         self._finish(done, _outcome(call, args))
 
     def break_off(self) -> None:
-        """Do the pending work of the present call now, as far as the file system allows, since the process will die."""
+        """Run the current call now, as far as the file system allows, because the process is about to die."""
         undone, self._undone = self._undone, None
         if undone is not None:
             _outcome(*undone)
 
     def _finish(self, done: Deferred[Any], outcome: Any) -> None:
-        # A thread, too, begins the next call before the reactor sees the outcome of this one.
+        # Like a real thread, start the next call before the reactor sees the outcome of this one.
         self._next()
         if done.called:
             return

@@ -1,4 +1,4 @@
-"""The history of a run for the linearizability checker: the requests of all clients, and the answers."""
+"""The history of a run for the linearizability checker: the requests of all clients, and the responses."""
 
 from __future__ import annotations
 
@@ -31,14 +31,15 @@ class RunHistory:
         self.operations = 0
         self._processes = 0
         self._free: dict[int, list[int]] = {}
-        """The processes of each client that may call again. A process has one operation at a time, and none after one
-        whose outcome is unknown."""
+        """The idle processes (in the checker's sense) of each client. A process has one operation at a time, and is not
+        reused after an unknown outcome.
+        """
         self._open: list[tuple[Task, Sequence[int]]] = []
         if model is not None:
             self._history = History(model.reads)
 
     def _process(self, client: int) -> int:
-        """Return a process of a client that may call: a free one, or a new one."""
+        """Return an idle process of a client, or a new one."""
         free = self._free.setdefault(client, [])
         if free:
             return free.pop()
@@ -46,7 +47,7 @@ class RunHistory:
         return self._processes
 
     def begin(self, client: int, records: Sequence[Record], time: float) -> Any:
-        """The client with this number begins an operation; return its handles, for :meth:`end`."""
+        """Record the start of a client's operation; return its handles, for :meth:`end`."""
         if self.model is None or not records:
             return None
         processes = [self._process(client) for _ in records]
@@ -54,7 +55,7 @@ class RunHistory:
         return [(own, invoke(own, r.f, r.key, r.argument, time)) for own, r in zip(processes, records, strict=True)]
 
     def end(self, task: Task, kind: str, results: Sequence[Any] | None, index: int | None, time: float) -> None:
-        """An operation of a client has ended.
+        """Record the end of a client's operation.
 
         :param kind: ``ok``, ``failed`` or ``unknown``.
         :param results: the results of the records, if there are any.
@@ -72,7 +73,7 @@ class RunHistory:
             self._free[task.client.number].append(process)
 
     def check(self, place: Callable[[bytes], int | None]) -> str:
-        """Check the history; return the proof if it is not linearizable, else an empty string.
+        """Check the history; return the counterexample as text if it is not linearizable, else an empty string.
 
         :param place: returns the index at which a command was applied, if it is known and the only one.
         """

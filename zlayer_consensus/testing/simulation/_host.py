@@ -1,4 +1,4 @@
-"""A machine of the simulation: its disk, and the process that runs the shipped node on it."""
+"""A simulated machine: its disk, and the process that runs the real node on it."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from ._checker import Checker
 from ._context import Context
 from ._executor import SimulatedExecutor
 from ._ledger import Ledger
-from ._observed_log_store import WatchedLogStore
+from ._observed_log_store import ObservedLogStore
 from ._quorums import Quorums
 from ._replica import Replica
 from ._scenario import Scenario
 from ._time import ProcessClock
 
-__all__ = ["LATENESS", "LOG", "OPERATIONS", "STATE", "Fuse", "Host", "Process", "node_at"]
+__all__ = ["LATENESS", "LOG", "OPERATIONS", "STATE", "Host", "Process", "Trigger", "node_at"]
 
 LOG, STATE = "/log", "/state"
 """The directories of the log and of the snapshots."""
 START_OF_TIME = 1_700_000_000.0
 LATENESS = 0.02
-"""How long after a pause the messages that arrived during it may reach the process, in shortest election timeouts."""
+"""The maximum extra delay of messages that arrived during a pause, as a fraction of the minimum election timeout."""
 _CHANGES = frozenset(("mkdir", "create", "write", "sync", "rename", "link", "remove", "sync_dir"))
 
 OPERATIONS = ("create", "write", "sync", "rename", "remove", "sync_dir", "mkdir", "read", "list")
@@ -51,24 +51,24 @@ def node_at(address: str) -> int:
     return int(address.partition(":")[0].removeprefix("node"))
 
 
-class Fuse:
+class Trigger:
     """Counts certain file operations, and calls a function just before the n-th one.
 
     :param operations: the operations that count.
-    :param nth: which of them to wait for, from 1 on.
-    :param burn: called with the operation and the path; it may raise.
+    :param nth: which of them to wait for, starting at 1.
+    :param fire: called with the operation and the path; it may raise.
     """
 
-    def __init__(self, operations: tuple[str, ...], nth: int, burn: Callable[[str, str], object]) -> None:
+    def __init__(self, operations: tuple[str, ...], nth: int, fire: Callable[[str, str], object]) -> None:
         self._operations = operations
         self._left = nth
-        self._burn = burn
+        self._fire = fire
 
     def __call__(self, operation: str, path: str) -> None:
         if operation in self._operations and self._left:
             self._left -= 1
             if not self._left:
-                self._burn(operation, path)
+                self._fire(operation, path)
 
 
 class Host:
@@ -76,9 +76,9 @@ class Host:
 
     :param node_id: the id of the node that it runs.
     :param founder: whether the node bootstraps the cluster; otherwise it joins.
-    :param checker: takes violations.
+    :param checker: records violations.
     :param quorums: knows which nodes were removed.
-    :param launch: makes the next process of this machine.
+    :param launch: creates the next process of this machine.
     :param repair: repairs the damaged log of this machine, and returns whether that was possible.
     """
 
@@ -97,15 +97,15 @@ class Host:
         self.founder = founder
         self.has_belonged = False
         """Whether its node has ever completed a bootstrap or a join."""
-        self.called = node_id
-        """The id in its configuration. The successor of a node that has lost its disk gets another one."""
+        self.configured_id = node_id
+        """The node id in its configuration. It differs from ``node_id`` on a machine that replaces a lost disk."""
         self.addresses = [f"node{node_id}:1"]
-        """All addresses that it has had; the last one is the present one."""
+        """All addresses that it has had; the last one is the current one."""
         self.moved = False
         self.upgraded = False
         """Whether its node runs the next release when it starts again."""
         self.holds_back = False
-        """Whether its node is told to report the cluster's present feature levels."""
+        """Whether its node is configured with ``hold_feature_levels``."""
         self.files = SimulatedFileSystem()
         self.process: Process | None = None
         self.starts = 0
@@ -118,16 +118,16 @@ class Host:
         """Whether it is not started again once its process has ended."""
         self.expects: set[str] = set()
         """Codes of the errors that may stop its node, because of the faults that it has had."""
-        self.attic: SimulatedFileSystem | None = None
-        """Its own disk, while it runs on another one, empty or copied. The node that runs then is an impostor."""
+        self.own_disk: SimulatedFileSystem | None = None
+        """Its own disk, while it runs on an empty or copied one. A node that runs on such a disk is an *impostor*."""
         self.is_copy = False
         """Whether it has only ever run an impostor."""
         self.at_start: list[Callable[[], object]] = []
-        """Faults of its disk before the next starts, one at each start."""
+        """Disk faults to inject before the next starts, one per start."""
         self.when_down: Callable[[bool], object] | None = None
         """Called once when the process has ended, with whether the shutdown was orderly; it restarts the machine."""
         self.stalled_until = 0.0
-        self.sluggish = 1.0
+        self.slowdown = 1.0
         """How many times slower than usual its disk is."""
         self.slow_until = 0.0
         """When the disk will have finished the work that it began while it was slow."""
@@ -139,17 +139,17 @@ class Host:
 
     @property
     def address(self) -> str:
-        """The present address."""
+        """The current address."""
         return self.addresses[-1]
 
     @property
     def node(self) -> ConsensusNode | None:
-        """The node, while its process lives."""
+        """The node, or None while the process is down."""
         return self.process.node if self.process is not None else None
 
     @property
     def awake(self) -> bool:
-        """Whether its process lives and is not paused."""
+        """Whether its process is running and is not paused."""
         return self.process is not None and self.process.clock.paused_until <= self._context.timeline.now
 
     def start(self) -> None:
@@ -165,8 +165,8 @@ class Host:
     def kill(self, keep: Keep | None = None) -> None:
         """Kill the process at once, even in the middle of an event.
 
-        :param keep: what the disk keeps of the unsynced data when the machine loses its power. None: only the process
-            dies, and the machine keeps everything in its cache.
+        :param keep: what the disk keeps of the unsynced data when the machine loses power. With None, only the process
+            dies, and the page cache survives.
         """
         if self.process is not None and not self.files.dead:
             self._break_off(self.process)
@@ -189,16 +189,16 @@ class Host:
             when_down(False)
 
     def lose_power(self, random: Random) -> None:
-        """Kill the process and the machine; what the disk keeps of the unsynced data is drawn."""
+        """Simulate a power loss, in which the disk keeps a random part of the unsynced data."""
         self.kill(random.choice(("none", "all", "prefix", random, random)))
 
     def _prefix(self, files: SimulatedFileSystem) -> Keep:
-        """Return what a disk keeps that writes everything in order, and was interrupted somewhere."""
+        """Return what a disk keeps if it writes in order and is interrupted at a random point."""
         unsynced = files.unsynced()
         return frozenset(unsynced[: self.random.randint(0, len(unsynced))])
 
     def _break_off(self, process: Process) -> None:
-        """Let the disk carry out some of the operations that are under way."""
+        """Let the disk complete some of its pending operations."""
         left = self.random.choice((0, 1, 2, 3, 5, 10, 1000))
 
         def step(operation: str, path: str) -> None:
@@ -217,7 +217,7 @@ class Host:
     def pause(self, seconds: float, *, timers_late: bool = False) -> None:
         """Pause the process.
 
-        :param timers_late: whether it looks at its sockets before it looks at the clock, when it goes on.
+        :param timers_late: whether it handles its sockets before its overdue timers when it resumes.
         """
         if self.process is not None:
             late = LATENESS * self._context.config.election_timeout_min if timers_late else 0.0
@@ -230,10 +230,10 @@ class Host:
             self.process.clock.change_rate(rate)
 
     def suspend(self, seconds: float, asleep: float, *, timers_late: bool = False) -> None:
-        """Pause the process, and let its clock leap.
+        """Pause the process, and let its clock jump forward.
 
         :param seconds: how long the pause is.
-        :param asleep: by how many more seconds the clock leaps.
+        :param asleep: by how many more seconds the clock jumps.
         :param timers_late: as for :meth:`pause`.
         """
         if self.process is not None:
@@ -247,16 +247,16 @@ class Host:
         self.addresses.append(address)
         self.moved = True
 
-    def arm(self, operations: tuple[str, ...], nth: int, burn: Callable[[str, str], object]) -> None:
-        """Call ``burn`` just before the n-th of these operations on its disk, if its process lives that long."""
-        self.files.before = Fuse(operations, nth, burn)
+    def arm(self, operations: tuple[str, ...], nth: int, fire: Callable[[str, str], object]) -> None:
+        """Call ``fire`` just before the n-th of these operations on its disk, if its process is still running then."""
+        self.files.before = Trigger(operations, nth, fire)
 
     def latency(self) -> float:
         """Draw how many seconds the next work of the disk takes."""
         timeline = self._context.timeline
-        mean = self._context.knobs.disk_latency * self.sluggish
+        mean = self._context.knobs.disk_latency * self.slowdown
         delay = self.random.expovariate(1 / mean) if mean else 0.0
-        if self.sluggish > 1.0:
+        if self.slowdown > 1.0:
             self.slow_until = max(self.slow_until, timeline.now + delay)
         return max(delay, self.stalled_until - timeline.now)
 
@@ -265,34 +265,37 @@ class Host:
         jumps = self._context.knobs.wall_clock_jumps
         return START_OF_TIME + self._context.timeline.now + self.wall_offset + self.random.choice(jumps)
 
-    # Reports of its node
+    # Events of the node
 
     def refused(self, error: BaseException | None) -> None:
-        """Its node was told that it does not belong to the cluster.
+        """Handle a failed bootstrap or join.
 
-        :raises Violation: if it does belong to the cluster.
+        :raises Violation: if the cluster had no reason to refuse the node.
         """
         code = getattr(error, "code", "")
-        if self.attic is not None and code in ("incarnation_mismatch", "bootstrap_mismatch", "node_removed"):
+        if self.own_disk is not None and code in ("incarnation_mismatch", "bootstrap_mismatch", "node_removed"):
             self._context.count("wiped node refused")
         elif code == "node_stopped" or code in self.expects:
             pass  # the node reports the cause when it stops
-        elif code != "node_removed" or not (self._quorums.removed(self.node_id) or self._quorums.removed(self.called)):
+        elif code != "node_removed" or not (
+            self._quorums.removed(self.node_id) or self._quorums.removed(self.configured_id)
+        ):
             raise self._checker.violated("membership", f"node {self.node_id} was refused: {error}")
 
     def belongs(self) -> None:
-        """Its node was told that it belongs to the cluster.
+        """Handle a successful bootstrap or join.
 
-        :raises Violation: if the node has lost its disk (H-29). One with an old disk finds itself in its own log.
+        :raises Violation: if the node has lost its disk (H-29). A node with an outdated disk may succeed, because its
+            own log lists it as a member.
         """
-        if self.attic is not None and "directory_outdated" not in self.expects:
+        if self.own_disk is not None and "directory_outdated" not in self.expects:
             raise self._checker.violated("amnesia", f"node {self.node_id} was let in with an empty disk")
         self.has_belonged = True
-        if self.called != self.node_id and self.starts == 1:
+        if self.configured_id != self.node_id and self.starts == 1:
             self._context.count("lost disk replaced")
 
     def stopped(self, process: Process) -> None:
-        """Its node stopped, by itself or on request.
+        """Handle a node that has stopped, by itself or on request.
 
         :raises Violation: if the node had no reason to stop.
         """
@@ -332,19 +335,19 @@ class Host:
             self.restart(context.span(self.random))
 
     def restart(self, delay: float) -> None:
-        """Start again after ``delay`` seconds, also in the second phase, unless the machine is abandoned by then."""
+        """Start again after ``delay`` seconds, also in the calm phase, unless the machine is abandoned by then."""
         self._context.timeline.later(delay, lambda: None if self.abandoned else self.start())
 
 
 class Process:
-    """One life of a node.
+    """One run of a node, from its start to the end of its process.
 
     :param host: the machine that it runs on.
     :param hosts: all machines, by node id: a new node joins the cluster through the others.
     :param network: connects the nodes.
-    :param checker: sees the writes of the log, and the order in which entries are applied.
-    :param ledger: sees the commands that the state machine carries out.
-    :param scenario: has the application.
+    :param checker: observes the log writes, and the order in which entries are applied.
+    :param ledger: observes the commands that the state machine applies.
+    :param scenario: provides the application.
     :param stopped: called with this process when its node has stopped by itself or on request.
     """
 
@@ -376,15 +379,15 @@ class Process:
             start=self.random.uniform(0.0, 1e6),
             jitter=lambda: draw() * unit * LATENESS,
         )
-        self.impostor = host.attic is not None
-        """Whether it runs on a disk that was wiped or copied. The checker does not look at it then."""
+        self.impostor = host.own_disk is not None
+        """Whether it runs on a wiped or copied disk. The checker ignores such a process."""
         self._context = context
         self._hosts = hosts
         self._network = network
         self._checker = checker
         self._when_stopped = stopped
         log_store = self._log_store()
-        self.log_store = log_store if self.impostor else WatchedLogStore(log_store, checker, host.node_id)
+        self.log_store = log_store if self.impostor else ObservedLogStore(log_store, checker, host.node_id)
         self._scenario = scenario
         self._ledger = ledger
         self.version = scenario.new if host.upgraded else scenario.old
@@ -398,7 +401,7 @@ class Process:
         self.node.on_state_change(self._state_changed)
 
     def _timers_hidden(self) -> bool:
-        """Return whether timers are held. They are hidden from the leader then, but never from an entry."""
+        """Return whether to hide the machine's timers: from the leader while they are held, but never during apply."""
         return self._context.timers_held and not self.inside.applying
 
     def _executor(self) -> IExecutor:
@@ -424,7 +427,7 @@ class Process:
         knobs = self._context.knobs
         return FileLogStore(
             LOG,
-            self.host.called,
+            self.host.configured_id,
             reactor=self.clock,
             executor=self._executor(),
             file_system=self.host.files,
@@ -448,7 +451,7 @@ class Process:
             reserve=knobs.reserve,
         )
         return application.make_node(
-            node_id=host.called,
+            node_id=host.configured_id,
             address=host.address,
             config=self._config(),
             log_store=self.log_store,
@@ -491,7 +494,7 @@ class Process:
 
     def read(self, read: Callable[[Any], Any], timeout: float | None, forward: bool | None) -> Deferred[Any]:
         """Read the state; fires with the index of its last command or timer, and with the result of ``ask``."""
-        refusals: list[DomainError] = []  # they cannot be copied, as the node does with results
+        refusals: list[DomainError] = []  # kept aside: the node copies results, and these cannot be copied
 
         def call(state: Any) -> tuple[int, Any]:
             value = ask(read, self.replica.machine if state is self.replica.watched else state)
@@ -528,12 +531,13 @@ class Process:
             return
         host = self.host
         members = [InitialMember(i, f"node{i}:1") for i in range(1, self._context.knobs.voters + 1)]
-        # The list has the first address of each founder, so one that has moved joins instead. So does a single founder
-        # that has lost its disk: there is no other member to ask, and it would bootstrap a second cluster.
+        # The list has each founder's original address, so a founder that has moved joins instead. So does a sole
+        # founder that has lost its disk: with no other member to ask, it would bootstrap a second cluster.
         if host.founder and not host.moved and not (self.impostor and len(members) == 1):
             self._do(self.node.bootstrap(members), self._belongs)
         else:
-            # Nobody tells a node where a copy runs; it would then be the member.
+            # Leave out machines that run a copied disk: a node that was given that address would take it for the
+            # member.
             others = [each for each in self._hosts.values() if each is not host and not each.gone and not each.is_copy]
             self._do(self.node.join([each.address for each in others]), self._belongs)
 
@@ -548,13 +552,13 @@ class Process:
         if not self.stopped:
             self.stopped = True
             self.cause = cause.value if isinstance(cause, Failure) else cause
-            # In a turn of its own: the node has not finished the present one.
+            # Defer to the next turn, because the node has not finished the current one.
             self.clock.callLater(0, self._when_stopped, self)
 
     def die(self, *, silent: bool) -> None:
         """End at once: the node has no chance to react.
 
-        :param silent: whether nobody resets the connections, as when a machine loses its power.
+        :param silent: whether connections are left open instead of being reset, as after a power loss.
         """
         self.alive = False
         self.clock.dead = True

@@ -1,4 +1,4 @@
-"""Checks, for every application, which commands were applied, and whether the answers of the nodes agree with that."""
+"""Tracks which commands were applied, and checks the nodes' responses against that. Works with any application."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _ROUND_TRIP = 8
 class Source(NamedTuple):
     """A state machine that reports to the ledger.
 
-    :param name: what messages call it.
+    :param name: its name in messages.
     :param node_id: the node that runs it; 0 for none.
     """
 
@@ -50,7 +50,7 @@ class Executed(NamedTuple):
     :param context: index and time, as the state machine was given them.
     :param previous: the index of the command or timer before it.
     :param outcome: the encoded result or domain error; empty for a timer.
-    :param summary: of the state afterwards.
+    :param summary: the summary of the state afterwards.
     :param state: that state, encoded, to explain a difference; empty for a state machine class.
     """
 
@@ -64,10 +64,10 @@ class Executed(NamedTuple):
 
 
 class Ledger:
-    """All commands that were proposed, and all that were applied. It keeps them in the classes that the clients use.
+    """All commands that were proposed, and all that were applied. They are kept in the clients' types.
 
     :param scenario: makes machines to compare the replicas with.
-    :param checker: takes violations.
+    :param checker: records violations.
     """
 
     def __init__(self, scenario: Scenario, checker: Checker) -> None:
@@ -76,13 +76,13 @@ class Ledger:
         self.digest = 0
         """A checksum of all commands, results and states."""
         self.highest = 0
-        """The highest index that any client was told of."""
+        """The highest index that was returned to any client."""
         self.reads: list[tuple[int, Any, Any]] = []
         """The reads of all clients: the index of the state, the function that read it, and the result."""
         self.replies: list[tuple[Any, int, int, str]] = []
-        """For proposals that were sent once: the process, their order there, their index, and their name."""
+        """For each proposal that was sent once: its process, its order at that process, its index, and its name."""
         self.without_effect = False
-        """Whether no command has changed the state of a function. :meth:`check` finds that out."""
+        """Whether no command has changed the state of a function-based application. Set by :meth:`check`."""
         self._indexes = [0]
         """The keys of :attr:`entries` in order, after a 0."""
         self._scenario = scenario
@@ -118,9 +118,9 @@ class Ledger:
     def applied(
         self, source: Source, machine: Any, previous: int, raw: bytes | None, context: ApplyContext, result: Any
     ) -> None:
-        """A replica has applied a command, or a timer if ``raw`` is None. Compare it with the first one that did.
+        """Record an applied command, or a timer if ``raw`` is None, and compare with the first replica to apply it.
 
-        :param previous: the index of the command or timer that it has applied before.
+        :param previous: the index of the command or timer that it applied before this one.
         :param result: the result or domain error.
         """
         index, outcome = context.index, b"" if raw is None else self._outcome_at(source, machine, result)
@@ -152,7 +152,7 @@ class Ledger:
         return self._indexes[bisect_right(self._indexes, index) - 1]
 
     def restored(self, source: Source, machine: Any, index: int) -> None:
-        """A replica has restored a snapshot whose last command or timer has this index."""
+        """Check a replica that has restored a snapshot whose last command or timer has this index."""
         known = self.entries[index]
         self._compare(known, source, machine, known.outcome, "snapshot")
 
@@ -174,7 +174,7 @@ class Ledger:
         raise self._diverged(known, found, source, known.source, invariant)
 
     def _difference(self, machine: Any, state: bytes) -> tuple[str, str, str] | None:
-        """Return where the state of a function differs from an encoded one, which may be of another version."""
+        """Return where the state of a function-based machine differs from an encoded state of any version."""
         if not state:
             return None
         one, other = self._replica(self._scenario.new), self._replica(self._scenario.new)
@@ -191,7 +191,7 @@ class Ledger:
     def _diverged(
         self, entry: Executed, found: tuple[str, str, str], one: Source, other: Source, invariant: str
     ) -> Exception:
-        """Return the violation if two machines differ; ``found`` has the place, and what each has there."""
+        """Return the violation for two machines that differ; ``found`` has the location and both values."""
         what, mine, theirs = found
         text = f"entry {entry.context.index}, {self.show(entry.raw)}: {what} is"
         if one.version is other.version:
@@ -216,7 +216,7 @@ class Ledger:
 
     def _too_often(self, raw: bytes, done: list[int]) -> Exception:
         allowed = self._allowed.get(raw)
-        where = f"{self.show(raw)} was carried out at {', '.join(map(str, done))}"
+        where = f"{self.show(raw)} was applied at {', '.join(map(str, done))}"
         if allowed is None:
             return self._checker.violated("nothing from nowhere", f"{where}, and no client has proposed it")
         if not allowed:
@@ -248,21 +248,21 @@ class Ledger:
     # The clients
 
     def proposed(self, raw: bytes) -> None:
-        """A client proposes a command."""
+        """Record that a client proposes a command."""
         self._allowed[raw] = self._allowed.get(raw, 0) + 1
 
     def refused(self, raw: bytes) -> None:
-        """A client was told that a proposal certainly had no effect."""
+        """Record that a proposal was rejected with a definite failure."""
         self._allowed[raw] -= 1
         done = self._done.get(raw, ())
         if len(done) > self._allowed[raw]:
             raise self._too_often(raw, list(done))
 
     def acknowledged(self, raw: bytes, floor: int, index: int | None, result: Any) -> int:
-        """A client was told a result; return the index at which the command was applied, or 0 if it is ambiguous.
+        """Check a result that a client received; return the index of its command, or 0 if that is ambiguous.
 
         :param floor: the highest index that any client knew of when the command was proposed.
-        :param index: the index in the answer, if it has one.
+        :param index: the index in the response, if it has one.
         """
         outcome = self.outcome(result)
         asked = [index] if index is not None else self._done.get(raw, [])
@@ -270,21 +270,21 @@ class Ledger:
         places = [at for at, entry in found if entry is not None and (entry.raw, entry.outcome) == (raw, outcome)]
         if not places:
             text = f"a client was told that {self.show(raw)} had the result {self.show_outcome(outcome)}"
-            text += "" if index is None else f" at {index}, where {self._show_entry(index)} was carried out"
+            text += "" if index is None else f" at {index}, where {self._show_entry(index)} was applied"
             raise self._checker.violated("answers", text)
         later = [place for place in places if place > floor]
         if not later:
-            text = f"{self.show(raw)} was carried out at {places[-1]}, though {floor} was known when it was proposed"
+            text = f"{self.show(raw)} was applied at {places[-1]}, though {floor} was known when it was proposed"
             raise self._checker.violated("real time", text)
         self.highest = max(self.highest, min(later))
         return later[0] if len(later) == 1 else 0
 
     def forgotten(self, raw: bytes, index: int, attempts: int) -> None:
-        """A client was told that a command was applied at ``index``, but that the result is no longer kept."""
+        """Check a response that says that a command was applied at ``index``, but that its result is gone."""
         entry = self.entries.get(index)
         if entry is None or entry.raw != raw or attempts < 2:
             text = f"a client was told that the result of {self.show(raw)} at {index} is no longer kept, where"
-            raise self._checker.violated("answers", f"{text} {self._show_entry(index)} was carried out")
+            raise self._checker.violated("answers", f"{text} {self._show_entry(index)} was applied")
 
     def _show_entry(self, index: int) -> str:
         entry = self.entries.get(index)
@@ -293,7 +293,7 @@ class Ledger:
         return f"{self.show(entry.raw)} with {self.show_outcome(entry.outcome)}"
 
     def has_read(self, floor: int, index: int, read: Any, result: Any) -> None:
-        """A client was given the result of a linearizable read.
+        """Check and record the result of a linearizable read.
 
         :param floor: the highest index that any client knew of when the read began.
         :param index: the index of the state that was read.
@@ -304,7 +304,7 @@ class Ledger:
         self.highest = max(self.highest, index)
         self.reads.append((index, read, _by_value(result)))
 
-    # The end
+    # Final checks
 
     def place(self, raw: bytes) -> int | None:
         """Return the index at which a command was applied, if it was proposed once and applied once."""
@@ -312,7 +312,7 @@ class Ledger:
         return done[0] if len(done) == 1 and self._allowed[raw] == 1 else None
 
     def check(self, reached: int, actions: Callable[[Random, int], Action]) -> None:
-        """Check that a single machine would have given the same answers.
+        """Check that a single machine would have given the same results.
 
         :param reached: the highest index that the cluster has applied.
         :param actions: returns further actions of the clients.
@@ -332,7 +332,7 @@ class Ledger:
         for process, _, index, name in sorted(self.replies, key=lambda reply: reply[1]):
             before = last.get(process)
             if before is not None and before[0] >= index:
-                text = f"{name} was carried out at {index}, but {before[1]}, which was proposed before, at {before[0]}"
+                text = f"{name} was applied at {index}, but {before[1]}, which was proposed before, at {before[0]}"
                 raise self._checker.violated("proposal order", text)
             last[process] = index, name
 
@@ -343,8 +343,9 @@ class Ledger:
         """Apply all commands and timers to a new machine of the latest version; compare results, states and reads."""
         old, new = self._scenario.old, self._scenario.new
         source, in_place = Source("a new machine", new), InPlaceCheck(machine)
-        # Without a digest, only snapshots show the state. Those of a restored machine may differ for an equal state, as
-        # in the order of keys. So they are compared with those of twins, which have applied the same entries.
+        # Without a digest, only snapshots reveal the state. A restored machine may write different bytes for an equal
+        # state, for example with another order of keys. So snapshots are compared with those of twins: machines that
+        # have applied the same entries.
         opaque = not summarize(machine).kind and not IStateMachineFiles.providedBy(machine)
         twins = {version: self._replica(version) for version in (old, new) if opaque}
         reads = sorted(self.reads, key=lambda read: read[0])
@@ -391,7 +392,7 @@ class Ledger:
             return b"".join(pieces)
 
         mine, theirs = saved(machine), saved(twin)
-        # A snapshot may contain the time at which it was taken. Then even two of one machine differ.
+        # A snapshot may contain the time at which it was taken, so that even two snapshots of one machine differ.
         if mine != theirs and saved(machine) == mine:
             raise self._diverged(entry, ("the snapshot", *_excerpts(mine, theirs)), source, other, "determinism")
 
@@ -417,7 +418,7 @@ class Ledger:
     def _round_trip(self, machine: Any, other: Any, actions: Callable[[Random, int], Action]) -> None:
         """Check that a machine that is restored from a snapshot has the same results as the one that took it.
 
-        As in a node, commands are applied between the pieces of the snapshot.
+        As in a node, commands are applied between the chunks of the snapshot.
         """
         pieces = iter(machine.snapshot(self._scenario.new.number))
         files, new = _files_of(machine), Source("a new machine", self._scenario.new)
@@ -442,7 +443,7 @@ class Ledger:
             self._restore_over(machine, taken, steps)
 
     def _restore_over(self, machine: IStateMachine, taken: list[bytes], steps: Sequence[tuple[Any, ...]]) -> None:
-        """Check that a machine keeps its old state until the snapshot is complete, and nothing of it afterwards."""
+        """Check that a machine keeps its old state until a restore is complete, and none of it afterwards."""
         before = self._read(machine)
 
         async def chunks() -> AsyncIterator[bytes]:
@@ -465,7 +466,7 @@ class Ledger:
                 yield self._types.encode_request(action.request), context._replace(index=index, version=version)
 
     def _read(self, machine: Any) -> dict[str, Any]:
-        """Return all that a machine shows of its state."""
+        """Return everything that can be observed of a machine's state."""
         read, summary = self._scenario.read, summarize(machine)
         seen: dict[str, Any] = {} if read is None else {"read": _seen(read, machine)}
         if summary.timer:
@@ -497,7 +498,7 @@ def _seen(read: Callable[[Any], Any], machine: IStateMachine) -> Any:
 
 
 def _by_value(answer: Any) -> Any:
-    """Return an answer in a form in which equal domain errors compare equal."""
+    """Return a result in a form in which equal domain errors compare equal."""
     return (answer.reason, answer.message, answer.details) if isinstance(answer, DomainError) else answer
 
 
@@ -526,6 +527,6 @@ def _excerpts(one: bytes, other: bytes) -> tuple[str, str]:
 
 
 def _files_of(machine: Any) -> Sequence[StateFile]:
-    """Return the files that belong to the snapshot that a machine has just begun."""
+    """Return the files that belong to the snapshot that a machine has just started."""
     files: Sequence[StateFile] = _now(machine.sealed()) if IStateMachineFiles.providedBy(machine) else ()
     return files

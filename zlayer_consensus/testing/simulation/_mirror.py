@@ -12,7 +12,7 @@ from ...raft import NO_LOG, Entry, EntryKind, HardState, LogId, LogWrite, Recove
 __all__ = ["Copy", "Mark", "Mirror", "mark", "positions"]
 
 Mark = tuple[int, int]
-"""The term of an entry, and the check sum of all its bytes: two entries with equal marks are equal."""
+"""The term of an entry, and the checksum of all its bytes: two entries with equal marks are equal."""
 
 
 def mark(entry: Entry) -> Mark:
@@ -22,13 +22,13 @@ def mark(entry: Entry) -> Mark:
 
 @dataclass
 class Copy:
-    """A log from ``base`` on, which is the position before its first entry."""
+    """A model of a log. ``base`` is the position before its first entry."""
 
     base: LogId = NO_LOG
     marks: list[Mark] = field(default_factory=list)
     state: HardState = field(default_factory=HardState)
     configs: list[LogId] = field(default_factory=list)
-    """Positions of the configurations in the log, ascending; without those that came in a snapshot."""
+    """The positions of the configuration entries, in ascending order. Those from a snapshot are not included."""
 
     @property
     def last(self) -> int:
@@ -48,11 +48,11 @@ class Copy:
         return found[0] if found else None
 
     def covers(self, index: int, wanted: Mark) -> bool:
-        """Return whether an entry is in the log, or was purged, which only committed entries are."""
+        """Return whether an entry is in the log or was purged. Only committed entries are purged."""
         return index <= self.base.index or self.mark_at(index) == wanted
 
     def change(self, write: LogWrite, entries: int | None = None) -> None:
-        """Apply a write, or only its beginning, with the first ``entries`` entries."""
+        """Apply a write or, if ``entries`` is given, only the part up to that many entries."""
         if write.reset is not None:
             self.base, self.marks, self.configs = write.reset, [], []
         if write.truncate_after is not None:
@@ -87,12 +87,12 @@ class Mirror:
         """The writes that were not acknowledged yet."""
 
     def written(self, write: LogWrite) -> None:
-        """A write begins."""
+        """Record that a write was submitted."""
         self.pending.append(write)
         self.latest.change(write)
 
     def completed(self, write: LogWrite) -> str:
-        """A write was acknowledged. Return the problem with it, or an empty string."""
+        """Record that a write was acknowledged. Return what is wrong with it, or an empty string."""
         if not self.pending or self.pending[0] is not write:
             return "a write was acknowledged out of order"
         self.durable.change(self.pending.pop(0))
@@ -101,7 +101,7 @@ class Mirror:
         return ""
 
     def purged(self, upto: LogId) -> None:
-        """Entries are purged. They may come back after a crash, but nobody may rely on them."""
+        """Record a purge. The entries may reappear after a crash, but nothing may rely on that."""
         self.latest.purge(upto)
         if upto.index <= self.durable.last:
             self.durable.purge(upto)
@@ -115,7 +115,7 @@ class Mirror:
         return other
 
     def opened(self, start: RecoveredState) -> str:
-        """A log was recovered. Return the problem, or an empty string after taking over its state."""
+        """Check a recovered log. Return what is wrong with it, or adopt its state and return an empty string."""
         wrong = self._compare_state(start.hard_state)
         if wrong:
             return wrong
@@ -123,7 +123,7 @@ class Mirror:
         if found is None:
             return (
                 f"recovered {start.purged}..{start.last} {start.terms}, but acknowledged were "
-                f"{self.durable.base}..{self.durable.last}, and {len(self.pending)} writes were under way"
+                f"{self.durable.base}..{self.durable.last}, and {len(self.pending)} writes were pending"
             )
         for entry in start.tail:
             if found.mark_at(entry.index) not in (None, mark(entry)):
@@ -146,7 +146,7 @@ class Mirror:
         return ""
 
     def _find(self, start: RecoveredState) -> Copy | None:
-        """Return the copy that equals the recovered log: the durable one, with the first of the pending writes."""
+        """Return the copy that matches the recovered log: the durable log plus a prefix of the pending writes."""
         copy = self.durable.copy()
         if _alike(copy, start):
             return copy

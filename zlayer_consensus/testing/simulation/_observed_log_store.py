@@ -1,4 +1,4 @@
-"""A log store around the shipped one that reports to the checker."""
+"""A wrapper around the real log store that reports to the checker."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from ...raft import Entry, LogId, LogWrite, RecoveredState, RunId
 from ...storage import DiskSpace, FileLogStore, Identity, ILogStore, ScrubStep
 from ._checker import Checker
 
-__all__ = ["WatchedLogStore"]
+__all__ = ["ObservedLogStore"]
 
 
 @implementer(ILogStore)
-class WatchedLogStore:
-    """Reports every write to the checker when it begins and when it is acknowledged, and every read."""
+class ObservedLogStore:
+    """Reports every read to the checker, and every write when it is submitted and when it is acknowledged."""
 
     def __init__(self, inner: FileLogStore, checker: Checker, node_id: int) -> None:
         self.location = inner.location
@@ -61,7 +61,7 @@ class WatchedLogStore:
         """See :meth:`~zlayer_consensus.storage.ILogStore.clear_repair`."""
 
         def cleared(_: None) -> None:
-            self._checker.whole(self._node_id)
+            self._checker.repair_cleared(self._node_id)
 
         return self._inner.clear_repair().addCallback(cleared)
 

@@ -11,16 +11,16 @@ from ...config import ConsensusConfig
 from ...kv._snapshot import BLOCK_ITEMS
 from ...node import ChunkSizes
 
-__all__ = ["APART", "BUFFER_BYTES", "KINDS", "WHOLE", "Fault", "Knobs", "Plan"]
+__all__ = ["BUFFER_BYTES", "DEFAULT_CHUNK_SIZES", "KINDS", "SEPARATE_KINDS", "Fault", "Knobs", "Plan"]
 
 BUFFER_BYTES = 256 << 10
 """The default of :class:`~zlayer_consensus.storage.FileStateMachine`."""
-PIECES = ChunkSizes()
-WHOLE: dict[str, int] = {
-    **attrs.asdict(PIECES, filter=attrs.filters.exclude("encode_step_seconds")),  # that follows from disk_latency
+_CHUNKS = ChunkSizes()
+DEFAULT_CHUNK_SIZES: dict[str, int] = {
+    **attrs.asdict(_CHUNKS, filter=attrs.filters.exclude("encode_step_seconds")),  # that follows from disk_latency
     "block_items": BLOCK_ITEMS,
 }
-"""The default sizes of the pieces in which a node does long work."""
+"""The default sizes of the chunks into which a node splits long work."""
 
 
 @attrs.frozen
@@ -28,7 +28,7 @@ class Fault:
     """One fault.
 
     :param at: when it happens, in simulated seconds.
-    :param kind: a name from :data:`KINDS` or :data:`APART`.
+    :param kind: a name from :data:`KINDS` or :data:`SEPARATE_KINDS`.
     :param seed: decides its details, independently of all other events.
     """
 
@@ -64,17 +64,17 @@ class Knobs:
     think_time: float
     duration: float
     early_faults: bool = False
-    """Whether faults begin at once; otherwise they wait until the cluster has committed its first entry."""
+    """Whether faults start immediately; otherwise they wait until the cluster has committed its first entry."""
     buffer_bytes: int = BUFFER_BYTES
     """How many bytes of a snapshot are collected before they are written."""
     value_bytes: int = 0
-    """The least size of the values that clients of the key-value store write."""
+    """The minimum size of the values that clients of the key-value store write."""
     reserve: bool = False
     """Whether nodes reserve disk space for the next snapshot."""
-    apply_bytes: int = PIECES.apply_bytes
-    batch_entries: int = PIECES.batch_entries
-    batch_bytes: int = PIECES.batch_bytes
-    session_bytes: int = PIECES.session_bytes
+    apply_bytes: int = _CHUNKS.apply_bytes
+    batch_entries: int = _CHUNKS.batch_entries
+    batch_bytes: int = _CHUNKS.batch_bytes
+    session_bytes: int = _CHUNKS.session_bytes
     block_items: int = BLOCK_ITEMS
     """How many keys or changes of the key-value store make one block of a snapshot."""
 
@@ -97,7 +97,7 @@ class Knobs:
         return attrs.evolve(self, config=config)
 
     def buffered(self, random: Random) -> Knobs:
-        """Draw whether snapshots are written and read in many pieces. Usually they are not."""
+        """Draw whether snapshots are written and read in many chunks. Usually they are not."""
         return attrs.evolve(self, buffer_bytes=random.choices((BUFFER_BYTES, 1, 300), (8, 1, 2))[0])
 
     def valued(self, random: Random) -> Knobs:
@@ -109,7 +109,7 @@ class Knobs:
         return attrs.evolve(self, value_bytes=size if fits else 0)
 
     def cut(self, random: Random) -> Knobs:
-        """Draw the sizes of the pieces in which nodes do long work, and whether ``rpc_timeout`` is very short."""
+        """Draw the chunk sizes for long work, and whether ``rpc_timeout`` is very short."""
         config = self.config
         soonest = max(0.001, 5 * (self.delay[1] + self.disk_latency))
         if random.random() < 0.1 and soonest < config.rpc_timeout:
@@ -120,17 +120,17 @@ class Knobs:
             # To read large values byte by byte would take minutes.
             buffer_bytes=max(300, self.buffer_bytes) if self.value_bytes else self.buffer_bytes,
             reserve=random.random() < 0.8,
-            apply_bytes=random.choices((PIECES.apply_bytes, 1, 1000), (8, 1, 1))[0],
-            batch_entries=random.choices((PIECES.batch_entries, 1, 3), (8, 1, 1))[0],
-            batch_bytes=random.choices((PIECES.batch_bytes, 1, 500), (8, 1, 1))[0],
-            session_bytes=random.choices((PIECES.session_bytes, 1, 100), (8, 1, 1))[0],
+            apply_bytes=random.choices((_CHUNKS.apply_bytes, 1, 1000), (8, 1, 1))[0],
+            batch_entries=random.choices((_CHUNKS.batch_entries, 1, 3), (8, 1, 1))[0],
+            batch_bytes=random.choices((_CHUNKS.batch_bytes, 1, 500), (8, 1, 1))[0],
+            session_bytes=random.choices((_CHUNKS.session_bytes, 1, 100), (8, 1, 1))[0],
             block_items=random.choices((BLOCK_ITEMS, 1, 2), (8, 1, 1))[0],
         )
         if config.snapshot_policy != "never" and 1 in (
             config.snapshot_logs_since_last,
             config.snapshot_bytes_since_last,
         ):
-            # There is a snapshot after each entry. In the smallest pieces, they would take up the whole run.
+            # There is a snapshot after each entry. With the smallest chunks, snapshots would take up the whole run.
             return attrs.evolve(
                 cut,
                 part_bytes=max(500, self.part_bytes),
@@ -140,9 +140,9 @@ class Knobs:
         return cut
 
     def quickened(self, random: Random) -> Knobs:
-        """Draw whether links, disks and clients are so quick that leaders spare some followers.
+        """Draw whether links, disks and clients are so fast that leaders replicate to some followers lazily.
 
-        Only short runs can be: the others would have too many operations.
+        Only short runs qualify: a long one would have too many operations.
         """
         if self.duration > 1.0 or self.voters < 3 or random.random() > 0.4:
             return self
@@ -158,7 +158,7 @@ class Knobs:
         profile = "wan" if random.random() < 0.1 else "lan"
         unit = shortest / 1000 * (4 if profile == "wan" else 1)
         delay, disk = choice((0.002, 0.02, 0.1)), choice((0.0, 0.0002, 0.002, 0.02, 0.1))
-        # The smallest pieces would take hours where every message is slow.
+        # The smallest chunks would take hours where every message is slow.
         quick = max(delay, disk) < 0.05
         return cls(
             config=_config(random, shortest, profile, quick),
@@ -182,7 +182,7 @@ class Knobs:
             keys=random.randint(1, 5),
             think_time=unit * uniform(0.02, 0.3),
             duration=unit * uniform(9, 20),
-            # A cluster needs up to a second to begin, however short the timeouts are.
+            # A cluster needs up to a second to bootstrap, however short the timeouts are.
             early_faults=shortest >= 150 and random.random() < 0.25,
             reserve_bytes=choice((16 << 10, 16 << 10, 64 << 10)),
         )
@@ -226,7 +226,7 @@ def _config(random: Random, shortest: int, profile: str, quick: bool) -> Consens
         session_reply_bytes=choice((1, 300, 16 << 20)),
         log_cache_bytes=choice((0, 1000, 8 << 20)),
         low_space_bytes=choice((0, 1000, 30_000)),
-        # Simulated time has no delays that could be measured, and the probes would be most of the events.
+        # Simulated time has no event loop lag to measure, and the probes would make up most of the events.
         loop_probe_interval_ms=0,
         # These are drawn in `watched`.
         barrier_interval_ms=0,
@@ -280,7 +280,7 @@ KINDS = {
     "purge": 0.7,
 }
 """The kinds of faults that are drawn, with their relative frequencies."""
-APART = {
+SEPARATE_KINDS = {
     "overtaken leader": 0.06,
     "lost commit": 0.06,
     "new addresses": 0.06,
@@ -300,9 +300,9 @@ APART = {
     "lost disk": 0.06,
     "idle": 0.2,
 }
-"""Kinds that are drawn separately, with the share of the runs that have them. All but lost disks happen once in a run.
+"""Kinds that are drawn separately, each with the share of runs that have it. Only ``lost disk`` can recur in a run.
 
-New kinds belong here: in :data:`KINDS`, they would change the plans of all seeds.
+Add new kinds here: adding one to :data:`KINDS` would change the plan of every seed.
 """
 
 
@@ -321,8 +321,8 @@ class Plan:
     def draw(cls, seed: int, *, upgrade: bool = False) -> Plan:
         """Draw the plan of a seed.
 
-        :param upgrade: whether it is a test of an upgrade. It then has one in any case, and lasts twice as long, so
-            that clients get their turn before, during and after it.
+        :param upgrade: whether the run tests an upgrade. It then always has one, and lasts twice as long, so that
+            clients are active before, during and after it.
         """
         knobs = Knobs.draw(Random(f"{seed} knobs")).watched(Random(f"{seed} watch"))
         knobs = knobs.buffered(Random(f"{seed} buffer")).valued(Random(f"{seed} values"))
@@ -337,7 +337,7 @@ class Plan:
         names, weights = list(kinds), list(kinds.values())
         times = _times(random, knobs.duration, random.randint(3, most))
         faults = [Fault(at, random.choices(names, weights)[0], random.getrandbits(32)) for at in times]
-        for name, share in APART.items():
+        for name, share in SEPARATE_KINDS.items():
             apart = Random(f"{seed} {name}")
             if apart.random() < share or (upgrade and name == "upgrade"):
                 latest = 0.3 if name == "upgrade" else 0.9  # the new commands need time afterwards
@@ -355,7 +355,7 @@ class Plan:
         """Whether nodes are upgraded, if the application has a later version."""
         return any(fault.kind == "upgrade" for fault in self.faults)
 
-    def without(self, **changes: Any) -> Plan:
+    def evolve(self, **changes: Any) -> Plan:
         """Return a changed copy."""
         return attrs.evolve(self, **changes)
 

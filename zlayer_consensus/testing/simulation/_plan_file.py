@@ -1,4 +1,4 @@
-"""Plans as JSON, so that a failure can be kept, and as text, so that it can be read."""
+"""Converts plans to and from JSON, to save a failure, and to readable text."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import attrs
 from cattrs import Converter
 
 from ...config import ConsensusConfig
-from ._plan import BUFFER_BYTES, WHOLE, Plan
+from ._plan import BUFFER_BYTES, DEFAULT_CHUNK_SIZES, Plan
 
 __all__ = ["PlanFileError", "describe", "dump_plan", "load_plan", "read_plan"]
 
@@ -21,8 +21,8 @@ _AS_BEFORE = {
     "loop_probe_interval_ms": 0,
     "scrub_bytes_per_second": 0,
 }
-"""The values that these settings have for a plan from before they existed. Their defaults would change such a run."""
-_KNOBS_BEFORE = {"buffer_bytes": BUFFER_BYTES, "value_bytes": 0, "reserve": False} | WHOLE
+"""The values of settings that a saved plan predates. Their current defaults would change its run."""
+_KNOBS_BEFORE = {"buffer_bytes": BUFFER_BYTES, "value_bytes": 0, "reserve": False} | DEFAULT_CHUNK_SIZES
 
 
 class PlanFileError(ValueError):

@@ -14,19 +14,19 @@ __all__ = ["run_many"]
 
 Run = Callable[[int], Outcome]
 
-PATIENCE = 300.0
+RUN_TIMEOUT = 300.0
 """Seconds of real time after which a run counts as hung. Most runs take less than one."""
 
 
 def run_many(
-    seeds: Iterator[int], run: Run, jobs: int, stop: Callable[[], bool], *, patience: float = PATIENCE
+    seeds: Iterator[int], run: Run, jobs: int, stop: Callable[[], bool], *, timeout: float = RUN_TIMEOUT
 ) -> Generator[Outcome, None, None]:
     """Run seeds, and yield their outcomes in the order in which they finish.
 
     :param run: runs a seed. With several jobs, it must be picklable.
     :param jobs: the number of processes. With one, the seeds run in the present process.
-    :param stop: called before each seed; returns whether to begin no more. Seeds that have begun are finished.
-    :param patience: seconds after which a run counts as crashed, if there are several jobs.
+    :param stop: called before each seed; returns whether to start no more. Seeds that have started are finished.
+    :param timeout: seconds after which a run counts as crashed, if there are several jobs.
     """
     if jobs == 1:
         for seed in seeds:
@@ -34,7 +34,7 @@ def run_many(
                 return
             yield run(seed)
     else:
-        pool = _Pool(run, jobs, patience)
+        pool = _Pool(run, jobs, timeout)
         try:
             yield from pool.run(seeds, stop)
         finally:
@@ -42,12 +42,12 @@ def run_many(
 
 
 class _Pool:
-    # Not concurrent.futures: when one of its processes dies, it does not tell which task killed it.
-    def __init__(self, run: Run, jobs: int, patience: float) -> None:
+    # concurrent.futures will not do: when a worker dies, it does not report which task was running.
+    def __init__(self, run: Run, jobs: int, timeout: float) -> None:
         # Forking a process with threads may hang, and would copy state that a run must not depend on.
         self._context = multiprocessing.get_context("spawn")
         self._run = run
-        self._patience = patience
+        self._timeout = timeout
         self._jobs = jobs
         self._workers: list[_Worker] = []
 
@@ -57,15 +57,15 @@ class _Pool:
             busy = {worker.connection: worker for worker in self._workers if worker.seed is not None}
             if not busy:
                 return
-            earliest = min(worker.deadline(self._patience) for worker in busy.values())
+            earliest = min(worker.deadline(self._timeout) for worker in busy.values())
             ready = wait(list(busy), timeout=max(0.0, earliest - time.monotonic()))
             for worker in busy.values():
                 if worker.connection in ready:
                     outcome = self._outcome(worker)
                     if outcome is not None:
                         yield outcome
-                elif time.monotonic() >= worker.deadline(self._patience):
-                    yield self._lost(worker, f"it took longer than {self._patience:g} s of real time")
+                elif time.monotonic() >= worker.deadline(self._timeout):
+                    yield self._lost(worker, f"it took longer than {self._timeout:g} s of real time")
 
     def _hand_out(self, seeds: Iterator[int], stop: Callable[[], bool]) -> None:
         while not stop():
@@ -117,9 +117,9 @@ class _Worker:
         self.since = 0.0
         self.started = False
 
-    def deadline(self, patience: float) -> float:
-        """Return when its run counts as hung. A process may start slowly on a busy machine."""
-        return self.since + (patience if self.started else max(patience, PATIENCE))
+    def deadline(self, timeout: float) -> float:
+        """Return the time at which its run counts as hung. A process may start slowly on a busy machine."""
+        return self.since + (timeout if self.started else max(timeout, RUN_TIMEOUT))
 
     def begin(self, seed: int) -> None:
         self.seed, self.since = seed, time.monotonic()
@@ -136,7 +136,7 @@ class _Worker:
 
 
 def _work(connection: Connection, run: Run) -> None:
-    # An interrupt from the keyboard is for the parent, which ends this process.
+    # Ctrl-C is handled by the parent, which then ends this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     connection.send(None)
     while True:

@@ -1,4 +1,4 @@
-"""Decides which permanent losses a cluster can stand: a quorum must remain in every possible configuration."""
+"""Decides which permanent losses a cluster can tolerate: a quorum must remain in every possible configuration."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ Change = Callable[[Voters], Voters]
 
 
 class Quorums:
-    """Knows the configurations that are committed, or may be, and the disks that are lost.
+    """Tracks the configurations that are or may become committed, and the lost disks.
 
-    :param checker: knows the log that is committed, and every configuration.
+    :param checker: provides the committed log and all configurations.
     """
 
     def __init__(self, timeline: Timeline, checker: Checker) -> None:
@@ -42,15 +42,15 @@ class Quorums:
         return checker.configs[max(found)[1]] if found else Membership()
 
     def removed(self, node_id: int) -> bool:
-        """Return whether a node was removed from the cluster for good."""
+        """Return whether a node was removed from the cluster permanently."""
         return node_id in self.committed().tombstones
 
     def changing(self, change: Change, seconds: float) -> None:
-        """An operation begins. It may take effect within so many seconds."""
+        """Record the start of an operation that may take effect within ``seconds``."""
         self._changes.append((self._timeline.now + seconds, change))
 
     def changed(self, change: Change) -> None:
-        """An operation has taken effect, or never will."""
+        """Record that an operation has taken effect, or never will."""
         self._changes = [each for each in self._changes if each[1] is not change]
 
     def changes_under_way(self) -> int:
@@ -60,10 +60,10 @@ class Quorums:
         return len(self._changes)
 
     def busy(self) -> bool:
-        """Return whether no further operation may begin.
+        """Return whether no further operation may start.
 
-        That is so with two under way, to bound the number of possible configurations; and after a node has run on an
-        outdated disk, since a new member has not heard of the lives of the others, and may believe it.
+        At most two may be pending, to bound the number of possible configurations. None may start after a node has run
+        on an outdated disk: a new member does not know the run ids of the others, and might accept that node.
         """
         return self.changes_under_way() >= 2 or self.outdated > 0
 
@@ -76,7 +76,7 @@ class Quorums:
         ]
 
     def _voters(self, missing: Set[int], changes: list[Change]) -> list[Voters]:
-        """Return all sets of voters that may count, now or after the operations under way."""
+        """Return all sets of voters that may count, now or after the pending operations."""
         found: dict[Voters, None] = {}
         for config in self.possible():
             for half in (config.voters, config.outgoing, config.voters | (config.auto_promote & missing)):
@@ -88,8 +88,8 @@ class Quorums:
                     found[second(first(voters))] = None
         return [voters for voters in found if voters]
 
-    def stand(self, missing: Set[int], *more: Change) -> bool:
-        """Return whether the cluster can do without the missing hosts, also after any of these changes."""
+    def tolerates(self, missing: Set[int], *more: Change) -> bool:
+        """Return whether the cluster can tolerate losing the missing hosts, also after any of these changes."""
         self.changes_under_way()
         changes = [*(change for _, change in self._changes), *more]
         return all(2 * len(voters - missing) > len(voters) for voters in self._voters(missing, changes))
@@ -97,13 +97,13 @@ class Quorums:
     # Losses
 
     def can_lose(self, node_id: int) -> bool:
-        """Return whether the cluster can stand the loss of this disk. Before its first commit, it can stand none."""
-        return bool(self.committed().voters) and self.stand({*self.lost, node_id})
+        """Return whether the cluster can tolerate losing this disk. Before its first commit, it cannot."""
+        return bool(self.committed().voters) and self.tolerates({*self.lost, node_id})
 
     def lose(self, node_id: int, why: str) -> None:
-        """A disk is lost."""
+        """Record that a disk is lost."""
         self.lost[node_id] = why
 
     def found(self, node_id: int) -> None:
-        """A disk is back, or was not lost after all."""
+        """Record that a disk is back, or was not lost after all."""
         self.lost.pop(node_id, None)

@@ -1,4 +1,4 @@
-"""The state machine of one process, whose calls the simulator sees."""
+"""Wraps the state machine of one process, so that the simulator can observe its calls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["ApplyBroken", "Replica"]
 
 
 class ApplyBroken(MemoryError):
-    """The exception of an ``apply`` that fails because of a fault. Like its base class, it is never a result."""
+    """Raised by ``apply`` as an injected fault. Like any ``MemoryError``, it is never turned into a result."""
 
 
 class Replica:
@@ -26,7 +26,7 @@ class Replica:
     :param version: the version of the application.
     :param node_id: the node that runs it.
     :param changed: called with the index after each command and timer, and with whether a snapshot was restored.
-    :param timers_hidden: returns whether the machine is to deny its timers at this moment.
+    :param timers_hidden: returns whether the machine should currently report that it has no timers.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class Replica:
         if not isinstance(machine, FunctionStateMachine):  # the ledger saves such a state after every command
             replaced["snapshot"] = self._snapshot
         self.watched: Any = _Proxy(machine, replaced)
-        """The machine as the node gets it."""
+        """The proxy of the machine that is passed to the node."""
 
     def _apply(self, command: Any, context: ApplyContext) -> Any:
         if self.will_raise:
@@ -93,7 +93,7 @@ class Replica:
         return pieces
 
     def restored(self, index: int) -> None:
-        """The node says that it has replaced the state with that after entry ``index``."""
+        """Record that the node has restored a snapshot of the state after entry ``index``."""
         self.index = self._ledger.last_change(index)
         self._changed(index, True)
         if self.index:
@@ -102,9 +102,9 @@ class Replica:
 
 
 class _Proxy:
-    """Stands for a machine with some methods replaced. It has the same class, interfaces and attributes.
+    """A proxy for a machine, with some methods replaced. It has the same class, interfaces and attributes.
 
-    So the node treats it like the machine itself. The machine stays as it is: it may have slots, or pickle itself.
+    The machine itself is not patched, because it may have slots or pickle itself.
     """
 
     def __init__(self, machine: Any, replaced: dict[str, Any]) -> None:

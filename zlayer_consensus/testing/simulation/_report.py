@@ -13,7 +13,7 @@ from ._run import VERDICTS, Outcome
 __all__ = ["VACUOUS_SHARE", "Report"]
 
 VACUOUS_SHARE = 0.25
-"""The share of vacuous runs above which all runs together prove too little: see ``Report.proves_little``."""
+"""The share of vacuous runs above which a set of runs is inconclusive: see ``Report.proves_little``."""
 
 _EXIT_CODES = {"safety": ExitCode.UNSAFE, "crash": ExitCode.CRASHED, "liveness": ExitCode.STUCK}
 _LISTED = 12
@@ -103,7 +103,7 @@ class Report:
         """Return the summary.
 
         :param elapsed: seconds of real time that all runs took.
-        :param events: whether it says how much happened in the runs.
+        :param events: whether to include the event counts.
         """
         found = ", ".join(f"{self.verdicts[verdict]} {verdict}" for verdict in VERDICTS if self.verdicts[verdict])
         lines = [f"{self.runs} seeds in {elapsed:.1f} s: {found or 'none'}"]

@@ -1,4 +1,4 @@
-"""One run from beginning to end, and its outcome."""
+"""Runs one plan, and reports its outcome."""
 
 from __future__ import annotations
 
@@ -58,9 +58,9 @@ class Outcome:
     :param counterexample: these operations, for a drawing; None if the run was in another process.
     :param at: the length of the run in simulated seconds.
     :param events: the number of simulated events.
-    :param digest: a check sum that is equal for equal runs.
+    :param digest: a checksum that is equal for equal runs.
     :param counts: how often each kind of event happened.
-    :param seconds: processor time in seconds; it does not count when outcomes are compared.
+    :param seconds: processor time in seconds; it is ignored when outcomes are compared.
     """
 
     seed: int
@@ -96,7 +96,7 @@ class Outcome:
 
 
 def run_seed(seed: int, scenario: Scenario | None = None, trace: Callable[[Line], object] | None = None) -> Outcome:
-    """Run the plan that a seed draws."""
+    """Run the plan that is drawn from a seed."""
     scenario = scenario or key_value_store()
     return run_plan(scenario.plan(seed), scenario, trace)
 
@@ -131,7 +131,7 @@ def run_plan(
         outcome = _run(plan, scenario or key_value_store(), trace, trace_disk, observers)
         observers[:] = [_Leftovers(leftovers)]
         gc.collect()
-        # Once more, for objects that suspended coroutines kept alive: no later collection would look at them.
+        # Collect again, for objects that suspended coroutines kept alive: no later collection would examine them.
         gc.collect()
     finally:
         diversion.restore()
@@ -148,7 +148,7 @@ def run_plan(
 def _unraisable(found: list[str], unraisable: sys.UnraisableHookArgs) -> None:
     """Keep an exception that nobody could catch, such as one in ``__del__``: it is a defect."""
     error = unraisable.exc_value
-    # A coroutine of a dead process that waits for something else while it is being closed: this is no defect.
+    # Ignore a coroutine of a dead process that awaits again while it is being closed.
     if error is None or (isinstance(error, RuntimeError) and str(error) == "coroutine ignored GeneratorExit"):
         return
     found.append(f"in {unraisable.object!r}:\n{''.join(traceback.format_exception(error))}")
@@ -194,7 +194,7 @@ def run_named(scenario: str, seed: int) -> Outcome:
 def _divert_log(observers: list[ILogObserver]) -> MonkeyPatcher:
     """Send the global log only to these observers, until the result is restored.
 
-    The publisher does not tell which observers it has, so they cannot be removed and added again.
+    The publisher has no public list of its observers, so they cannot be removed and added back.
     """
     publish = LogPublisher.__call__
 
@@ -214,7 +214,7 @@ def _run(
     observers: list[ILogObserver],
 ) -> Outcome:
     seen: dict[str, Any] = {"verdict": "passed"}
-    # Outside the try block: an error in here is one of the application or of the simulator, and no outcome of a run.
+    # Outside the try block: an error here is a bug in the application or the simulator, not an outcome of the run.
     world = World(plan, scenario, trace, trace_disk=trace_disk)
     observers[:] = [_Observer(world)]
     try:
@@ -229,9 +229,9 @@ def _run(
     except (Exception, SystemExit) as error:
         seen = _crashed(error)
     else:
-        shortage = world.shortage()
-        if shortage:
-            seen = {"verdict": "vacuous", "text": shortage}
+        vacuous_reason = world.vacuous_reason()
+        if vacuous_reason:
+            seen = {"verdict": "vacuous", "text": vacuous_reason}
     world.finish()
     counts = {name: number for name, number in sorted(world.context.counts.items()) if number}
     digest, timeline = world.recorder.digest, world.timeline
@@ -272,9 +272,9 @@ def _crashed(error: BaseException) -> dict[str, Any]:
 class _Observer:
     """Reports every logged failure as a crash, with some exceptions.
 
-    Critical lines without a failure are no crash: nodes log their end in this way, and the simulator judges whether
-    they had a reason. Nor are errors of disks and applications that a fault has caused, nor anything that a dead
-    process logs.
+    A critical event without a failure is not a crash: nodes log that they stop in this way, and the simulator checks
+    the reason separately. Disk and application errors that a fault has caused are ignored too, and so is anything that
+    a dead process logs.
     """
 
     def __init__(self, world: World) -> None:
@@ -287,7 +287,7 @@ class _Observer:
             return
         failure = event.get("log_failure")
         if world.recorder.write is not None:
-            world.recorder.said(event["log_level"].name, formatEvent(event))
+            world.recorder.logged(event["log_level"].name, formatEvent(event))
         if failure is None or event.get("log_level") is not LogLevel.critical:
             return
         if isinstance(failure.value, Violation):
@@ -310,7 +310,7 @@ class _Leftovers:
         failure = event.get("log_failure")
         if event.get("log_level") is not LogLevel.critical or failure is None:
             return
-        # The collector closes the coroutines of a dead process, and one may pass its lock on to a closed one, or
-        # cancel what it is waiting for itself.
+        # When the collector closes the coroutines of a dead process, one may pass its lock to a coroutine that is
+        # already closed, or cancel the Deferred that it is awaiting.
         if failure.getErrorMessage() not in ("cannot reuse already awaited coroutine", "coroutine already executing"):
             self._found.append(failure.getTraceback())

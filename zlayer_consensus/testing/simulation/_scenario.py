@@ -1,4 +1,4 @@
-"""What a simulation plays: an application, its clients, and perhaps an upgrade."""
+"""The subject of a simulation: an application, its clients, and optionally an upgrade."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _READS = 0.3
 _TOO_NEW = 0.2
 """The share of a client's commands that may be too new for the cluster."""
 _DRAWS = 20
-"""How often a client tries to find a command that is not."""
+"""How many times a client tries to draw a command that the cluster already supports."""
 
 
 class Scenario:
@@ -114,7 +114,7 @@ class Scenario:
             return new.version + 1
 
     def command_for(self, version: Version, command: Any) -> Any:
-        """Return a command of the clients in the classes of a version.
+        """Convert a client's command to the types of a version.
 
         :raises CommandTooNew: if that is the old version, whose own code would never propose the command.
         """
@@ -127,7 +127,7 @@ class Scenario:
     def replica(self, version: Version, file_system: IFileSystem, directory: str) -> IStateMachine:
         """Return a machine outside the cluster in the cluster's initial state, to compare the nodes with.
 
-        :param file_system: where it has its files, if it has any.
+        :param file_system: the file system for its files, if it has any.
         :param directory: the directory of these files.
         """
         machine: Any = version.on(lambda: inline_disk(file_system, directory)).make_machine()
@@ -163,7 +163,7 @@ class Version:
         return Release(self.number, None, self.types, self.application.make_machine())
 
     def on(self, disk: Callable[[], Disk]) -> Application:
-        """Return the application for one process, without work that would propose commands of its own."""
+        """Return the application for one process, without background work that would propose commands."""
         application = copy.copy(application_on(self._recipe, disk))
         application.while_leader = None
         return application

@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from ._plan import BUFFER_BYTES, WHOLE, Fault, Knobs, Plan
+from ._plan import BUFFER_BYTES, DEFAULT_CHUNK_SIZES, Fault, Knobs, Plan
 
 __all__ = ["Shrunk", "shrink"]
 
@@ -24,7 +24,7 @@ _CALMER: tuple[tuple[str, Any], ...] = (
     ("inline_disk", True),
     ("disk_latency", 0.0),
     ("buffer_bytes", BUFFER_BYTES),
-    *WHOLE.items(),
+    *DEFAULT_CHUNK_SIZES.items(),
 )
 _FEWER = ("clients", "keys", "voters")
 # Seconds. Nothing happens in a shorter run.
@@ -37,7 +37,7 @@ class Shrunk:
 
     :param plan: the smallest plan that still fails.
     :param runs: the number of plans that were tried.
-    :param complete: whether the search was finished; otherwise the time was over.
+    :param complete: whether the search was finished; otherwise time ran out.
     """
 
     plan: Plan
@@ -73,7 +73,7 @@ class _Search:
         self._spent = spent
 
     def all(self, until: float) -> None:
-        """Try all changes, and repeat them as long as they help: without one fault, others may be superfluous."""
+        """Try all reductions, and repeat while any succeeds: removing one fault may make others unnecessary."""
         if until:
             self._end(until)
         while True:
@@ -98,18 +98,18 @@ class _Search:
         """Leave out everything after the failure, which should make no difference."""
         faults = tuple(fault for fault in self.plan.faults if fault.at <= until)
         shorter = self._with(duration=min(self.plan.knobs.duration, until)) or self.plan
-        _ = self._try(self.plan.without(knobs=shorter.knobs, faults=faults)) or self._try(
-            self.plan.without(faults=faults)
+        _ = self._try(self.plan.evolve(knobs=shorter.knobs, faults=faults)) or self._try(
+            self.plan.evolve(faults=faults)
         )
 
     def _faults(self) -> None:
         """Zeller's ddmin: leave out halves, quarters, …, single faults."""
-        if self.plan.faults and self._try(self.plan.without(faults=())):
+        if self.plan.faults and self._try(self.plan.evolve(faults=())):
             return
         pieces = 2
         while len(self.plan.faults) >= 2:
             count = len(self.plan.faults)
-            if any(self._try(self.plan.without(faults=rest)) for rest in _without_each(self.plan.faults, pieces)):
+            if any(self._try(self.plan.evolve(faults=rest)) for rest in _without_each(self.plan.faults, pieces)):
                 pieces = max(2, pieces - 1)
             elif pieces >= count:
                 return
@@ -132,7 +132,7 @@ class _Search:
         known = attrs.fields_dict(Knobs)
         if any(name not in known for name in changes):
             return None
-        return self.plan.without(knobs=attrs.evolve(self.plan.knobs, **changes))
+        return self.plan.evolve(knobs=attrs.evolve(self.plan.knobs, **changes))
 
     def _change(self, name: str, value: Any) -> bool:
         changed = self._with(**{name: value})
@@ -140,7 +140,7 @@ class _Search:
 
 
 def _without_each(faults: Sequence[Fault], pieces: int) -> Iterator[tuple[Fault, ...]]:
-    """Yield the faults without the first, the second … of so many pieces."""
+    """Split the faults into ``pieces`` slices, and yield the faults without each slice in turn."""
     bounds = [round(piece * len(faults) / pieces) for piece in range(pieces + 1)]
     for start, end in pairwise(bounds):
         if start < end:

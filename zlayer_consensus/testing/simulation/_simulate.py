@@ -55,13 +55,13 @@ def simulate(
     :param application: the :class:`~zlayer_consensus.Application` to replicate. Or a :class:`Scenario`, which includes
         the next four arguments; by default that of the key-value store.
     :param commands, read, upgrade_to, model: see :class:`Scenario`. An application needs ``commands``.
-    :param seeds: each seed decides a whole run: settings, faults, requests of the clients, and the course of time.
+    :param seeds: each seed determines a whole run: settings, faults, client requests and timing.
     :param plan: a plan to run instead of the seeds, or the name of its file.
     :param shrink_seconds: how many seconds to search for a smaller plan if a run fails.
     :param save_plan: the file to write this smaller plan to.
     :returns: how often each kind of event happened.
-    :raises SimulationFailed: at the first run that fails; or if too little happened in several runs, and in
-        significantly more than a quarter of them, to prove anything.
+    :raises SimulationFailed: at the first run that fails; or if several runs, and significantly more than a quarter of
+        all, were vacuous: too little happened in them to test anything.
     :raises PlanFileError: if the file does not hold a valid plan.
     :raises ValueError: if there are no seeds.
     :raises TypeError: if ``commands`` is missing. See also the errors of :class:`Scenario`.

@@ -13,7 +13,7 @@ __all__ = ["Summary", "difference", "short", "summarize"]
 
 
 class Summary(NamedTuple):
-    """What a machine shows of its state. It is the same for equal states, even if one was restored from a snapshot.
+    """The observable state of a machine. Equal states have equal summaries, even after a restore from a snapshot.
 
     :param kind: names the kind of digest; empty if the machine has none. Only those of one kind can be compared.
     :param timer: the result of ``next_timer``; empty if the machine has no timers.
@@ -33,7 +33,7 @@ class Summary(NamedTuple):
 
 
 def summarize(machine: Any) -> Summary:
-    """Return the summary of a machine's present state.
+    """Return the summary of a machine's current state.
 
     :raises ConversionError: if the state of a function cannot be encoded.
     """
@@ -61,7 +61,7 @@ def difference(one: Any, other: Any, path: str = "state") -> tuple[str, str, str
                 return found
         if list(mine) != list(theirs):
             return f"the order of the keys of {path}", short(list(mine)), short(list(theirs))
-        # The text tells 0.0 from -0.0, and finds NaN equal to itself.
+        # Comparing the repr distinguishes 0.0 from -0.0, and treats NaN as equal to itself.
         if mine or (one == other if isinstance(one, set | frozenset) else repr(one) == repr(other)):
             return None
     return path, short(one), short(other)

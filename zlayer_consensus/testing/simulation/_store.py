@@ -1,4 +1,4 @@
-"""The scenario that is simulated by default: the key-value store, with appending and tagged commands."""
+"""The default scenario: the key-value store, extended with append commands and tagged commands."""
 
 from __future__ import annotations
 
@@ -44,22 +44,22 @@ _SHARE_OF_NEW = 0.3
 
 
 def encode_append(key: bytes, suffix: bytes) -> bytes:
-    """Return a command that appends to a value: the value then shows if one was applied twice, or in a wrong order."""
+    """Return a command that appends to a value, so that the value reveals duplicated or reordered commands."""
     return _APPEND + bytes([len(key)]) + key + suffix
 
 
 def encode_tagged(tag: bytes, command: bytes) -> bytes:
-    """Return a command that does the same as another one, but differs from it."""
+    """Return a command with the same effect as ``command``, made unique by a tag."""
     return _TAG + bytes([len(tag)]) + tag + command
 
 
 def _command_version(command: bytes) -> int:
-    """Return the version that a command needs. Version 2 adds the commands with the last prefix."""
+    """Return the version that a command needs. Version 2 adds the commands with the prefix ``_NEW``."""
     return 2 if command[:1] == _NEW else 1
 
 
 class AppendingStore(KeyValueMachine):
-    """The shipped store, which also understands appending and tagged commands."""
+    """The real store, which also understands appending and tagged commands."""
 
     def apply(self, command: bytes, context: ApplyContext) -> list[Any]:
         """See :meth:`~zlayer_consensus.storage.IStateMachine.apply`."""
@@ -90,7 +90,7 @@ class AppendingFileStore(FileKeyValueMachine):
 
 
 def _on_disk(disk: Disk) -> AppendingFileStore:
-    """Return a store with its values on a disk, and with files, buffers and rates of any size."""
+    """Return a store that keeps its values on disk, with random file sizes, buffer sizes and compaction rate."""
     choice = disk.random.choice
     return AppendingFileStore(
         disk.directory,
@@ -98,7 +98,7 @@ def _on_disk(disk: Disk) -> AppendingFileStore:
         read_executor=disk.read_executor,
         clock=disk.clock,
         file_system=disk.file_system,
-        # All replicas must forget the same history, though no command here asks for the past.
+        # All replicas must discard the same history, although no command here reads past revisions.
         history_changes=5,
         history_bytes=2000,
         file_bytes=choice((1, 300, 3000, 30_000)),
@@ -119,9 +119,9 @@ def _appended(command: bytes) -> tuple[bytes, bytes]:
 
 
 def _plain(command: bytes, value: Callable[[bytes], bytes]) -> bytes:
-    """Return the command of the shipped store that has the same effect.
+    """Return the command of the real store that has the same effect.
 
-    :param value: returns the present value of a key.
+    :param value: returns the current value of a key.
     """
     command = _untagged(command)
     if command[:1] != _APPEND:
@@ -145,7 +145,7 @@ def _application(machine: Callable[[], Any], version: int) -> Application:
 
 
 class _StoreScenario(Scenario):
-    """The store, whose clients learn from their results, and follow the settings of the run.
+    """The key-value store, with clients that build on earlier results and follow the settings of the run.
 
     :param application: returns the application of a version.
     """
@@ -170,7 +170,7 @@ class _StoreScenario(Scenario):
 
 
 class _Clients:
-    """All clients: they share what they have learnt of the store, and choose their next actions by it."""
+    """All clients. They share what they have seen of the store, and base their next actions on it."""
 
     def __init__(self, keys: int, value_bytes: int) -> None:
         self._least = value_bytes
@@ -277,7 +277,7 @@ class _Clients:
         value = self._token(random, client)
         request = encode(Txn((), tuple(Put(each, value) for each in chosen)))
         records = tuple(Record("put", each, value) for each in chosen)
-        # The model expects a revision to belong to a single key, so it is not told any.
+        # The model expects each revision to belong to a single key, so the revision is left out.
         return Propose(request, "put several", records, lambda _: [None] * len(records))
 
     def _range(self, random: Random, key: bytes, client: int) -> Action:

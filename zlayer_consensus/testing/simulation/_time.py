@@ -16,7 +16,7 @@ __all__ = ["ProcessClock", "Timeline", "Timer"]
 
 @implementer(IDelayedCall)
 class Timer:
-    """A call that is due at some time on the timeline, in the life of one process or of none."""
+    """A call that is due at some time on the timeline. It may belong to a process."""
 
     __slots__ = ("_call", "_clock", "_due", "_state", "_timeline")
 
@@ -75,17 +75,17 @@ class Timeline:
         self.events = 0
         """How many events have happened."""
         self.current: ProcessClock | None = None
-        """The clock of the process in which the present event happens."""
+        """The clock of the process in which the current event happens."""
         self.interrupted = False
         """Whether the run was interrupted: the next event does not happen then."""
         self.after: Callable[[ProcessClock], object] = lambda _: None
-        """Called after each event in the life of a process."""
+        """Called after each event in a process."""
         self._heap: list[tuple[float, int, Timer]] = []
         self._number = 0
 
     @property
     def node_id(self) -> int:
-        """The id of the node in whose process the present event happens, or 0."""
+        """The id of the node in whose process the current event happens, or 0."""
         return 0 if self.current is None or self.current.dead else self.current.node_id
 
     def later(self, delay: float, call: Callable[..., object], *args: Any) -> Timer:
@@ -96,7 +96,7 @@ class Timeline:
         return timer
 
     def push(self, due: float, timer: Timer) -> None:
-        """Look at a timer when this time has come."""
+        """Queue a timer to be checked at the time ``due``."""
         self._number += 1
         heapq.heappush(self._heap, (due, self._number, timer))
 
@@ -152,8 +152,8 @@ class ProcessClock:
     :param node_id: the node that runs in the process, or 0.
     :param rate: how many of its seconds pass in a simulated second.
     :param start: the time that it shows at first.
-    :param jitter: draws how many seconds after a pause an event reaches the process that came during it; this puts
-        such events into a random order.
+    :param jitter: draws the extra delay in seconds for an event that arrived during a pause. This puts such events into
+        a random order.
     """
 
     def __init__(
@@ -196,14 +196,14 @@ class ProcessClock:
     def pause(self, until: float, timers_late: float = 0.0) -> None:
         """Pause the process until a time on the timeline, unless it is paused for longer already.
 
-        :param timers_late: how many seconds after the pause its overdue timers are called. A reactor that was paused
-            while it waited for its sockets handles these before it looks at the clock.
+        :param timers_late: how many seconds after the pause its overdue timers are called. A reactor that was paused in
+            ``poll`` handles its sockets before its timers.
         """
         if until > self.paused_until:
             self.paused_until, self.timers_from = until, until + timers_late
 
     def change_rate(self, rate: float) -> None:
-        """Run faster or slower from now on. The present time and the due times of all timers, by this clock, stay."""
+        """Run faster or slower from now on. This clock's current time and the due times of its timers do not change."""
         timeline, now = self._timeline, self._timeline.now
         for timer in dict.fromkeys(timer for _, _, timer in timeline._heap if timer._clock is self and timer.active()):
             left = timer._due - now
@@ -214,7 +214,7 @@ class ProcessClock:
         self._start, self._birth, self.rate = self.seconds(), now, rate
 
     def leap(self, seconds: float) -> None:
-        """Leap ahead by so many seconds, as after a suspension of the machine. Timers within this time are due now."""
+        """Jump forward by ``seconds``, as after a suspend. Timers within that period become due now."""
         now = self._timeline.now
         for timer in dict.fromkeys(timer for _, _, timer in self._timeline._heap if timer._clock is self):
             if timer.active() and timer._due > now:
@@ -227,7 +227,7 @@ class ProcessClock:
         return [timer for _, _, timer in self._timeline._heap if timer._clock is self and timer.active()]
 
     def enter(self, call: Callable[..., object], *args: Any) -> None:
-        """Call a function in the life of this process: now, after its pause, or never if the process is dead."""
+        """Call a function inside this process: now, after its pause, or never if the process is dead."""
         timeline = self._timeline
         if self.dead:
             return

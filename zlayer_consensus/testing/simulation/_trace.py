@@ -1,4 +1,4 @@
-"""The check sum of a run, and its readable trace."""
+"""The checksum of a run, and its readable trace."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _EVENT = Struct("<dII")
 _MESSAGE = Struct("<dIII")
 _ARROWS = {"request": "->", "execute": "<-", "reply": "=>", "error": "=>"}
 # Fields that are of no use to a reader of the trace.
-_DULL = {"campaign", "stream", "context", "digest", "incarnation", "cluster_id"}
+_OMITTED = {"campaign", "stream", "context", "digest", "incarnation", "cluster_id"}
 
 
 class Line(NamedTuple):
@@ -44,7 +44,7 @@ class Line(NamedTuple):
 
 
 class Recorder:
-    """Computes the check sum of a run, and writes its trace.
+    """Computes the checksum of a run, and writes its trace.
 
     :param write: called with each line; None for no trace.
     :param disk: whether the trace has the operations of the disks, too.
@@ -52,7 +52,7 @@ class Recorder:
 
     def __init__(self, timeline: Timeline, write: Callable[[Line], object] | None, *, disk: bool) -> None:
         self.digest = 0
-        """The check sum, which is equal for equal runs. It covers all events and messages with their times."""
+        """The checksum, which is equal for equal runs. It covers all events and messages with their times."""
         self.write = write
         self._timeline = timeline
         self._disk = disk
@@ -61,14 +61,14 @@ class Recorder:
         self._files: dict[SimulatedFileSystem, int] = {}
 
     def event(self, what: str, fields: tuple[object, ...]) -> None:
-        """Something happened that belongs in the trace."""
+        """Record an event in the checksum and in the trace."""
         text = f"{what} {' '.join(map(str, fields))}" if fields else what
         self.digest = zlib.crc32(text.encode(), self.digest)
         if self.write is not None:
             self._line(self._timeline.node_id, "event", text)
 
     def step(self, node_id: int, inside: Inside, files: SimulatedFileSystem) -> None:
-        """An event in the process of a node is over."""
+        """Record the end of an event in a node's process."""
         timeline = self._timeline
         data = _EVENT.pack(timeline.now, node_id, timeline.events)
         self.digest = zlib.crc32(data, self.digest)
@@ -78,7 +78,7 @@ class Recorder:
             self._state(node_id, inside)
 
     def message(self, kind: str, sender: int, target: int, message: Any) -> None:
-        """A request leaves or arrives, or its outcome leaves."""
+        """Record that a request is sent or arrives, or that its response is sent."""
         key = (kind, type(message))
         code = self._codes.get(key)
         if code is None:
@@ -88,12 +88,12 @@ class Recorder:
             here, there = (sender, target) if kind == "request" else (target, sender)
             self._line(here, "message", f"{_ARROWS[kind]} {there}  {brief(message)}")
 
-    def said(self, level: str, text: str) -> None:
-        """A process logs something. The check sum does not cover it: texts may contain addresses of objects."""
+    def logged(self, level: str, text: str) -> None:
+        """Trace a log message. It is left out of the checksum, because it may contain addresses of objects."""
         self._line(self._timeline.node_id, "log", f"says {level}: {text}")
 
     def cover(self, *contents: object) -> None:
-        """Add values to the check sum, by their ``repr``."""
+        """Add values to the checksum, by their ``repr``."""
         self.digest = zlib.crc32(repr(contents).encode(), self.digest)
 
     def _line(self, node: int, category: str, text: str) -> None:
@@ -160,7 +160,7 @@ def _fields(value: Any) -> str:
     parts = [type(value).__name__]
     for name in names:
         field = getattr(value, name)
-        if name in _DULL or field is False:
+        if name in _OMITTED or field is False:
             continue
         if field is True:
             parts.append(name)

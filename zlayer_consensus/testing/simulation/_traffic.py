@@ -1,4 +1,4 @@
-"""Watches the messages between the nodes: the checker sees them, and some of them set off a fault."""
+"""Observes the messages between the nodes, passes them to the checker, and triggers faults at some of them."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ __all__ = ["Traffic"]
 
 
 class Traffic:
-    """Sees each request when it leaves and arrives, and each reply when it leaves.
+    """Observes each request when it is sent and when it arrives, and each reply when it is sent.
 
     :param hosts: the machines, by node id.
     :param network: the network to watch.
-    :param recorder: covers every message.
-    :param checker: judges the messages of nodes that run on their own disks.
-    :param working: learns from heartbeats that the cluster works.
+    :param recorder: records every message.
+    :param checker: checks the messages of nodes that run on their own disks.
+    :param working: measures the cluster's working time from the heartbeats.
     """
 
     def __init__(
@@ -42,20 +42,20 @@ class Traffic:
         self._recorder = recorder
         self._checker = checker
         self._working = working
-        self._fuses: dict[int, tuple[int, bool, Callable[[], object]]] = {}
+        self._triggers: dict[int, tuple[int, bool, Callable[[], object]]] = {}
         network.watch = self._watch
         network.sent = self._sent
 
-    def arm(self, node_id: int, nth: int, burn: Callable[[], object], *, left: bool) -> None:
+    def arm(self, node_id: int, nth: int, fire: Callable[[], object], *, left: bool) -> None:
         """Call a function when a node sends its n-th message from now. Replaces an earlier one.
 
-        :param left: whether to call it just after the message has left; otherwise just before.
+        :param left: whether to call it just after the message is sent, instead of just before.
         """
-        self._fuses[node_id] = (nth, left, burn)
+        self._triggers[node_id] = (nth, left, fire)
 
     def disarm(self) -> None:
         """Forget all functions that :meth:`arm` was given."""
-        self._fuses.clear()
+        self._triggers.clear()
 
     def _watch(self, kind: str, source: str, target: str, message: Any) -> None:
         sender, receiver = node_at(source), node_at(target)
@@ -65,8 +65,8 @@ class Traffic:
         if kind == "request" and isinstance(message, DigestRequest):
             self._context.count("digest verdict" if message.index else "digest request")
         if kind == "reply" and self._hosts[receiver].process is None:
-            self._stranger(target, message)
-        elif self._hosts[sender].attic is None and self._hosts[receiver].attic is None:
+            self._check_address(target, message)
+        elif self._hosts[sender].own_disk is None and self._hosts[receiver].own_disk is None:
             request = self._network.request
             self._checker.message(kind, sender, receiver, message, request)
             if isinstance(message, HeartbeatReply) and message.term == request.term:
@@ -78,33 +78,33 @@ class Traffic:
                     term = entry.term
         elif kind == "reply":
             self._amnesia(self._hosts[sender], self._hosts[receiver], message)
-        if self._fuses:
-            self._burn(sender if kind == "request" else receiver if kind in ("reply", "error") else 0, left=False)
+        if self._triggers:
+            self._fire(sender if kind == "request" else receiver if kind in ("reply", "error") else 0, left=False)
 
     def _sent(self, address: str) -> None:
-        if self._fuses:
-            self._burn(node_at(address), left=True)
+        if self._triggers:
+            self._fire(node_at(address), left=True)
 
-    def _stranger(self, address: str, message: Any) -> None:
-        """A node that answers at the address of another one may only say who it is."""
+    def _check_address(self, address: str, message: Any) -> None:
+        """Check that a node that is reached at another node's address does nothing but identify itself."""
         if not isinstance(message, IdentifyReply):
             raise self._checker.violated("addresses", f"another node answers at {address}: {message}")
 
     def _amnesia(self, sender: Host, receiver: Host, message: Any) -> None:
-        """A node whose disk was wiped or copied neither gives nor gets a vote or an acknowledgement (H-29).
+        """Check that a node with a wiped or copied disk neither sends nor receives a vote or an ack (H-29).
 
-        It may get the answer to a request that it sent while it had its own disk, unless it never had one.
+        It may still receive the reply to a request that it sent while it had its own disk, if it ever had one.
         """
         counts = getattr(message, "granted", False) or getattr(message, "success", False)
-        if counts and (receiver.attic is not None or sender.is_copy):
+        if counts and (receiver.own_disk is not None or sender.is_copy):
             text = f"node {receiver.node_id} answers node {sender.node_id}, one of which has lost its disk: {message}"
             raise self._checker.violated("amnesia", text)
 
-    def _burn(self, node_id: int, *, left: bool) -> None:
-        fuse = self._fuses.get(node_id)
-        if fuse is not None and fuse[1] is left:
-            if fuse[0] > 1:
-                self._fuses[node_id] = (fuse[0] - 1, *fuse[1:])
+    def _fire(self, node_id: int, *, left: bool) -> None:
+        trigger = self._triggers.get(node_id)
+        if trigger is not None and trigger[1] is left:
+            if trigger[0] > 1:
+                self._triggers[node_id] = (trigger[0] - 1, *trigger[1:])
             else:
-                del self._fuses[node_id]
-                fuse[2]()
+                del self._triggers[node_id]
+                trigger[2]()

@@ -12,12 +12,12 @@ __all__ = ["WorkingTime"]
 
 
 class WorkingTime:
-    """Measures for how long a majority has answered a leader. The cluster time must not exceed it.
+    """Measures the *working time*, in which a majority responded to a leader. Cluster time must not exceed it.
 
-    An outage counts as two of the longest election timeouts: the nodes may count one, and the last answers before the
-    outage may have been on their way for another one.
+    An outage counts as two maximum election timeouts: the nodes may count one, and the last replies before the outage
+    may have been in transit for another.
 
-    :param checker: takes violations.
+    :param checker: records violations.
     """
 
     def __init__(self, context: Context, checker: Checker) -> None:
@@ -32,11 +32,11 @@ class WorkingTime:
         self._skipped = 0.0
         """Seconds that count as real time, although they were not simulated."""
         self._entries: dict[LogId, tuple[int, float]] = {}
-        """For each entry: its cluster time, and the least lead of cluster time over real time up to it, both in ms."""
+        """For each entry: its cluster time, and the minimum of cluster time minus real time up to it, both in ms."""
         self._sessions: dict[int, float] = {}
         """For each session, ``least_ms`` at the time of its last use."""
         self.registrations = 0
-        """How many sessions there may be."""
+        """An upper bound for the number of sessions."""
 
     @property
     def least_ms(self) -> float:
@@ -50,7 +50,7 @@ class WorkingTime:
         return (self._seconds + since + 3 * self._limit) * self._rate
 
     def answered(self, host: Host, voter: int, reply: HeartbeatReply) -> None:
-        """A member answers the heartbeat of the leader on ``host``, in the leader's term."""
+        """Record that a member replies to a heartbeat of the leader on ``host``, in the leader's term."""
         leader = host.node_id
         core = host.process.inside.core if host.process is not None else None
         if core is None or (reply.term, leader) < self._leads:
@@ -68,12 +68,12 @@ class WorkingTime:
         self._seen = now
 
     def skip(self, seconds: float) -> None:
-        """Let the nodes count more time than is simulated: a clock has leapt, or an idle period was cut short."""
+        """Let the nodes count more time than is simulated: a clock has jumped, or an idle period was cut short."""
         self._seconds += seconds
         self._skipped += seconds
 
-    def look(self, process: Process) -> None:
-        """Note that the cluster works if a node leads and is a majority by itself."""
+    def observe(self, process: Process) -> None:
+        """Count working time if the node is the leader and forms a majority by itself."""
         core = process.inside.core
         if core is not None and core.role is Role.LEADER and quorum(core.membership, {process.host.node_id}):
             self._works()
@@ -100,11 +100,11 @@ class WorkingTime:
         raise self._checker.violated("cluster time", f"entry {entry.id} has the time {elapsed_ms} ms, {problem}")
 
     def used(self, session: int, since_ms: float) -> None:
-        """A client has used a session, at some time after ``least_ms`` was ``since_ms``."""
+        """Record that a client has used a session, no earlier than the working time ``since_ms``."""
         self._sessions[session] = max(since_ms, self._sessions.get(session, 0.0))
 
     def expired(self, session: int) -> None:
-        """A client was told that its session has expired."""
+        """Check that a session that was reported as expired could have expired."""
         config = self._config
         idle = self.most_ms - self._sessions.get(session, 0.0)
         if idle < config.session_ttl_ms and self.registrations <= config.max_sessions:

@@ -1,4 +1,4 @@
-"""The clients of a run, and the checks of all answers that they are given."""
+"""The clients of a run, and the checks of all responses that they receive."""
 
 from __future__ import annotations
 
@@ -42,18 +42,18 @@ _UNEXPECTED = (ConversionError, MembershipRefused, PeerUnreachable, TransferFail
 """Errors that no client may get here: all commands are valid, and clients change neither members nor the leader."""
 LEAST_DONE = 10
 LEAST_WRITTEN = 4
-"""A run is vacuous if the clients have fewer results of operations, or of commands."""
+"""A run is vacuous if fewer operations, or fewer commands, have succeeded."""
 LEAST_SHARE = 0.05
 """A run is vacuous, too, if a smaller share of all operations was successful."""
 
 
 class Workload:
-    """All clients, and the accounts of their requests and of the answers.
+    """Runs all clients, and checks the responses to their requests.
 
     :param scenario: chooses the requests of the clients.
     :param ledger: knows the commands that the state machines have applied.
-    :param checker: takes violations.
-    :param working: judges whether a session may have expired.
+    :param checker: records violations.
+    :param working: decides whether a session may have expired.
     """
 
     def __init__(
@@ -80,27 +80,27 @@ class Workload:
             Client(number, context, cluster, self, actions, encode) for number in range(1, context.knobs.clients + 1)
         ]
         self._pace = 1
-        """How many times faster than usual the clients ask."""
+        """How many times faster than usual the clients send requests."""
         self.idle_until = 0.0
-        """The simulated time before which the clients begin no operation."""
+        """The simulated time before which the clients start no operation."""
         self._waiting: dict[Attempt, None] = {}
         self._order = 0
 
     def _version(self) -> int:
         return self._checker.levels().application
 
-    # Their course
+    # Scheduling
 
     def start(self) -> None:
-        """Let the clients begin."""
+        """Start the clients."""
         for client in self._clients:
             self._tick_later(client)
         self._context.timeline.later(self._usual_timeout, self._sweep)
 
     @property
     def busy(self) -> int:
-        """How many operations are under way."""
-        return sum(len(client.flight) for client in self._clients)
+        """How many operations are in flight."""
+        return sum(len(client.in_flight) for client in self._clients)
 
     def _tick_later(self, client: Client) -> None:
         delay = client.random.expovariate(self._pace / self._context.knobs.think_time)
@@ -112,8 +112,8 @@ class Workload:
                 client.tick()
             self._tick_later(client)
 
-    def hurry(self, pace: int) -> None:
-        """Let the clients send so many times the usual number of requests from now on."""
+    def set_pace(self, pace: int) -> None:
+        """Multiply the usual request rate of the clients by ``pace`` from now on."""
         for client in self._clients:
             client.bound = client.bound // self._pace * pace
         self._pace = pace
@@ -121,7 +121,7 @@ class Workload:
     # One operation
 
     def begin(self, task: Task, *, misuse: bool = False) -> None:
-        """See :meth:`Accounts.begin`."""
+        """See :meth:`Tracker.begin`."""
         task.floor = self._ledger.highest
         if task.effect:
             self._ledger.proposed(task.raw)
@@ -130,8 +130,8 @@ class Workload:
         if task.action is not None and not misuse:
             task.handles = self.history.begin(task.client.number, task.action.records, self._context.timeline.now)
 
-    def hand_over(self, attempt: Attempt) -> None:
-        """See :meth:`Accounts.hand_over`."""
+    def deliver(self, attempt: Attempt) -> None:
+        """See :meth:`Tracker.deliver`."""
         process, (timeout, forward, style) = attempt.process, attempt.ask
         limit = self._usual_timeout if timeout is None else timeout
         # A read from the disk may take as long again.
@@ -168,9 +168,9 @@ class Workload:
         if not attempt.open:
             self._waiting.pop(attempt, None)
         if not attempt.process.alive:
-            return  # no answer reaches the client, which stops waiting after a while
-        # A client that loses answers still needs the timer.
-        if not attempt.open and not task.client.loses and attempt.timer is not None and attempt.timer.active():
+            return  # no response reaches the client, which will time out
+        # A client that loses responses still needs the timer.
+        if not attempt.open and not task.client.response_loss and attempt.timer is not None and attempt.timer.active():
             attempt.timer.cancel()
         try:
             self._judge(result, task, attempt)
@@ -201,7 +201,7 @@ class Workload:
             self._working.used(task.session or result, attempt.since_ms)
         if kind == "ok" and not task.effect and task.name != "register":
             self._checker.confirmed(f"a {task.name}", attempt.process.host.node_id, attempt.moment)
-        heard = task.client.hears(task, attempt, kind, code, leader)
+        heard = task.client.on_response(task, attempt, kind, code, leader)
         if kind == "ok" and heard:
             self._succeeded(task, result)
 
@@ -210,12 +210,12 @@ class Workload:
             raise error
         if isinstance(error, StorageError) and not task.effect and error.code in process.host.expects:
             return "refused", error.code  # the data is damaged, or the disk has failed
-        # A client gets the same errors at every node, so except for NodeStopped they travel between nodes.
+        # Clients get the same errors at every node, so all errors but NodeStopped must be forwardable between nodes.
         if isinstance(error, _UNEXPECTED) or not (error.travels or isinstance(error, NodeStopped)):
             raise self._checker.violated("answers", f"{task.name} failed with {type(error).__name__}: {error}")
         if isinstance(error, ResultUnavailable):
             self._ledger.forgotten(task.raw, error.index, task.sent if task.session else 1)
-        # A stale sequence was used before: what that attempt did, its reply would have told.
+        # A stale sequence number was used by an earlier attempt, whose outcome this error does not reveal.
         if error.may_have_happened or isinstance(error, SessionSequenceStale):
             if not task.effect and task.name != "register":
                 raise self._checker.violated("answers", f"a {task.name} has the outcome {error!r}")
@@ -225,7 +225,7 @@ class Workload:
         return "refused", error.code
 
     def _executed(self, task: Task, attempt: Attempt, index: int | None, value: Any) -> int:
-        """A node says that a command was applied. Check this, and that repeated commands get the same answer (H-82).
+        """Check a response that reports a command as applied, and that a retry gets the same result (H-82).
 
         :returns: the index at which it was applied; 0 if that is ambiguous.
         """
@@ -275,7 +275,7 @@ class Workload:
             action.seen(value)
 
     def end(self, task: Task, kind: str, code: str, index: int | None = None, value: Any = None) -> None:
-        """An operation is over for its client.
+        """Record the end of an operation, as its client sees it.
 
         :param kind: ``ok``, ``failed`` (it certainly had no effect) or ``unknown``.
         :param code: the reason, if it is not ``ok``.
@@ -319,7 +319,7 @@ class Workload:
         self._context.timeline.later(self._usual_timeout, self._sweep)
 
     def stopped(self, process: Process) -> None:
-        """A node has stopped. Check that it has answered all requests."""
+        """Check that a node that has stopped has responded to all requests."""
         for attempt in self._waiting:
             if attempt.process is process:
                 names = ", ".join(task.name for task in attempt.tasks)
@@ -327,7 +327,7 @@ class Workload:
                 raise self._checker.violated("every operation ends", text)
 
     def check(self) -> None:
-        """Check all answers together, at the end of the run.
+        """Check all responses together, at the end of the run.
 
         :raises Violation: if one is wrong.
         """
@@ -341,8 +341,8 @@ class Workload:
         if wrong:
             raise self._checker.violated("linearizability", wrong)
 
-    def shortage(self) -> str:
-        """Return why the results of the clients prove too little; empty if they prove enough."""
+    def vacuous_reason(self) -> str:
+        """Return why the clients' results make the run vacuous, or an empty string."""
         if self._context.counts["unrecoverable"]:
             return "no quorum was left that could converge"
         if self.history.verdict == "unknown":

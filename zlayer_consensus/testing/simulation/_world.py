@@ -1,4 +1,4 @@
-"""One run: makes all parts of the simulation, and plays a plan from beginning to end."""
+"""Assembles the parts of the simulation, and runs a plan from start to end."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ __all__ = ["World"]
 class World:
     """A cluster under faults, its clients, and the parts that check both.
 
-    :param plan: the plan to play.
+    :param plan: the plan to run.
     :param scenario: the application to replicate, and its clients.
     :param trace: called with each line of the trace; None for no trace.
     :param trace_disk: whether the trace has the operations of the disks, too.
@@ -52,7 +52,7 @@ class World:
         *,
         trace_disk: bool = False,
     ) -> None:
-        # Each part is given those that it needs from above it in this list, and callbacks for reports to later ones.
+        # Each part receives the earlier parts that it needs. It reaches later parts through callbacks.
         timeline = Timeline()
         recorder = Recorder(timeline, trace, disk=trace_disk)
         context = Context(plan, timeline, recorder)
@@ -85,15 +85,15 @@ class World:
         copies = CopyFaults(context, cluster, quorums, disks)
         members = MemberFaults(context, cluster, quorums)
         changes = ChangeFaults(context, cluster, network, quorums, members)
-        strangers = NonMemberFaults(context, cluster, network, checker)
+        non_members = NonMemberFaults(context, cluster, network, checker)
         around = ApplicationFaults(context, cluster, scenario, workload, working)
-        self.faults = Faults(processes, links, disks, copies, members, changes, strangers, around)
+        self.faults = Faults(processes, links, disks, copies, members, changes, non_members, around)
         self._calm = Calm(context, cluster, network, traffic, quorums, checker, workload, working)
 
         timeline.after = self._after
         checker.on_configuration = changes.configured
         checker.on_entry = working.appended
-        checker.on_whole = self._whole
+        checker.on_repair_cleared = self._repair_cleared
 
         self.timeline = timeline
         self.recorder = recorder
@@ -106,32 +106,32 @@ class World:
         self._network = network
         self._cluster = cluster
 
-    # Reports
+    # Callbacks
 
     def _after(self, clock: ProcessClock) -> None:
-        """An event in the life of a process is over."""
+        """Check a process after each of its events."""
         host = self._cluster.hosts.get(clock.node_id)
         process = None if clock.dead or host is None else host.process
         if process is not None:
             self.recorder.step(clock.node_id, process.inside, process.host.files)
             if not process.impostor:
                 self.checker.observe(clock.node_id, process.inside)
-                self._working.look(process)
+                self._working.observe(process)
         self.check()
 
     def _node_stopped(self, process: Process) -> None:
         self.workload.stopped(process)
         process.host.stopped(process)
 
-    def _whole(self, node_id: int) -> None:
-        """The repaired log of a node is complete again."""
+    def _repair_cleared(self, node_id: int) -> None:
+        """Record that the repaired log of a node is complete again."""
         self.context.count("repair cleared")
         self._quorums.found(node_id)
 
-    # The course
+    # Running
 
     def run(self) -> None:
-        """Play the whole plan.
+        """Run the whole plan.
 
         :raises Violation: if an invariant breaks.
         """
@@ -150,7 +150,7 @@ class World:
             host.start()
         self.workload.start()
         if not knobs.early_faults:
-            # The cluster begins without faults. The time that it needs does not depend on the timeouts alone.
+            # Let the cluster bootstrap without faults. The time that this takes does not depend on the timeouts alone.
             self.timeline.run(60.0, lambda: bool(self.checker.committed))
         for fault in context.plan.faults:
             context.later(fault.at, self.faults.happen, fault)
@@ -164,15 +164,15 @@ class World:
             raise self.checker.violation
         self.context.check()
 
-    def shortage(self) -> str:
-        """Return why the run proves too little; empty if it proves enough."""
-        harmed = self.context.harmed or self._network.troubles
-        return self.workload.shortage() or (
+    def vacuous_reason(self) -> str:
+        """Return why the run is vacuous, or an empty string."""
+        harmed = self.context.harmed or self._network.disturbed
+        return self.workload.vacuous_reason() or (
             "" if harmed else "nothing went wrong: no process, disk, clock, link or message came to harm"
         )
 
     def finish(self) -> None:
-        """Count what the checker has seen, and add the final state of all machines to the check sum."""
+        """Count what the checker has seen, and add the final state of all machines to the checksum."""
         checker, counts = self.checker, self.context.counts
         counts["election"] += checker.elections
         counts["feature levels raised"] += checker.raised

@@ -17,9 +17,9 @@ __all__ = ["ApplicationFaults"]
 class ApplicationFaults:
     """Faults of the application and its clients, and restarts with a newer or an older release.
 
-    :param scenario: has the versions of the application.
-    :param workload: has the clients.
-    :param working: is told of time that is not simulated.
+    :param scenario: provides the versions of the application.
+    :param workload: provides the clients.
+    :param working: is notified of time that is skipped instead of simulated.
     """
 
     def __init__(
@@ -44,11 +44,11 @@ class ApplicationFaults:
         """Let all clients send many more requests for a while."""
         self._context.harm("overload")
         self._context.trace("overload")
-        self._workload.hurry(random.choice((5, 20)))
-        self._context.later(0.5 * self._context.span(random), self._workload.hurry, 1)
+        self._workload.set_pace(random.choice((5, 20)))
+        self._context.later(0.5 * self._context.span(random), self._workload.set_pace, 1)
 
     def idle(self, random: Random) -> None:
-        """Let the clients pause. Sometimes the pause stands for hours or years, which the leader counts at once."""
+        """Pause the clients. Sometimes the leader's cluster time skips hours or years, to simulate a long one."""
         context = self._context
         seconds, skipped = context.config.election_timeout_min * random.uniform(1, 4), random.choice((0, 0, 1e4, 1e8))
         context.count("idle period")
@@ -60,9 +60,9 @@ class ApplicationFaults:
             host.process.inside.age(skipped)
 
     def upgrade(self, random: Random) -> None:
-        """Upgrade the nodes one after the other. Some may be told to hold back, or return to the old release."""
+        """Upgrade the nodes one at a time. Some may hold their feature levels, or return to the old release."""
         if not self._workload.written:
-            # Members with different versions refuse to begin a cluster, and its first leader records the initial state.
+            # Wait: members with different versions refuse to bootstrap, and the first leader records the initial state.
             self._context.later(self._context.config.election_timeout_min / 2, self.upgrade, random)
         elif self._scenario.upgrades(self._context.plan):
             self._context.upgrading = True
@@ -73,12 +73,12 @@ class ApplicationFaults:
         """Restart a node.
 
         :param further: how many more restarts follow once all nodes are upgraded.
-        :param undone: how often a node holds back, or returns to the old release.
+        :param undone: the probability that a node holds its feature levels, or returns to the old release.
         """
         hosts = [
             host
             for host in self._cluster.hosts.values()
-            if host.process is not None and host.attic is None and host.when_down is None and not host.gone
+            if host.process is not None and host.own_disk is None and host.when_down is None and not host.gone
         ]
         old = [host for host in hosts if not host.upgraded]
         if hosts:

@@ -1,6 +1,6 @@
 """All kinds of faults, by name.
 
-A new kind is a method of one of the classes below, an entry here, and a share of the runs in ``_plan.py``.
+To add a kind, write a method in one of the fault classes, list it here, and give it a share in ``_plan.py``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ["Faults"]
 
 
 class Faults:
-    """Every kind of fault that a plan can have. How often each is drawn stands in ``_plan.py``."""
+    """Every kind of fault that a plan can have. ``_plan.py`` defines how often each is drawn."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class Faults:
         copies: CopyFaults,
         members: MemberFaults,
         changes: ChangeFaults,
-        strangers: NonMemberFaults,
+        non_members: NonMemberFaults,
         application: ApplicationFaults,
     ) -> None:
         self.kinds: dict[str, Callable[[Random], None]] = {
@@ -81,10 +81,10 @@ class Faults:
             "replace": members.replace,
             "move": members.move,
             "new addresses": members.move_all,
-            "stranger": strangers.stranger,
-            "rude stranger": strangers.rude_stranger,
-            "last terms": strangers.last_terms,
-            "replay": strangers.replay,
+            "stranger": non_members.non_member,
+            "rude stranger": non_members.hostile_non_member,
+            "last terms": non_members.last_terms,
+            "replay": non_members.replay,
             "transfer": members.transfer,
             "elect": members.trigger_election,
             "snapshot": members.snapshot,
@@ -99,5 +99,5 @@ class Faults:
         }
 
     def happen(self, fault: Fault) -> None:
-        """Carry out a fault."""
+        """Inject a fault."""
         self.kinds[fault.kind](Random(fault.seed))

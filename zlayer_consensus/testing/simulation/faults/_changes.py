@@ -1,4 +1,4 @@
-"""Faults that interrupt changes of the membership and transfers of leadership, or let a leader be overtaken."""
+"""Faults that interrupt membership changes and leadership transfers, or leave a leader behind a snapshot."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["ChangeFaults"]
 class ChangeFaults:
     """Faults in the middle of an operation.
 
-    :param members: begins the operations.
+    :param members: starts the operations.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class ChangeFaults:
         self._interruption: Callable[[int], None] | None = None
 
     def interrupt(self, random: Random) -> None:
-        """Begin a change, and let a fault hit the leader when it appends the first configuration, or a later one."""
+        """Start a change, and let a fault hit the leader when it appends the first configuration, or a later one."""
         left = random.choice((1, 1, 1, 2, 3))
 
         def appended(node_id: int) -> None:
@@ -42,7 +42,7 @@ class ChangeFaults:
                 self._interruption = None
                 host = self._cluster.hosts.get(node_id)
                 if host is not None and host.process is not None and not self._context.calm:
-                    self._befall(random, host)
+                    self._inject(random, host)
 
         self._interruption = appended
         members = self._members
@@ -60,7 +60,7 @@ class ChangeFaults:
         change(random)
 
     def configured(self, node_id: int) -> None:
-        """A node has appended a new configuration: interrupt the change, if it is time."""
+        """Called when a node has appended a new configuration; interrupts the change if a fault is due."""
         if self._interruption is not None:
             self._interruption(node_id)
 
@@ -78,13 +78,13 @@ class ChangeFaults:
         target = random.choice(targets)
         self._members.transfer_to(random, target.node_id)
         delay = random.choice((0.0, 1.0, 2.0)) * self._context.knobs.delay[1]
-        self._context.later(delay, lambda: self._befall(random, target) if target.process is not None else None)
+        self._context.later(delay, lambda: self._inject(random, target) if target.process is not None else None)
 
     def overtake(self, random: Random) -> None:
         """Cut the leader off until a new leader has a snapshot whose end conflicts with the old leader's log (H-63).
 
-        Clients go on asking the old leader, which keeps as many voters as the new one can do without. When these nodes
-        return, the entries that they need are purged, and they have to install the snapshot.
+        Clients keep using the old leader, whose side of the partition has as many voters as the new leader can spare.
+        When these nodes return, the entries that they need are purged, and they have to install the snapshot.
         """
         leaders = self._cluster.leaders()
         if not leaders or len(self._quorums.committed().voters) < 3:
@@ -103,20 +103,20 @@ class ChangeFaults:
         known = old.process.inside.applied
         end = self._context.timeline.now + 5 * timeout
 
-        def look() -> None:
+        def poll() -> None:
             new = next((host.process for host in self._cluster.leaders() if host is not old), None)
             if new is not None and new.inside.applied > known:
                 self._snapshot_and_purge(new)
-                self._context.later(timeout * random.random(), self._network.mend, pairs)
+                self._context.later(timeout * random.random(), self._network.reconnect, pairs)
             elif self._context.timeline.now < end:
-                self._context.later(timeout / 20, look)
+                self._context.later(timeout / 20, poll)
             else:
-                self._network.mend(pairs)
+                self._network.reconnect(pairs)
 
-        look()
+        poll()
 
     def _lengthen_log(self, process: Process, count: int) -> None:
-        """Let a leader append entries. Clients wait for their answers, so they rarely add enough for a conflict."""
+        """Make a leader append entries. Clients wait for responses, so they rarely add enough for a conflict."""
 
         def ask() -> None:
             for _ in range(count):
@@ -133,7 +133,7 @@ class ChangeFaults:
 
         process.clock.enter(ask)
 
-    def _befall(self, random: Random, host: Host) -> None:
+    def _inject(self, random: Random, host: Host) -> None:
         span = self._context.long_span(random)
         way = random.choice(("cut off", "cut off", "cut off with another", "crash", "power loss", "pause"))
         self._context.count("interrupted")
@@ -152,4 +152,4 @@ class ChangeFaults:
             random.shuffle(others)
             here = [host.address, *(others[:1] if way.endswith("another") else ())]
             pairs = self._network.partition(here, [address for address in others if address not in here])
-            self._context.later(span, self._network.mend, pairs)
+            self._context.later(span, self._network.reconnect, pairs)

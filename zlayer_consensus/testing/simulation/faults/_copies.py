@@ -1,4 +1,4 @@
-"""Faults of operators: a copy of a disk runs beside the original, or an outdated disk comes back (H-29)."""
+"""Operator mistakes: a copy of a disk runs beside the original, or an outdated disk is restored (H-29)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _TRIES = 20
 class CopyFaults:
     """Faults of copied and outdated disks.
 
-    :param disks: chooses the nodes, and restores or buries their disks.
+    :param disks: chooses the nodes, and restores or discards their disks.
     """
 
     def __init__(self, context: Context, cluster: Cluster, quorums: Quorums, disks: DiskFaults) -> None:
@@ -32,23 +32,23 @@ class CopyFaults:
     def copied_disk(self, random: Random) -> None:
         """Copy the disk of a stopped node, and run the copy on another machine beside the original.
 
-        Either may be the first to start, and to speak to the others.
+        Either may be the first to start and to contact the others.
         """
-        host = self._disks.lossy(random)
+        host = self._disks.expendable_host(random)
         if host is None or host.when_down is not None or not self._all_know(host, of_its_run=False):
             return
         host.kill()
         twin = self._cluster.add_host(founder=False)
-        twin.files, twin.attic, twin.is_copy = host.files.crash("all"), SimulatedFileSystem(), True
+        twin.files, twin.own_disk, twin.is_copy = host.files.crash("all"), SimulatedFileSystem(), True
         self._impostor(twin, "copied disk", f"of node {host.node_id} runs as node {twin.node_id}")
         twin.expects.add("node_removed")  # the original may be removed meanwhile
         host.restart(self._context.span(random))
         twin.restart(self._context.span(random))
-        self._context.later(self._context.long_span(random), self._disks.bury, twin)
+        self._context.later(self._context.long_span(random), self._disks.retire, twin)
 
     def outdated_disk(self, random: Random) -> None:
         """Start a machine on its disk as it was before the last start. The newer disk may come back later."""
-        host = self._disks.lossy(random)
+        host = self._disks.expendable_host(random)
         if host is None or host.when_down is not None:
             return
         host.kill()
@@ -60,16 +60,16 @@ class CopyFaults:
                 if tries:
                     self._context.later(0.3 * self._context.config.election_timeout_max, swap, tries - 1)
                 return
-            self._quorums.outdated += 1  # members that join from now on have not heard of the restart
+            self._quorums.outdated += 1  # members that join from now on do not know of the restart
             self._quorums.lose(host.node_id, "outdated")
             host.kill()
-            host.files, host.attic = copied, host.files
+            host.files, host.own_disk = copied, host.files
             host.at_start.clear()
             self._impostor(host, "outdated disk", f"node {host.node_id}")
             host.restart(self._context.span(random))
             self._context.later(
                 self._context.long_span(random),
-                random.choice((lambda: self._disks.restore(host, random), lambda: self._disks.bury(host))),
+                random.choice((lambda: self._disks.restore(host, random), lambda: self._disks.retire(host))),
             )
 
         swap(_TRIES)
@@ -80,15 +80,15 @@ class CopyFaults:
         host.expects.add("directory_outdated")
 
     def _all_know(self, host: Host, *, of_its_run: bool = True) -> bool:
-        """Return whether all other members know a running one as a member, and no change is under way.
+        """Return whether all other members have recorded this running member, and no change is pending.
 
-        :param of_its_run: whether they must have recorded its present life durably, too.
+        :param of_its_run: whether they must have recorded its current run id durably, too.
         """
         quorums, process = self._quorums, host.process
         if (
             process is None
             or not process.ready
-            or host.attic is not None
+            or host.own_disk is not None
             or quorums.lost
             or quorums.changes_under_way()
         ):

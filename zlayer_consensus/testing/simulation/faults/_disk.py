@@ -34,9 +34,9 @@ class DiskFaults:
         host = self._cluster.victim(random)
         if host is not None and self._context.knobs.disk_latency and not self._context.knobs.inline_disk:
             self._context.harm("slow disk")
-            host.sluggish = random.choice((3.0, 20.0, 100.0))
-            self._context.trace("slow disk", f"node {host.node_id}, {host.sluggish:g} times")
-            self._context.later(self._context.long_span(random), setattr, host, "sluggish", 1.0)
+            host.slowdown = random.choice((3.0, 20.0, 100.0))
+            self._context.trace("slow disk", f"node {host.node_id}, {host.slowdown:g} times")
+            self._context.later(self._context.long_span(random), setattr, host, "slowdown", 1.0)
 
     def stall(self, random: Random) -> None:
         """Stall a disk for a while, often for longer than an election timeout (S-21)."""
@@ -78,15 +78,15 @@ class DiskFaults:
         operation = random.choice(("write", "sync", "sync", "rename", "sync_dir", "create", "read", "remove"))
         process = host.process
 
-        def burn(operation: str, path: str) -> None:
+        def fire(operation: str, path: str) -> None:
             self._context.harm(f"{operation} error")
             self._context.trace("disk error", f"{operation} {path}")
             host.expects.add("storage_failed")
-            patience = 2 * self._context.config.bulk_timeout + 10 * self._context.config.election_timeout_max
-            # A node need not stop if it cannot remove an old snapshot, which it tries again, or keep its reserve.
+            timeout = 2 * self._context.config.bulk_timeout + 10 * self._context.config.election_timeout_max
+            # A node need not stop if it fails to remove an old snapshot, which it retries, or to reserve disk space.
             removal = path.startswith("/state/") and operation in ("rename", "sync_dir", "remove")
             if not (removal or path.endswith("/snap/reserve")):
-                self._context.later(patience, must_have_stopped, operation, path)
+                self._context.later(timeout, must_have_stopped, operation, path)
             raise StorageFailed(operation, path, "Input/output error")
 
         def must_have_stopped(operation: str, path: str) -> None:
@@ -94,7 +94,7 @@ class DiskFaults:
                 text = f"node {host.node_id} goes on after {operation} of {path} failed"
                 raise self._checker.violated("stop", text)
 
-        host.arm((operation,), random.choice((1, 1, random.randint(1, 8))), burn)
+        host.arm((operation,), random.choice((1, 1, random.randint(1, 8))), fire)
 
     def lost_tail(self, random: Random) -> None:
         """Damage the end of a voter's log, with its latest acknowledged entries, and kill the leader later (J-98).
@@ -108,7 +108,7 @@ class DiskFaults:
         self._lose_tail(random, 1.0, (1500, 3000, 6000), 5)
 
     def _lose_tail(self, random: Random, alone: float, sizes: tuple[int, ...], away: int) -> None:
-        host = self.lossy(random)
+        host = self.expendable_host(random)
         if host is None or host.when_down is not None or host.process is None:
             return
         self._quorums.lose(host.node_id, "damaged")
@@ -118,7 +118,7 @@ class DiskFaults:
             logs = [path for path, _ in host.files.files() if path.endswith(".seg")]
             if not orderly or not logs:
                 self._quorums.found(host.node_id)
-                self._network.mend(late)
+                self._network.reconnect(late)
                 return
             path = max(logs)
             used = len(host.files.peek(path, 0, 1 << 30).rstrip(b"\0"))
@@ -132,7 +132,7 @@ class DiskFaults:
                 if leader is not host:
                     leader.kill()
                     leader.restart(self._context.long_span(random) + away * self._context.config.election_timeout_max)
-            self._network.mend(late)
+            self._network.reconnect(late)
 
         host.when_down = flip
         self._context.later(
@@ -148,16 +148,16 @@ class DiskFaults:
         late = others[: (len(voters) - 1) // 2]
         rest = [each.address for each in self._cluster.hosts.values() if each.address not in late]
         pairs = self._network.partition(late, rest)
-        # In any case, also if the next steps of the fault never come.
-        self._context.later(4 * self._context.long_span(random), self._network.mend, pairs)
+        # Heal the partition eventually, even if the later steps of the fault never run.
+        self._context.later(4 * self._context.long_span(random), self._network.reconnect, pairs)
         return pairs
 
-    def _begun(self, host: Host) -> bool:
-        return host.attic is None and host.node_id in self._quorums.committed().members
+    def _is_member(self, host: Host) -> bool:
+        return host.own_disk is None and host.node_id in self._quorums.committed().members
 
     def rot(self, random: Random) -> None:
         """Flip a bit on the disk of a stopped node: the node must refuse to start, or work correctly (S-02 to S-04)."""
-        host = self.lossy(random)
+        host = self.expendable_host(random)
         if host is None or host.when_down is not None or host.process is None:
             return
         self._quorums.lose(host.node_id, "damaged")
@@ -171,8 +171,8 @@ class DiskFaults:
         self._cluster.shut_down(host)
 
     def rot_while_running(self, random: Random) -> None:
-        """Flip a bit on the disk of a running node: a read must notice, at the latest the scrub (S-02, S-13)."""
-        host = self.lossy(random)
+        """Flip a bit on the disk of a running node: a read or the scrub must detect it (S-02, S-13)."""
+        host = self.expendable_host(random)
         if host is not None and host.when_down is None:
             self._quorums.lose(host.node_id, "damaged")
             self._flip_a_bit(host, random, "bit rot while running", whole=False)
@@ -206,37 +206,37 @@ class DiskFaults:
         self._context.trace(what, f"node {host.node_id}, {path} at {offset}")
         host.expects.add("storage_corrupt")
 
-    def lossy(self, random: Random) -> Host | None:
-        """Choose a running member that the cluster can do without for ever."""
+    def expendable_host(self, random: Random) -> Host | None:
+        """Choose a running member whose permanent loss the cluster can tolerate."""
         hosts = [
             host
             for host in self._cluster.hosts.values()
-            if host.process is not None and host.process.ready and not host.gone and self._begun(host)
+            if host.process is not None and host.process.ready and not host.gone and self._is_member(host)
             if self._quorums.can_lose(host.node_id) and host.node_id not in self._quorums.lost
         ]
         return random.choice(hosts) if hosts else None
 
     def wipe(self, random: Random) -> None:
         """Restart a machine with an empty disk: its node must be refused (H-29). The old disk may come back later."""
-        host = self.lossy(random)
+        host = self.expendable_host(random)
         if host is None or self._context.config.replace_lost:  # then it would not be refused
             return
         self._quorums.lose(host.node_id, "wiped")
         self._context.harm("wipe")
         self._context.trace("wipe", f"node {host.node_id}")
         host.kill()
-        host.attic, host.files = host.files, SimulatedFileSystem()
+        host.own_disk, host.files = host.files, SimulatedFileSystem()
         host.at_start.clear()
         host.restart(self._context.span(random))
-        again: Callable[[], object] = random.choice((lambda: self.restore(host, random), lambda: self.bury(host)))
+        again: Callable[[], object] = random.choice((lambda: self.restore(host, random), lambda: self.retire(host)))
         self._context.later(self._context.long_span(random) * 2, again)
 
     def lost_disk(self, random: Random) -> None:
-        """Start a machine with an empty disk in the place of a member: the leader must replace the member.
+        """Start a machine with an empty disk at a member's address: the leader must replace the member.
 
-        Sometimes its own machine comes back meanwhile, too late or just in time.
+        Sometimes the original machine comes back meanwhile, either before or after it was replaced.
         """
-        host = self.lossy(random)
+        host = self.expendable_host(random)
         if host is None or host.when_down is not None or host.node_id + 1000 in self._cluster.hosts:
             return
         member = self._quorums.committed().members.get(host.node_id)
@@ -251,14 +251,14 @@ class DiskFaults:
         host.at_start.clear()
         successor = self._cluster.add_successor(host)
         self._network.aliases.update(dict.fromkeys(host.addresses, successor.address))
-        # The leader may do it at any time.
+        # The leader may replace the member at any time.
         self._quorums.changing(lambda voters: voters - {old} | {new} if old in voters else voters, float("inf"))
         successor.restart(self._context.span(random))
         if random.random() < 0.3:
             self._context.later(self._context.long_span(random), self._return, host, successor)
 
     def _return(self, host: Host, successor: Host) -> None:
-        """Bring a lost machine back, and take its successor away for ever."""
+        """Bring a lost machine back, and remove its successor permanently."""
         self._context.count("lost disk back")
         self._context.trace("old disk", f"node {host.node_id}")
         successor.kill()
@@ -271,18 +271,18 @@ class DiskFaults:
 
     def restore(self, host: Host, random: Random) -> None:
         """Give a machine its own disk back."""
-        if host.attic is None or host.gone:
+        if host.own_disk is None or host.gone:
             return
         host.kill()
-        host.files, host.attic = host.attic, None
+        host.files, host.own_disk = host.own_disk, None
         self._quorums.found(host.node_id)
         self._context.count("old disk back")
         self._context.trace("old disk", f"node {host.node_id}")
         host.restart(self._context.span(random))
 
-    def bury(self, host: Host) -> None:
-        """Give up a machine that runs on another disk, and its own disk with it."""
-        if host.attic is not None:
+    def retire(self, host: Host) -> None:
+        """Permanently retire a machine that runs on another disk, together with its own disk."""
+        if host.own_disk is not None:
             host.kill()
             host.gone = host.gone or "wiped"
             self._context.trace("gone", f"node {host.node_id}")

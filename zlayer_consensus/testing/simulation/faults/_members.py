@@ -1,4 +1,4 @@
-"""Operations of administrators: changes of the membership, transfers of leadership, snapshots and purges."""
+"""Administrative operations: membership changes, leadership transfers, snapshots and purges."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _MOST_HOSTS = 9
 
 
 class MemberFaults:
-    """Operations of administrators."""
+    """Administrative operations."""
 
     def __init__(self, context: Context, cluster: Cluster, quorums: Quorums) -> None:
         self._context = context
@@ -61,7 +61,7 @@ class MemberFaults:
         self._context.trace("ask", f"node {host.node_id}: {what}")
         process.clock.enter(lambda: self._cluster.ask(process, what, call(process.node).addBoth(ended)))
 
-    def _patience(self, random: Random) -> float:
+    def _timeout(self, random: Random) -> float:
         return self._context.config.election_timeout_max * random.choice((1.0, 3.0, 6.0))
 
     def _operate(
@@ -72,21 +72,21 @@ class MemberFaults:
         call: Callable[[ConsensusNode, float], Deferred[Any]],
         tries: int = 4,
     ) -> None:
-        """Begin a change of the membership, if a quorum of intact disks is certain to remain.
+        """Start a membership change, if a quorum of intact disks is certain to remain.
 
-        This has to hold whether or not this change, and those under way, are carried out.
+        That must hold whether or not this change and the other pending ones take effect.
 
         :param change: the effect on the set of voters.
-        :param call: ``call(node, timeout)`` begins the change.
+        :param call: ``call(node, timeout)`` starts the change.
         :param tries: how often to try.
         """
         quorums = self._quorums
-        if not quorums.committed().voters or quorums.busy() or not quorums.stand(set(quorums.lost), change):
+        if not quorums.committed().voters or quorums.busy() or not quorums.tolerates(set(quorums.lost), change):
             return
-        seconds = self._patience(random)
-        # A copy, so that `changed` can tell this attempt from the others.
+        seconds = self._timeout(random)
+        # A copy, so that `changed` can distinguish this attempt from the others.
         mine = functools.partial(change)
-        # A request that is forwarded late, or by a slow clock, may begin late.
+        # Allow for a request that starts late, because it was delayed in forwarding or by a slow clock.
         quorums.changing(mine, 2 * seconds + 2 * self._context.knobs.straggle_delay)
 
         def ended(error: BaseException | None) -> None:
@@ -98,14 +98,14 @@ class MemberFaults:
         self._ask(random, what, lambda node: call(node, seconds), ended)
 
     def _newcomer(self, random: Random) -> Host | None:
-        """Return a machine that is no member: one that is waiting to become one, or a new one."""
+        """Return a machine that is not a member: one that is waiting to join, or a new one."""
         committed = self._quorums.committed()
         waiting = [
             host
             for host in self._cluster.hosts.values()
             if not host.founder
             and not host.gone
-            and host.attic is None
+            and host.own_disk is None
             and host.node_id not in committed.members
             and host.node_id not in committed.tombstones
         ]
@@ -209,7 +209,7 @@ class MemberFaults:
         hosts = [
             host
             for host in self._cluster.hosts.values()
-            if host.process is not None and host.process.ready and host.attic is None and host.node_id in members
+            if host.process is not None and host.process.ready and host.own_disk is None and host.node_id in members
             if host.when_down is None and len(host.addresses) < 5
         ]
         if not hosts:
@@ -236,7 +236,9 @@ class MemberFaults:
         """Give all machines new addresses at once, without an announcement: the nodes have to find each other."""
         hosts = [host for host in self._cluster.hosts.values() if not host.gone]
         members = self._quorums.committed().members
-        if any(host.node_id not in members or host.attic is not None or host.when_down is not None for host in hosts):
+        if any(
+            host.node_id not in members or host.own_disk is not None or host.when_down is not None for host in hosts
+        ):
             return
         self._context.harm("new addresses")
         self._context.trace("new addresses", "all")
@@ -244,13 +246,13 @@ class MemberFaults:
             host.lose_power(random)
         for host in hosts:
             host.move(f"{host.address}'")
-            del host.addresses[:-1]  # the old ones are not served again, not even in the second phase
+            del host.addresses[:-1]  # the old ones are not served again, not even in the calm phase
             host.restart(self._context.span(random))
 
     def _announce(self, random: Random, host: Host) -> None:
         member = self._quorums.committed().members.get(host.node_id)
         if member is not None and member.peer_address != host.address:
-            seconds, address = self._patience(random), host.address
+            seconds, address = self._timeout(random), host.address
             self._ask(random, "address", lambda node: node.change_address(host.node_id, address, timeout=seconds))
 
     def transfer(self, random: Random) -> None:
@@ -260,7 +262,7 @@ class MemberFaults:
 
     def transfer_to(self, random: Random, target: int | None) -> None:
         """Transfer leadership to ``target``, or to a node that the leader chooses."""
-        seconds = self._patience(random)
+        seconds = self._timeout(random)
         self._ask(random, "transfer", lambda node: node.transfer_leadership(target, timeout=seconds))
 
     def trigger_election(self, random: Random) -> None:

@@ -28,7 +28,7 @@ class NetworkFaults:
         return addresses
 
     def _cut(self, random: Random, what: str, pairs: list[Pair]) -> None:
-        """Cut these links, at once or one after the other, and mend them later."""
+        """Cut these links, at once or one after the other, and restore them later."""
         if not pairs:
             return
         self._context.harm(what)
@@ -39,9 +39,9 @@ class NetworkFaults:
             self._context.later(random.random() * span / 3 if slow else 0.0, self._network.cut, *pair)
         if slow:  # one by one, in another order
             for pair in pairs:
-                self._context.later(span * (0.4 + 0.6 * random.random()), self._network.mend, [pair])
+                self._context.later(span * (0.4 + 0.6 * random.random()), self._network.reconnect, [pair])
         else:
-            self._context.later(span, self._network.mend, pairs)
+            self._context.later(span, self._network.reconnect, pairs)
 
     def partition(self, random: Random) -> None:
         """Split the hosts into two groups of any size."""
@@ -63,8 +63,8 @@ class NetworkFaults:
     def depose(self, random: Random) -> None:
         """Cut the leader off for long enough that the others elect a new one. It may be paused meanwhile.
 
-        Clients still reach the old leader, and it must not give them outdated answers (H-71). A minority of followers
-        may be cut off together with it; they store entries that will never be committed.
+        Clients still reach the old leader, and it must not serve them stale reads (H-71). A minority of followers may
+        be cut off together with it; they store entries that will never be committed.
         """
         leaders = self._cluster.leaders()
         if not leaders:
@@ -82,7 +82,7 @@ class NetworkFaults:
             begin = random.choice((0.0, 0.7)) * timeout * random.random()
             pause = functools.partial(leaders[0].pause, 0.9 * span - begin, timers_late=random.random() < 0.7)
             self._context.later(begin, pause)
-        self._context.later(span, self._network.mend, pairs)
+        self._context.later(span, self._network.reconnect, pairs)
 
     def one_way(self, random: Random) -> None:
         """Cut one or more hosts off in one direction: they can send but not receive, or the reverse."""
@@ -126,7 +126,7 @@ class NetworkFaults:
             self._context.later(span / 2 * number / len(pairs), self._network.clog, *pair)
         random.shuffle(pairs)
         for number, pair in enumerate(pairs):
-            self._context.later(span / 2 * (1 + (number + 1) / len(pairs)), self._network.usual, *pair)
+            self._context.later(span / 2 * (1 + (number + 1) / len(pairs)), self._network.reset_link, *pair)
 
     def hanging_name(self, random: Random) -> None:
         """Let the name of one host not resolve for a while: calls hang until their timeout, and nothing is sent."""
@@ -136,7 +136,7 @@ class NetworkFaults:
         span = self._context.long_span(random)
         for source in addresses[1:]:
             self._network.link(source, addresses[0]).hangs = True
-            self._context.later(span, self._network.usual, source, addresses[0])
+            self._context.later(span, self._network.reset_link, source, addresses[0])
 
     def streams(self, random: Random) -> None:
         """Let all messages travel over streams for a while, which break now and then.
@@ -154,14 +154,14 @@ class NetworkFaults:
         self._context.trace("streams", f"which break {len(breaks)} times")
         for pair in pairs:
             self._network.link(*pair).streams = True
-            self._context.later(span, self._network.usual, *pair)
+            self._context.later(span, self._network.reset_link, *pair)
         for at, pair in breaks:
             self._context.later(at, self._network.sever, *pair)
 
     def taken_address(self, random: Random) -> None:
-        """Let another node answer at the address of one that is down. It must do nothing that the other was asked."""
-        hosts = [host for host in self._cluster.hosts.values() if host.process is not None and host.attic is None]
-        # A founder rightly refuses to bootstrap if another node answers at a listed address.
+        """Let another node respond at the address of one that is down. It must refuse requests meant for that one."""
+        hosts = [host for host in self._cluster.hosts.values() if host.process is not None and host.own_disk is None]
+        # A founder rightly refuses to bootstrap if another node responds at a listed address.
         if len(hosts) < 2 or not self._cluster.founded:
             return
         host, other = random.sample(hosts, 2)
@@ -194,4 +194,4 @@ class NetworkFaults:
                 link.duplicate = link.reply_loss = 0.5
         span = self._context.long_span(random)
         for pair in pairs:
-            self._context.later(span, self._network.usual, *pair)
+            self._context.later(span, self._network.reset_link, *pair)

@@ -1,4 +1,4 @@
-"""Faults of messages that nobody should have sent: from nodes that are no members, or long after their time."""
+"""Faults that inject unexpected messages: from non-members, or replayed long after they were sent."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from .._host import Process
 
 __all__ = ["NonMemberFaults"]
 
-_STRANGER = 1000
-"""The id of the stranger. No run has so many nodes."""
+_NON_MEMBER_ID = 1000
+"""The node id of the non-member. No run has that many nodes."""
 _LEFT = 100_000
 """How many terms are left after ``last_terms``. No run needs more."""
 
 
 class NonMemberFaults:
-    """Sends messages to running nodes, around the network. Nobody gets the replies."""
+    """Delivers messages directly to running nodes, bypassing the network. The replies are discarded."""
 
     def __init__(self, context: Context, cluster: Cluster, network: MemoryNetwork, checker: Checker) -> None:
         self._context = context
@@ -44,8 +44,8 @@ class NonMemberFaults:
         self._network = network
         self._checker = checker
 
-    def stranger(self, random: Random) -> None:
-        """A node that is no member asks for votes or claims to lead, like a new leader that some do not know yet."""
+    def non_member(self, random: Random) -> None:
+        """Let a non-member request votes or claim leadership, like a new member that some nodes do not know yet."""
         self._context.harm("stranger")
         for process in self._processes():
             if random.random() < 0.7:
@@ -64,13 +64,13 @@ class NonMemberFaults:
         self._send(process, self._envelope(process, random), random.choice(requests))
 
     def _pretend(self, process: Process, random: Random) -> None:
-        """Claim a term whose leader is not elected yet, or not known here."""
+        """Claim leadership of a term whose leader is not elected yet, or not known here."""
         core = process.inside.core
         if core is not None and core.term and core.membership.members and core.leader_id is None:
             self._send(process, self._envelope(process, random), HeartbeatRequest(core.term, 0, 1))
 
-    def rude_stranger(self, random: Random) -> None:
-        """A node that is no member sends messages that must not have any effect."""
+    def hostile_non_member(self, random: Random) -> None:
+        """Let a non-member send messages that must have no effect."""
         self._context.harm("rude stranger")
         for process in self._processes():
             for _ in range(10):
@@ -89,7 +89,7 @@ class NonMemberFaults:
             raise self._checker.violated("strangers", text)
 
     def last_terms(self, random: Random) -> None:
-        """A member names a term near the highest one. All follow it, and the cluster goes on from there."""
+        """Let a member announce a term near the maximum. All nodes adopt it, and the cluster must keep working."""
         processes = self._processes()
         # A founder without a configuration rightly refuses to vote in such a term.
         if len(processes) < 2 or not self._cluster.founded:
@@ -107,7 +107,7 @@ class NonMemberFaults:
             target.clock.enter(self._send, target, envelope, request)
 
     def replay(self, random: Random) -> None:
-        """The network delivers forwarded requests again, long after they have been answered."""
+        """Deliver forwarded requests again, long after they were completed."""
         self._context.harm("replay")
         kept: list[tuple[str, Envelope, RpcRequest]] = []
 
@@ -128,12 +128,12 @@ class NonMemberFaults:
 
     def _processes(self) -> list[Process]:
         """Return the nodes that run as members on their own disks."""
-        processes = [host.process for host in self._cluster.hosts.values() if host.attic is None]
+        processes = [host.process for host in self._cluster.hosts.values() if host.own_disk is None]
         return [process for process in processes if process is not None and process.ready and process.inside.core]
 
     def _envelope(self, process: Process, random: Random) -> Envelope:
         mine, run_id = process.log_store.identity, RunId(1, random.randbytes(8))
-        return Envelope(mine.cluster_id, _STRANGER, random.randbytes(16), mine.node_id, mine.incarnation, run_id)
+        return Envelope(mine.cluster_id, _NON_MEMBER_ID, random.randbytes(16), mine.node_id, mine.incarnation, run_id)
 
     def _send(self, process: Process, envelope: Envelope, request: RpcRequest) -> None:
         _ = process.node.handle(envelope, request).addErrback(lambda failure: failure.trap(ConsensusError))
@@ -144,7 +144,7 @@ def _state(core: RaftCore) -> tuple[object, ...]:
 
 
 def _offences(process: Process, core: RaftCore, random: Random) -> Iterator[tuple[dict[str, Any], RpcRequest]]:
-    """Yield messages of a stranger that must change nothing, each with the changes of its envelope."""
+    """Yield messages from a non-member that must have no effect, each with the changes to its envelope."""
     far = random.choice((MAX_TERM, core.term + (1 << 32) + random.randint(1, 1000)))
     newest = LogId(min(far, core.term + 1), core.last.index + 9)
     if core.term + (1 << 32) < far <= MAX_TERM:

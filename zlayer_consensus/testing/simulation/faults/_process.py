@@ -19,8 +19,8 @@ _SHORT_LISTS = (("write",), ("sync",), ("sync",), ("sync",), ("rename",), ("remo
 class ProcessFaults:
     """Faults of processes, of their clocks, and of the power supply.
 
-    :param traffic: sets off faults at messages.
-    :param working: is told of clocks that leap.
+    :param traffic: triggers faults at messages.
+    :param working: is notified of clock jumps.
     """
 
     def __init__(self, context: Context, cluster: Cluster, traffic: Traffic, working: WorkingTime) -> None:
@@ -30,7 +30,7 @@ class ProcessFaults:
         self._working = working
 
     def _die(self, host: Host, random: Random) -> None:
-        """Kill a process alone, together with its machine, or shortly before its machine."""
+        """Kill a process. Its machine may lose power at the same time, or shortly afterwards."""
         way = random.random()
         self._context.trace("dies", f"node {host.node_id}")
         if way < 0.25:
@@ -78,12 +78,12 @@ class ProcessFaults:
         host = self._cluster.victim(random)
         if host is not None:
 
-            def burn(*_: object) -> None:
+            def fire(*_: object) -> None:
                 self._context.trace("power loss", f"node {host.node_id}")
                 host.lose_power(random)
                 host.restart(self._context.span(random))
 
-            _while_it_works(host, random, burn)
+            _while_it_works(host, random, fire)
 
     def torn_write(self, random: Random) -> None:
         """Let a machine lose its power when its disk has written only some of the changed sectors of a file."""
@@ -91,10 +91,10 @@ class ProcessFaults:
         if host is None:
             return
 
-        def burn(_operation: str, path: str) -> None:
+        def fire(_operation: str, path: str) -> None:
             sectors = [each for each in host.files.unsynced() if each.kind == "sector" and each.path == path]
             if len(sectors) < 2:
-                host.arm(("sync",), 1, burn)
+                host.arm(("sync",), 1, fire)
                 return
             written = random.randint(1, len(sectors) - 1)
             kept = sectors[:written] if random.random() < 0.5 else random.sample(sectors, written)
@@ -104,7 +104,7 @@ class ProcessFaults:
             host.kill(frozenset(kept))
             host.restart(self._context.span(random))
 
-        host.arm(("sync",), random.choice((1, 2, 5)), burn)
+        host.arm(("sync",), random.choice((1, 2, 5)), fire)
 
     def power_all(self, random: Random) -> None:
         """Let all machines lose their power, usually while a disk is writing."""
@@ -127,12 +127,12 @@ class ProcessFaults:
             operations = _operations(random)
             nth = random.choice((1, 2, random.randint(1, 12)))
 
-            def burn(operation: str, path: str) -> None:
+            def fire(operation: str, path: str) -> None:
                 self._context.harm(f"crash at {operation}")
                 self._context.trace("crash at", f"{operation} {path}")
                 self._die(host, random)
 
-            host.arm(operations, nth, burn)
+            host.arm(operations, nth, fire)
 
     def crash_at_message(self, random: Random) -> None:
         """Kill a process or machine before its n-th next message leaves."""
@@ -146,12 +146,12 @@ class ProcessFaults:
         host = self._cluster.victim(random)
         if host is not None:
 
-            def burn() -> None:
+            def fire() -> None:
                 if host.process is not None:
                     self._context.harm("crash at message")
                     self._die(host, random)
 
-            self._traffic.arm(host.node_id, random.choice((1, 2, random.randint(1, 30))), burn, left=left)
+            self._traffic.arm(host.node_id, random.choice((1, 2, random.randint(1, 30))), fire, left=left)
 
     def crash_while_starting(self, random: Random) -> None:
         """Kill a machine several times while its node recovers (S-24)."""
@@ -163,9 +163,9 @@ class ProcessFaults:
             operations = random.choice(
                 (OPERATIONS, OPERATIONS, ("write", "create", "rename", "remove", "sync", "sync_dir"))
             )
-            host.arm(operations, random.choice((1, 2, 3, random.randint(1, 20))), burn)
+            host.arm(operations, random.choice((1, 2, 3, random.randint(1, 20))), fire)
 
-        def burn(operation: str, _path: str) -> None:
+        def fire(operation: str, _path: str) -> None:
             self._context.harm("crash while starting")
             self._context.trace("crash at", f"{operation}, starting")
             self._die(host, random)
@@ -184,7 +184,7 @@ class ProcessFaults:
             host.pause(seconds, timers_late=random.random() < 0.5)
 
     def suspend(self, random: Random) -> None:
-        """Suspend a machine. Its clock leaps by seconds, hours or years when it wakes up."""
+        """Suspend a machine. Its clock jumps by seconds, hours or years when it wakes up."""
         host = self._cluster.victim(random)
         if host is not None:
             seconds, asleep = self._context.span(random), random.choice((10.0, 1e4, 1e8))
@@ -220,11 +220,11 @@ class ProcessFaults:
             self._context.trace("wall clock", f"node {host.node_id} is off by {host.wall_offset:.1f} s")
 
 
-def _while_it_works(host: Host, random: Random, burn: Callable[..., object]) -> None:
+def _while_it_works(host: Host, random: Random, fire: Callable[..., object]) -> None:
     if random.random() < 0.15:
-        burn()
+        fire()
     else:
-        host.arm(("sync",), random.choice((1, 1, 2, 5)), burn)
+        host.arm(("sync",), random.choice((1, 1, 2, 5)), fire)
 
 
 def _operations(random: Random) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""The operator, who repairs the damaged log of a node; the repaired log is marked until it is complete (J-98)."""
+"""A simulated operator who repairs damaged logs. A repaired log stays marked until it is complete again (J-98)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ....offline.repair_plan import plan_repair
 from ..._simfs import Interrupted
 from .._checker import Checker
 from .._context import Context
-from .._host import LOG, STATE, Fuse, Host
+from .._host import LOG, STATE, Host, Trigger
 from .._quorums import Quorums
 
 __all__ = ["Operator"]
@@ -34,12 +34,12 @@ class Operator:
     def repair(self, host: Host) -> bool:
         """Repair the log with which a node refused to start; return whether that was possible.
 
-        The power may fail in the middle. All questions of the repair tool are answered with yes.
+        The power may fail during the repair. Every prompt of the repair tool is confirmed.
         """
         random = host.random
         try:
             if random.random() < 0.3:
-                host.files.before = Fuse(_CHANGES, random.randint(1, 25), _power_fails)
+                host.files.before = Trigger(_CHANGES, random.randint(1, 25), _power_fails)
                 try:
                     self._attempt(host)
                 except StorageFailed:
