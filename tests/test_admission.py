@@ -29,7 +29,7 @@ class TurnsTests(SynchronousTestCase):
     def ask(self, name: str, seconds: float = 0.003, urgent: bool = False) -> None:
         """Do a piece of work as a listener does: at once if there is time."""
         work = self.piece(name, seconds)
-        if self.turns.may_begin(urgent):
+        if self.turns.may_start(urgent):
             work()
         else:
             self.turns.later(work, urgent)
@@ -90,8 +90,8 @@ class TurnsTests(SynchronousTestCase):
 
     def test_nobody_overtakes_his_equals(self) -> None:
         self.turns.later(self.piece("first"))
-        self.assertFalse(self.turns.may_begin())
-        self.assertTrue(self.turns.may_begin(urgent=True))
+        self.assertFalse(self.turns.may_start())
+        self.assertTrue(self.turns.may_start(urgent=True))
 
     def test_work_that_begets_work_lets_the_loop_turn(self) -> None:
         """Also when the clock stands still, as in simulations."""
@@ -161,9 +161,9 @@ class RefusalLogTests(SynchronousTestCase):
 
         refusals = RefusalLog(Logger(observer=note), clock.seconds)  # type: ignore[arg-type]  # as good as an interface
         for _ in range(100):
-            refusals.tell("refused: {reason}", reason="no data")
+            refusals.log("refused: {reason}", reason="no data")
             clock.advance(1.0)
         self.assertEqual([at for at, _ in lines], [0, 10, 30, 70])
         self.assertEqual(lines[1][1], "refused: no data (9 more since the last such line)")
-        refusals.tell("refused: {reason}", reason="no token")
+        refusals.log("refused: {reason}", reason="no token")
         self.assertEqual(lines[-1], (100, "refused: no token (29 more since the last such line)"))

@@ -84,7 +84,7 @@ class Turns:
             return False
         return bool(now >= self._end)
 
-    def may_begin(self, urgent: bool = False) -> bool:
+    def may_start(self, urgent: bool = False) -> bool:
         """Return whether a piece of work may begin now. If not, pass it to :meth:`later`.
 
         Work that is not urgent may not overtake any that waits.
@@ -123,35 +123,35 @@ class Admission:
     """Admits the requests of one listener.
 
     :param turns: divides the time of the event loop. Share it with everything else that does work for clients.
-    :param places: how many requests of each kind may wait or be carried out at a time. Other kinds have no limit.
+    :param slots: how many requests of each kind may wait or be carried out at a time. Other kinds have no limit.
     :param memory: how many bytes may be kept for all connections together: requests that are not complete or have not
         begun, and answers that nobody reads.
     """
 
-    def __init__(self, turns: Turns, places: dict[Kind, int], memory: int) -> None:
+    def __init__(self, turns: Turns, slots: dict[Kind, int], memory: int) -> None:
         self.turns = turns
         self.memory = memory
         self.kept = 0
         """The bytes that are kept at present."""
         self.refused = 0
         """How many requests were refused because there was no place for them, or no memory."""
-        self._places = dict(places)
+        self._slots = dict(slots)
         self._holders: dict[Holder, int] = {}
 
     def enter(self, kind: Kind) -> bool:
         """Take a place for a request, and return whether there was one. Give it back with :meth:`leave`."""
-        free = self._places.get(kind, 1)
+        free = self._slots.get(kind, 1)
         if free <= 0:
             self.refused += 1
             return False
-        if kind in self._places:
-            self._places[kind] = free - 1
+        if kind in self._slots:
+            self._slots[kind] = free - 1
         return True
 
     def leave(self, kind: Kind) -> None:
         """Give back a place."""
-        if kind in self._places:
-            self._places[kind] += 1
+        if kind in self._slots:
+            self._slots[kind] += 1
 
     def keep(self, holder: Holder, size: int) -> None:
         """Set how many bytes are kept for a connection.
@@ -191,7 +191,7 @@ class RefusalLog:
         self._reason = ""
         self._pause = _LINE_EVERY
 
-    def tell(self, text: str, level: Any = LogLevel.warn, **fields: Any) -> None:
+    def log(self, text: str, level: Any = LogLevel.warn, **fields: Any) -> None:
         """Log a refusal, or count it.
 
         :param text: a format string for ``fields``. The number of refusals without a line is added to it.

@@ -155,7 +155,7 @@ class ChaosTests(SynchronousTestCase):
         self.assertEqual(chaos.cluster.states(), [expected] * 3, f"seed {seed}")
         self.assertGreater(sum(expected.values()), 10, f"seed {seed} proves nothing")
         for node in [*chaos.cluster.nodes.values(), *chaos.cluster.dead]:
-            self.assertIsNone(node._run_id.cause, f"seed {seed}")
+            self.assertIsNone(node._lifecycle.cause, f"seed {seed}")
 
     def test_some_seeds(self) -> None:
         """H-82, H-87, J-43, J-44, J-45, J-47, J-80: sessions make every command happen once, through all faults."""

@@ -70,7 +70,7 @@ class HeldLogStore(MemLogStore):
 
 
 def fail(node: ConsensusNode) -> None:
-    node._run_id.fail(BROKEN)
+    node._lifecycle.fail(BROKEN)
 
 
 def break_a_step(node: ConsensusNode) -> None:

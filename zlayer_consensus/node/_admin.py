@@ -112,7 +112,7 @@ class Admin(Part):
     async def run(self, name: str, arguments: dict[str, Any], timeout: float | None, forward: bool) -> Any:
         """Carry out an operation, here or at the leader; return its result as plain data."""
         check_timeout(timeout)
-        self._run_id.check_running()
+        self._lifecycle.check_running()
         seconds = self.default_timeout(name) if timeout is None else timeout
         if self._core.role is Role.LEADER:
             return await self._local(name, arguments, seconds)
@@ -256,7 +256,7 @@ class Admin(Part):
             and "~" not in member.name  # its successor is a member already
         ):
             self._replacing = True
-            _ = self._run_id.background(lambda: self._replace_lost(node_id), "replacing a member")
+            _ = self._lifecycle.background(lambda: self._replace_lost(node_id), "replacing a member")
 
     async def _replace_lost(self, node_id: int) -> None:
         try:
@@ -265,9 +265,9 @@ class Admin(Part):
         except ConsensusError as error:
             # Other reasons pass by themselves: the member was heard of a moment ago, or another change is under way.
             refused = getattr(error, "reason", "") in ("quorum_at_risk", "too_old", "wrong_node")
-            if refused and self._patience.is_over(self._clock.seconds(), str(error)):
+            if refused and self._patience.should_log(self._clock.seconds(), str(error)):
                 self._log.warn("node {peer} is not replaced: {error}", peer=node_id, error=error)
-            await self._run_id.sleep(self._config.election_timeout_max)
+            await self._lifecycle.sleep(self._config.election_timeout_max)
         finally:
             self._replacing = False
 

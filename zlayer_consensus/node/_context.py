@@ -52,14 +52,14 @@ class NodeContext:
     """
 
     me: LocalMember
-    run_id: Lifecycle
+    lifecycle: Lifecycle
     config: ConsensusConfig
     clock: Any
     turns: Turns
     wall_clock: Callable[[], float]
     log: Logger
     events: EventLog
-    pieces: ChunkSizes
+    chunk_sizes: ChunkSizes
     release: Release
     check_command: Callable[[Any], None] | None = None
 
@@ -70,7 +70,7 @@ class Part:
     def __init__(self, node: NodeContext) -> None:
         self._node = node
         self._me = node.me
-        self._run_id = node.run_id
+        self._lifecycle = node.lifecycle
         self._config = node.config
         self._clock = node.clock
         self._wall_clock = node.wall_clock

@@ -113,7 +113,7 @@ class Driver(Part):
         """Set the receivers of the effects, before the first input."""
         self._outlets = outlets
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Announce the initial state, and start the core's timer."""
         self._drain()
 
@@ -271,7 +271,7 @@ class Driver(Part):
         except Exception as error:
             self._drop(token)
             self._half_done = effects
-            self._run_id.broke("A step", error)
+            self._lifecycle.broke("A step", error)
         finally:
             self._running = False
         if not self._halted:
@@ -303,7 +303,7 @@ class Driver(Part):
     def _execute(self, effects: Effects) -> None:
         outlets = self._outlets
         if effects.fatal is not None:
-            self._run_id.fail(effects.fatal)
+            self._lifecycle.fail(effects.fatal)
             return
         for send in effects.send:
             outlets.send(send)
@@ -320,7 +320,7 @@ class Driver(Part):
         if effects.committed_membership is not None:
             outlets.committed_membership(effects.committed_membership)
         if effects.purge is not None:
-            _ = self._log_store.purge(effects.purge).addErrback(self._run_id.fail_with)
+            _ = self._log_store.purge(effects.purge).addErrback(self._lifecycle.fail_with)
         if effects.reads or effects.done or effects.refused:
             self._settle(effects)
         if effects.change is not None:
@@ -335,7 +335,7 @@ class Driver(Part):
             self._clear_repair()
         if effects.removed:
             # Others may still wait for this node's answers (H-47).
-            self._run_id.fail_later(self._grace, NodeRemoved(self._me.node_id))
+            self._lifecycle.fail_later(self._grace, NodeRemoved(self._me.node_id))
 
     def _settle(self, effects: Effects) -> None:
         """Fire the tokens, which are Deferreds. Some may have fired already, if a step has failed halfway."""
@@ -357,7 +357,7 @@ class Driver(Part):
         elif write.truncate_after is not None:
             self._outlets.truncated(write.truncate_after)
         _ = self._log_store.write(write).addCallbacks(
-            self._persisted, self._run_id.fail_with, callbackArgs=(persist.seq, persist.last)
+            self._persisted, self._lifecycle.fail_with, callbackArgs=(persist.seq, persist.last)
         )
 
     def _persisted(self, _: None, seq: int, last: LogId) -> None:
@@ -376,7 +376,7 @@ class Driver(Part):
             if failure.check(LogCompacted):
                 self._input(self._core.log_read, request, None)
             else:
-                self._run_id.fail_with(failure)
+                self._lifecycle.fail_with(failure)
 
         _ = self._log_store.read(request.first, request.last, request.max_bytes).addCallbacks(read, failed)
 
@@ -388,7 +388,7 @@ class Driver(Part):
             self._log.info("the log of node {node} is complete again; the node votes and counts", node=self._me.node_id)
             self._input(self._core.repair_cleared)
 
-        _ = self._log_store.clear_repair().addCallbacks(cleared, self._run_id.fail_with)
+        _ = self._log_store.clear_repair().addCallbacks(cleared, self._lifecycle.fail_with)
 
     # Stop.
 
@@ -419,7 +419,7 @@ class Driver(Part):
 
     def _fail_unanswered(self) -> None:
         unanswered, self._unanswered = self._unanswered, []
-        end_all(unanswered, Failure(NodeStopped(self._run_id.cause)))
+        end_all(unanswered, Failure(NodeStopped(self._lifecycle.cause)))
 
     def _drop(self, token: Deferred[Any] | None) -> None:
         if token is not None:

@@ -17,20 +17,20 @@ class LogLimit:
     :param limit: seconds before the first line.
     """
 
-    __slots__ = ("_pause", "_reason", "_said_at", "since", "told")
+    __slots__ = ("_pause", "_reason", "_said_at", "logged", "since")
 
     def __init__(self, now: float, limit: float) -> None:
         self.since = self._said_at = now
-        self.told = False
+        self.logged = False
         """Whether a line was logged, so that the end of the wait deserves one, too."""
         self._pause = limit
         self._reason = ""
 
-    def is_over(self, now: float, reason: str) -> bool:
+    def should_log(self, now: float, reason: str) -> bool:
         """Return whether to log ``reason`` now; if so, it counts as logged."""
-        news = self.told and reason != self._reason
+        news = self.logged and reason != self._reason
         if now - self._said_at < (self._pause / _SOONER if news else self._pause):
             return False
-        self._pause = min(2 * self._pause, _AGAIN_TO) if self.told else _AGAIN_FROM
-        self._said_at, self._reason, self.told = now, reason, True
+        self._pause = min(2 * self._pause, _AGAIN_TO) if self.logged else _AGAIN_FROM
+        self._said_at, self._reason, self.logged = now, reason, True
         return True

@@ -97,7 +97,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         not be exact.
     :param wall_clock: returns seconds since 1970, for the time in the entries.
     :param random: ``random()`` returns numbers in [0, 1), for election timeouts; by default a ``random.Random``.
-    :param pieces: how much work is done at a time; for tests.
+    :param chunk_sizes: how much work is done at a time; for tests.
     :param name: the node's name for people, unique in the cluster; by default ``node-ID``. A log store with another
         name is refused. It is also the service's name.
     """
@@ -120,7 +120,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         check_command: Callable[[Request], None] | None = None,
         wall_clock: Callable[[], float] = time.time,
         random: _Random | None = None,
-        pieces: ChunkSizes | None = None,
+        chunk_sizes: ChunkSizes | None = None,
         name: str | None = None,
     ) -> None:
         if isinstance(node_id, bool) or not 0 < node_id < 1 << 63:
@@ -146,20 +146,20 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         events = EventLog()
         log = Logger(namespace="zlayer_consensus.node", observer=events)
         self._me = LocalMember(node_id, name or "", address, client_address, config.cluster_name)
-        self._run_id = Lifecycle(
+        self._lifecycle = Lifecycle(
             self._me, clock, log, start=self._start, leave=self._leave, halt=self._halt, close=self._close
         )
-        guarded = GuardedClock(clock, self._run_id.broke)
+        guarded = GuardedClock(clock, self._lifecycle.broke)
         self._node = NodeContext(
             me=self._me,
-            run_id=self._run_id,
+            lifecycle=self._lifecycle,
             config=config,
             clock=guarded,
             turns=turns or Turns(clock),
             wall_clock=wall_clock,
             log=log,
             events=events,
-            pieces=pieces or ChunkSizes(),
+            chunk_sizes=chunk_sizes or ChunkSizes(),
             check_command=check_command,
             release=release,
         )
@@ -183,7 +183,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         """This node's id."""
         return self._me.node_id
 
-    # RunId.
+    # Starting and stopping.
 
     def start(self) -> Deferred[None]:
         """Open the stores, load the newest snapshot, and take part in the node's cluster, if it belongs to one.
@@ -196,8 +196,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :raises VersionTooOld, TypesChanged: if the application does not fit the cluster's; see :doc:`/upgrades`.
         :raises NodeRemoved: if this node was removed from its cluster. The node has then stopped, too (H-47).
         """
-        self._run_id.check_thread()
-        return self._run_id.start()
+        self._lifecycle.check_thread()
+        return self._lifecycle.start()
 
     def shutdown(self) -> Deferred[None]:
         """Stop the node: hand over leadership, wait for the proposals under way, and close the stores.
@@ -207,19 +207,19 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         takes longer than ``rpc_timeout`` to close, the node stops without it, and ``stopped`` fires with a
         :class:`~zlayer_consensus.errors.StorageFailed`.
         """
-        self._run_id.check_thread()
-        return self._run_id.shutdown()
+        self._lifecycle.check_thread()
+        return self._lifecycle.shutdown()
 
     def startService(self) -> None:
         """Start with the parent service. A failure stops the node, and ``stopped`` fires with it."""
-        self._run_id.check_thread()
+        self._lifecycle.check_thread()
         super().startService()
         # Without an errback here, the failure would also be logged as an unhandled error.
         _ = self.start().addErrback(lambda _: None)
 
     def stopService(self) -> Deferred[None]:
         """Shut down with the parent service, which waits for the Deferred."""
-        self._run_id.check_thread()
+        self._lifecycle.check_thread()
         super().stopService()
         return self.shutdown()
 
@@ -268,8 +268,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             observers=self._observers,
             leader_work=self._leader_work,
         )
-        self._observers.begin(core.role)
-        self._run_id.started()
+        self._observers.start(core.role)
+        self._lifecycle.started()
         ends = "Its log ends at entry {last}, and it has applied the entries up to {applied}"
         node.log.info(
             "node {node} started in term {term}. " + (ends if core.last.index else "Its log is empty"),
@@ -285,7 +285,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
                 node=me.node_id,
                 repair=core.repair.hex(),
             )
-        self._parts.begin()
+        self._parts.start()
 
     async def _leave(self) -> None:
         await self._running().leave()
@@ -298,18 +298,18 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         if self._parts is not None:
             self._parts.stop()
         self._observers.stop()
-        self._run_id.cancel_tasks()
+        self._lifecycle.cancel_tasks()
         closing: list[tuple[str, Callable[[], Any]]] = [("the network", self._network.stop)]
         if self._opened:
             closing += [("the log store", self._log_store.close), ("the state machine's store", self._store.close)]
         for what, close in closing:
-            await self._run_id.close_in_time(what, close, self._node.config.bulk_timeout)
+            await self._lifecycle.close_in_time(what, close, self._node.config.bulk_timeout)
         self._probe.stop()
 
     def _task(self, begin: Callable[[Parts], Coroutine[Any, Any, T]]) -> Deferred[T]:
         """Run a coroutine that ends with the node."""
         try:
-            return self._run_id.task(begin(self._running()))
+            return self._lifecycle.task(begin(self._running()))
         except NodeStopped as error:
             return fail(error)
 
@@ -318,9 +318,9 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         :raises NodeStopped: if the node does not run.
         """
-        self._run_id.check_thread()
-        if self._run_id.state != "running":
-            self._run_id.check_running()
+        self._lifecycle.check_thread()
+        if self._lifecycle.state != "running":
+            self._lifecycle.check_running()
         assert self._parts is not None
         return self._parts
 
@@ -409,7 +409,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
                 check_timeout(timeout)
             if session or sequence:
                 check_session(session, sequence)
-            if self._run_id.leaving:
+            if self._lifecycle.leaving:
                 raise NodeStopped()
             payload = self._encode(request)
             self._node.release.check_command(request, parts.core.settled_membership)
@@ -551,7 +551,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             was not read.
         """
         if not linearizable:
-            self._run_id.check_thread()
+            self._lifecycle.check_thread()
             return maybeDeferred(self._read_here, read)
         return self._read(read, timeout, forward)
 
@@ -593,7 +593,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         :raises TypeError: if ``callback`` is a coroutine function.
         """
-        self._run_id.check_thread()
+        self._lifecycle.check_thread()
         return self._observers.on_change(callback)
 
     def wait_until(self, condition: Callable[[State], T], timeout: float | None = None) -> Deferred[T]:
@@ -610,11 +610,11 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         def check() -> Any:
             parts = self._parts
-            if parts is None or not self._run_id.running or parts.applied.replacing:
+            if parts is None or not self._lifecycle.running or parts.applied.replacing:
                 return None
             return parts.reads.call(condition)
 
-        self._run_id.check_thread()
+        self._lifecycle.check_thread()
         what = "a condition on the state"
         return wait_at_most(timeout, self._node.clock, what, lambda: self._observers.until_state(check))
 
@@ -636,9 +636,9 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :param work: a coroutine function, or a function that returns a Deferred.
         :raises NodeStopped: if the node has stopped.
         """
-        self._run_id.check_thread()
-        if self._run_id.over:
-            raise NodeStopped(self._run_id.cause)
+        self._lifecycle.check_thread()
+        if self._lifecycle.over:
+            raise NodeStopped(self._lifecycle.cause)
         task = LeaderWork(self._node, f"running {name_of(work)} as the leader", partial(work, self), self.propose)
         self._leader_work.append(task)
         if self._parts is not None:
@@ -861,18 +861,18 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
     def metrics(self) -> Metrics:
         """Return the node's state at this moment."""
-        self._run_id.check_thread()
+        self._lifecycle.check_thread()
         rest: dict[str, Any] = {
             "node_id": self._me.node_id,
             "name": self._me.name,
-            "stopped": self._run_id.over,
+            "stopped": self._lifecycle.over,
             "term_jumps": self._observers.term_jumps,
             "loop": self._probe.metrics(),
-            "failing_tasks": self._run_id.background_tasks.problems
+            "failing_tasks": self._lifecycle.background_tasks.problems
             | (self._parts.peers.problems() if self._parts else {}),
         }
         if self._parts is None:
-            return Metrics(not_ready=self._run_id.why_not_running, **rest)
+            return Metrics(not_ready=self._lifecycle.why_not_running, **rest)
         return self._parts.metrics(**rest)
 
     def repeat(self, name: str, work: Callable[[], str | None], seconds: float) -> LoopingCall:
@@ -886,10 +886,10 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :return: the call, to stop it sooner.
         :raises NodeStopped: if the node has stopped.
         """
-        self._run_id.check_thread()
-        if self._run_id.over:
-            raise NodeStopped(self._run_id.cause)
-        return self._run_id.background_tasks.repeat(name, work, seconds)
+        self._lifecycle.check_thread()
+        if self._lifecycle.over:
+            raise NodeStopped(self._lifecycle.cause)
+        return self._lifecycle.background_tasks.repeat(name, work, seconds)
 
     def ask_status(self, node_id: int, since_ms: int = 0) -> Deferred[StatusReply]:
         """Ask a member how it is, and for its latest log lines. Each member answers for itself.
@@ -954,12 +954,12 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         Callbacks run in the order of the changes. Their exceptions are handled as with :meth:`on_state_change`.
         """
-        self._run_id.check_thread()
+        self._lifecycle.check_thread()
         return self._observers.on_leader(callback)
 
     def on_role_change(self, callback: Callable[[str], object]) -> Callable[[], None]:
         """Call ``callback`` with each new role (see :class:`Metrics`); return a function to unsubscribe."""
-        self._run_id.check_thread()
+        self._lifecycle.check_thread()
         return self._observers.on_role(callback)
 
     def when_stopped(self) -> Deferred[BaseException | None]:
@@ -969,8 +969,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :class:`~zlayer_consensus.errors.ApplyFailed`, a :class:`~zlayer_consensus.errors.StateDiverged`, another broken
         invariant, or :class:`~zlayer_consensus.errors.NodeRemoved`.
         """
-        self._run_id.check_thread()
-        return self._run_id.when_stopped()
+        self._lifecycle.check_thread()
+        return self._lifecycle.when_stopped()
 
     @property
     def stopped(self) -> Deferred[BaseException | None]:

@@ -57,7 +57,7 @@ class Observers(Part):
         """The number of terms in which this node was a candidate."""
         self._candidate_in = 0
 
-    def begin(self, role: Role) -> None:
+    def start(self, role: Role) -> None:
         """Record the role in which the node starts, without announcing it."""
         self.role = role.value
 
@@ -125,7 +125,7 @@ class Observers(Part):
             try:
                 callback(value)
             except BaseException:  # as a Deferred does: even a SystemExit must not interrupt the node halfway
-                self._run_id.background_tasks.failed_once(f"calling {name_of(callback)}", Failure())
+                self._lifecycle.background_tasks.failed_once(f"calling {name_of(callback)}", Failure())
 
     def until(self, predicate: Callable[[Metrics], bool]) -> Deferred[Metrics]:
         """Return a Deferred that fires with the metrics as soon as ``predicate`` holds for them."""
@@ -142,9 +142,9 @@ class Observers(Part):
         waiter: Deferred[Any] = Deferred(cancel)
         waits[waiter] = condition
         _check(waits, waiter, value)
-        if self._run_id.over and waiter in waits:
+        if self._lifecycle.over and waiter in waits:
             del waits[waiter]
-            waiter.errback(NodeStopped(self._run_id.cause))
+            waiter.errback(NodeStopped(self._lifecycle.cause))
         return waiter
 
     def on_leader(self, callback: LeaderCallback) -> Callable[[], None]:
@@ -162,7 +162,7 @@ class Observers(Part):
     def stop(self) -> None:
         """Fail every wait with ``NodeStopped``."""
         self._changes.clear()
-        end_all([*self._waits, *self._state_waits], Failure(NodeStopped(self._run_id.cause)))
+        end_all([*self._waits, *self._state_waits], Failure(NodeStopped(self._lifecycle.cause)))
         self._waits.clear()
         self._state_waits.clear()
 

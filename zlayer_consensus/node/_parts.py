@@ -234,21 +234,21 @@ class Parts:
         try:
             self._node.release.check_cluster(membership)
         except TypesChanged as error:
-            self._node.run_id.fail(error)  # before any entry is applied with the wrong types
+            self._node.lifecycle.fail(error)  # before any entry is applied with the wrong types
         else:
             self.announcements.members(membership)
 
-    # RunId.
+    # Starting and stopping.
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Take part in the cluster, and start all regular checks."""
         for work in self._leader_work:
             self.attach(work)
         if self.applied.index:
             self.observers.publish(SnapshotRestored(self.applied.index))
         self.observers.check_state()
-        self.driver.begin()
-        if not self._node.run_id.running:  # an entry has failed, or a callback has stopped the node
+        self.driver.start()
+        if not self._node.lifecycle.running:  # an entry has failed, or a callback has stopped the node
             return
         self.space.look()
         self.digests.start()
@@ -276,28 +276,28 @@ class Parts:
         end = node.clock.seconds() + limit
         if core.role is Role.LEADER:
             self.proposals.flush_soon()  # earlier proposals are still appended
-            await node.run_id.sleep(0)
+            await node.lifecycle.sleep(0)
             token: Deferred[int] = Deferred()
             _ = token.addTimeout(limit, node.clock)
             self.driver.transfer(token, None)
             if core.transferring is not None:
                 watch = partial(self._watch_target, core.transferring, token)
-                _ = node.run_id.background(watch, "watching the transfer target")
+                _ = node.lifecycle.background(watch, "watching the transfer target")
             try:
                 await token
             except Exception as error:
                 node.log.info("node {node} stops while it still leads: {error}", node=node.me.node_id, error=error)
                 return
             # The others may still forward to this node, until they hear the new leader. It has to answer them.
-            await node.run_id.sleep(node.config.heartbeat_interval)
-        while self.proposals.counts.pending and node.clock.seconds() < end and node.run_id.running:
-            await node.run_id.sleep(node.config.heartbeat_interval / 4)
+            await node.lifecycle.sleep(node.config.heartbeat_interval)
+        while self.proposals.counts.pending and node.clock.seconds() < end and node.lifecycle.running:
+            await node.lifecycle.sleep(node.config.heartbeat_interval / 4)
 
     async def _watch_target(self, target: int, transfer: Deferred[int]) -> None:
         """Fail a transfer as soon as its target has stopped, as it does when all members are stopped together."""
         config = self._node.config
         while True:
-            await self._node.run_id.sleep(config.heartbeat_interval)
+            await self._node.lifecycle.sleep(config.heartbeat_interval)
             if transfer.called:
                 return
             try:

@@ -138,8 +138,8 @@ class PeerRequests(Part):
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
         """Check who calls whom; see :class:`~zlayer_consensus.network.interfaces.IRaftService`."""
-        if not self._run_id.running:
-            raise NodeStopped(self._run_id.cause)
+        if not self._lifecycle.running:
+            raise NodeStopped(self._lifecycle.cause)
         self._check_certificate(envelope)
         if kind is IdentifyRequest:
             self._check_identify(envelope)
@@ -168,7 +168,7 @@ class PeerRequests(Part):
         """Answer a request; call the sender back first if it is a member that has started again."""
         if self._run_ids.check(envelope):
             return self._dispatch(envelope, request)
-        return self._run_id.task(self._call_back(envelope, request))
+        return self._lifecycle.task(self._call_back(envelope, request))
 
     async def _call_back(self, envelope: Envelope, request: RpcRequest) -> RpcReply:
         """Answer a request if its sender is the process that answers at the member's address, and not a copy.
@@ -316,7 +316,7 @@ class PeerRequests(Part):
     def stop(self) -> None:
         """Fail all messages that the core has not answered."""
         inbound, self._inbound = self._inbound, set()
-        end_all(inbound, Failure(NodeStopped(self._run_id.cause)))
+        end_all(inbound, Failure(NodeStopped(self._lifecycle.cause)))
 
 
 class ForwardServer(Part):

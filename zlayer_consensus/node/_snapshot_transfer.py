@@ -69,7 +69,7 @@ class SnapshotSenders(Part):
             self._log.warn("There is no snapshot to send to node {peer}", peer=request.peer)
         except StorageError as error:
             # The snapshot is damaged, and other files may be damaged, too (J-27).
-            self._run_id.fail(error)
+            self._lifecycle.fail(error)
         except Exception:
             self._log.failure("Sending a snapshot to node {peer} failed", peer=request.peer)
         self._driver.snapshot_sent(request, last)
@@ -127,7 +127,7 @@ class _Sender(Part):
                 self._log.warn("The snapshot for node {peer} makes no progress; the transfer ends", peer=self._peer)
                 return None
             if not moved:
-                await self._run_id.sleep(self._back_off)
+                await self._lifecycle.sleep(self._back_off)
                 self._back_off = min(2 * self._back_off, _BACK_OFF_TO)
         return None
 
@@ -321,7 +321,7 @@ class SnapshotReceiver(Part):
                     return self._reply("full")
         finally:
             self._writing = False
-        self._run_id.check_running()  # an installation must not begin while the stores are being closed
+        self._lifecycle.check_running()  # an installation must not begin while the stores are being closed
         if self._receiver is None or not self._receiver.complete:
             return self._reply("continue")
         self._installing = Deferred.fromCoroutine(self._install(self._receiver))
@@ -339,7 +339,7 @@ class SnapshotReceiver(Part):
             raise InvalidMessage(f"snapshot: the manifest is for {manifest.point.last}, the message for {chunk.last}")
         if self._receiver is not None and key[1:] != (self._key or key)[1:]:
             await self._drop()
-            self._run_id.check_running()
+            self._lifecycle.check_running()
         self._receiver = self._store.receiver(manifest)
         self._key = key
         self._needed, self._announced_at = chunk.needed, self._clock.seconds()
@@ -367,7 +367,7 @@ class SnapshotReceiver(Part):
             self._space.look()
             await self._drop()
         except StorageError as error:
-            self._run_id.fail(error)
+            self._lifecycle.fail(error)
             raise
 
     def _drop(self) -> Deferred[None]:
@@ -378,7 +378,7 @@ class SnapshotReceiver(Part):
 
     async def _install(self, receiver: ISnapshotReceiver) -> None:
         self._receiver = self._key = None
-        await self._run_id.sleep(0)  # a step of the core may be under way
+        await self._lifecycle.sleep(0)  # a step of the core may be under way
         self._builder.abandon()
         try:
             manifest = await receiver.publish()
@@ -416,7 +416,7 @@ class SnapshotReceiver(Part):
     def _failed(self, failure: Any) -> None:
         if not isinstance(failure.value, ConsensusError):  # else the line that says why the node stops is enough
             self._log.failure("Installing a snapshot failed", failure)
-        self._run_id.fail(failure.value)
+        self._lifecycle.fail(failure.value)
 
     def stop(self) -> None:
         """Cancel the installation of a snapshot, if one is running."""

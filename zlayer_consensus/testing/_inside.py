@@ -26,7 +26,7 @@ class Inside:
     @property
     def running(self) -> bool:
         """Whether the node has started and is not stopping."""
-        return self._node._run_id.running
+        return self._node._lifecycle.running
 
     @property
     def applied(self) -> int:
@@ -72,7 +72,7 @@ class Inside:
     def abort(self) -> None:
         """Stop the node at once, without a word to its peers or its log."""
         if self.running:
-            self._node._run_id.abort()
+            self._node._lifecycle.abort()
 
     def newest_snapshot(self) -> Manifest | None:
         """Return the manifest of the newest snapshot, if there is one."""

@@ -184,7 +184,7 @@ class ListenerTls:
     def _log_refusal(self, peer: str, what: str, reason: str) -> None:
         """Log a caller whose handshake or connection has failed (A-03)."""
         text = "The TLS {what} with {peer} on the listener for {callers} failed: {reason}"
-        self._refusals.tell(text, what=what, peer=peer, callers=self.callers, reason=reason)
+        self._refusals.log(text, what=what, peer=peer, callers=self.callers, reason=reason)
 
     def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
         """Refuse the other side's certificate with a readable reason. OpenSSL calls this for each one in the chain."""

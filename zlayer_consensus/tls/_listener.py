@@ -150,7 +150,7 @@ class _Caller(BufferingTLSTransport):
         """Decrypt what has arrived. Established connections do not wait behind all handshakes, and hosts take turns."""
         turns = self.factory.admission.turns
         while len(self._input) >= (1 if self._record_left else _HEADER_BYTES):
-            if not (own_turn or turns.may_begin(self._established)):
+            if not (own_turn or turns.may_start(self._established)):
                 self._queued = True
                 self.transport.pauseProducing()
                 turns.later(self._take_turn, self._established, self._host)

@@ -165,7 +165,7 @@ class Connection(Protocol):
         else:
             self.site.received += len(data)
             self._parser.buffer += data
-            has_time = self.site.admission.turns.may_begin()
+            has_time = self.site.admission.turns.may_start()
             self._advance(may_parse=has_time, may_execute=has_time)
 
     def pauseProducing(self) -> None:
@@ -229,7 +229,7 @@ class Connection(Protocol):
         self._account()
 
     def _read(self, may_parse: bool) -> None:
-        if self._parser.buffer and not (may_parse or self.site.parsing.may_begin()):
+        if self._parser.buffer and not (may_parse or self.site.parsing.may_start()):
             self._queue_parsing()
             return
         if self.state is not State.BODY:
@@ -467,7 +467,7 @@ class Connection(Protocol):
     def _refuse(self, refusal: RequestRefused) -> None:
         client = getattr(self.transport.getPeer(), "host", "unknown")
         text = "Refused a request from {client} with {status}: {reason}"
-        self.site.refusals.tell(text, client=client, status=refusal.status, reason=str(refusal))
+        self.site.refusals.log(text, client=client, status=refusal.status, reason=str(refusal))
         self._send_refusal(self.site.render_error(refusal, self._head))
 
     def _send_refusal(self, response: HttpResponse) -> None:

@@ -280,7 +280,7 @@ class ComparisonTests(DigestCase):
         wrong = self.follower
         wrong.machine.total += 1
         self.cluster.until(lambda: wrong.metrics().stopped, seconds=120.0)
-        self.assertIsInstance(wrong._run_id.cause, StateDiverged)
+        self.assertIsInstance(wrong._lifecycle.cause, StateDiverged)
 
     def test_a_leader_that_is_deposed_meanwhile_judges_nobody(self) -> None:
         """What it was told stays true, but it is not its business any more."""

@@ -568,11 +568,11 @@ class GrowingLogTests(SynchronousTestCase):
         clock = Clock()
         node: Any = SimpleNamespace(
             me=None,
-            run_id=SimpleNamespace(sleep=lambda seconds: succeed(None)),
+            lifecycle=SimpleNamespace(sleep=lambda seconds: succeed(None)),
             config=ConsensusConfig(low_space_bytes=20_000),
             clock=clock,
             log=None,
-            pieces=ChunkSizes(),
+            chunk_sizes=ChunkSizes(),
             wall_clock=None,
         )
         log_store: Any = SimpleNamespace(space=lambda keep: succeed(DiskSpace(free)), full=False)

@@ -177,7 +177,7 @@ class Gate:
         # The web page asks without a token at first, to find out whether it needs one.
         asks = error.status == 401 and policy.for_members_pages and not head.header(b"authorization")
         level = LogLevel.info if asks else LogLevel.warn
-        self._refusals.tell(text, level, client=head.caller, status=error.status, reason=error.message)
+        self._refusals.log(text, level, client=head.caller, status=error.status, reason=error.message)
         return error
 
 

@@ -129,7 +129,7 @@ def _pace_closing(port: Any, turns: Turns) -> IListeningPort:
         def doRead(self) -> Exception | None:
             """Read data. At the end of the input, return the reason only if this turn has time left."""
             reason: Exception | None = super().doRead()
-            if reason is None or turns.may_begin():
+            if reason is None or turns.may_start():
                 return reason
             self.stopReading()
             turns.later(partial(self._input_ended, reason))

@@ -208,7 +208,7 @@ class RpcServer:
             answer = self.refuse(head, error, body)
             if answer.status == 500:
                 text = "The node failed to answer {name}: {error}. The caller gets an unknown outcome"
-                self._refusals.tell(text, LogLevel.error, name=name, error=failure.getErrorMessage())
+                self._refusals.log(text, LogLevel.error, name=name, error=failure.getErrorMessage())
             return answer
         # A defect is always logged, with its traceback.
         _log.failure("The node failed to answer {name}; the caller gets an unknown outcome", failure, name=name)
@@ -232,7 +232,7 @@ class RpcServer:
                 return reason
             return f"{reason} (body: {len(body)} bytes, SHA-256 {hashlib.sha256(body).hexdigest()})"
 
-        self._refusals.tell(
+        self._refusals.log(
             "Refused {target!r} from {client} with {status}: {reason}",
             target=(head.method[:16] + b" " + head.raw_path[:128]).decode("latin-1"),
             client=head.caller,

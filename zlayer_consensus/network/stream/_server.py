@@ -127,7 +127,7 @@ class ServerStream(Protocol):
         self._traffic.received[self._caller.sender_id] += len(data)
         self._reader.feed(data)
         if not self._queued:
-            if self._turns.may_begin():
+            if self._turns.may_start():
                 self._work()
             else:
                 self._wait_for_turn()
@@ -151,7 +151,7 @@ class ServerStream(Protocol):
                 else:
                     self._request(rpc, number, body)
                 handled += 1
-                if handled % _FRAMES_AT_ONCE == 0 and not self._turns.may_begin():
+                if handled % _FRAMES_AT_ONCE == 0 and not self._turns.may_start():
                     self._wait_for_turn()
                     return
         except BadFrame as error:

@@ -66,7 +66,7 @@ class Applier(Part):
         self._observers = observers
         self._change: Change | None = None
         """What the present entry has changed, if anybody has subscribed. It is published once the entry is applied."""
-        self._pieces = node.pieces
+        self._chunk_sizes = node.chunk_sizes
         self._exceptions_are_results = getattr(state.machine, "exceptions_are_results", False)
         self._may_apply = core.commit_index
         """Entries up to this index are committed, and may be applied."""
@@ -111,7 +111,7 @@ class Applier(Part):
         try:
             self._slice()
         except Exception as error:
-            self._run_id.broke("Applying", error)
+            self._lifecycle.broke("Applying", error)
         finally:
             self._pumping = False
 
@@ -226,7 +226,7 @@ class Applier(Part):
         if waiting is None:
             return True
         self._preparing = waiting
-        _ = waiting.addCallbacks(self._prepared, self._run_id.fail_with, callbackArgs=(waiting,))
+        _ = waiting.addCallbacks(self._prepared, self._lifecycle.fail_with, callbackArgs=(waiting,))
         return False
 
     def _prepared(self, _: None, waiting: Deferred[None]) -> None:
@@ -312,7 +312,7 @@ class Applier(Part):
         if self._fetched and self._fetched[0].index <= wanted <= self._fetched[-1].index:
             return self._fetched[wanted - self._fetched[0].index :]
         self._fetched = ()
-        return self._core.entries(wanted, self._may_apply, self._pieces.apply_bytes)
+        return self._core.entries(wanted, self._may_apply, self._chunk_sizes.apply_bytes)
 
     def _fetch(self) -> None:
         """Read entries that the core no longer has in memory."""
@@ -320,9 +320,11 @@ class Applier(Part):
         wanted = self._state.index + 1
         durable = min(self._may_apply, self._core.durable)
         if wanted > durable:
-            self._run_id.fail(InvariantBroken(f"entry {wanted} is committed, but neither in memory nor on disk"))
+            self._lifecycle.fail(InvariantBroken(f"entry {wanted} is committed, but neither in memory nor on disk"))
             return
-        _ = self._log_store.read(wanted, durable, self._pieces.apply_bytes).addCallbacks(self._read, self._fetch_failed)
+        _ = self._log_store.read(wanted, durable, self._chunk_sizes.apply_bytes).addCallbacks(
+            self._read, self._fetch_failed
+        )
 
     def _read(self, entries: Sequence[Entry]) -> None:
         self._reading = False
@@ -334,9 +336,9 @@ class Applier(Part):
         if self._paused:
             return
         if failure.check(LogCompacted):
-            self._run_id.fail(InvariantBroken(f"entry {self._state.index + 1} was purged before it was applied"))
+            self._lifecycle.fail(InvariantBroken(f"entry {self._state.index + 1} was purged before it was applied"))
         else:
-            self._run_id.fail_with(failure)
+            self._lifecycle.fail_with(failure)
 
     # Snapshots.
 
@@ -350,7 +352,7 @@ class Applier(Part):
 
     def resume(self) -> None:
         """Allow entries to be applied again, unless the node stops."""
-        self._paused = not self._run_id.running
+        self._paused = not self._lifecycle.running
 
     async def load(self) -> None:
         """Replace the state with the newest snapshot. Nothing may be applied meanwhile.
@@ -374,10 +376,10 @@ class Applier(Part):
     def watch_files(self) -> None:
         """Stop the node if the machine's files fail."""
         if self._state.files is not None:
-            _ = self._state.files.failed().addCallback(self._run_id.fail)
+            _ = self._state.files.failed().addCallback(self._lifecycle.fail)
 
     def stop(self) -> None:
         """Stop applying, and fail all waits with ``NodeStopped``."""
         self.pause()
         waiters, self._waiters = self._waiters, []
-        end_all((waiter for _, _, waiter in waiters), Failure(NodeStopped(self._run_id.cause)))
+        end_all((waiter for _, _, waiter in waiters), Failure(NodeStopped(self._lifecycle.cause)))

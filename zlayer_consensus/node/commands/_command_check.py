@@ -36,5 +36,5 @@ class CommandCheck(Part):
             if self._applied.sessions.has_applied(session, sequence):
                 return
             if isinstance(error, QuotaExceeded):
-                self._refusals.tell("node {node} refuses writes: {error}", node=self._me.node_id, error=str(error))
+                self._refusals.log("node {node} refuses writes: {error}", node=self._me.node_id, error=str(error))
             raise

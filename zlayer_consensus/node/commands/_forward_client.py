@@ -161,9 +161,9 @@ class ForwardClient(Part):
 
     def _send_next(self) -> None:
         core, now = self._core, self._clock.seconds()
-        while self._waiting and (self._waiting[0].called or (self._run_id.leaving and core.leader_id is None)):
+        while self._waiting and (self._waiting[0].called or (self._lifecycle.leaving and core.leader_id is None)):
             self._waiting.popleft().fail(NodeStopped())
-        if not self._waiting or not self._run_id.running:
+        if not self._waiting or not self._lifecycle.running:
             return
         if core.takes_proposals:
             self._has_become_leader()
@@ -273,7 +273,7 @@ class ForwardClient(Part):
             limit = timeout + 2 * self._config.control_timeout
             reply = await self._call(leader.node_id, request, timeout).addTimeout(limit, self._clock)
         except CancelledError:
-            if self._run_id.running:
+            if self._lifecycle.running:
                 raise
             raise OutcomeUnknown("the node stopped after it had forwarded the request") from None
         except Exception as error:
@@ -328,7 +328,7 @@ class ForwardClient(Part):
         for proposal in [each for sent in under_way for each in sent.proposals]:
             proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
         for proposal in waiting:
-            proposal.fail(NodeStopped(self._run_id.cause))
+            proposal.fail(NodeStopped(self._lifecycle.cause))
 
 
 def _milliseconds(seconds: float) -> int:

@@ -64,7 +64,7 @@ class Leadership(Generic[Request, Response]):
         return proposal.addBoth(self._settled, proposal)
 
     def _fail_later(self, failure: Failure) -> Deferred[Any]:
-        return self._node.run_id.sleep(0).addCallback(lambda _: failure)
+        return self._node.lifecycle.sleep(0).addCallback(lambda _: failure)
 
     def _settled(self, result: Any, proposal: Proposal) -> Any:
         del self._proposals[proposal]
@@ -101,7 +101,7 @@ class LeaderWork(Part):
         self._name = name
         self._work = work
         self._propose = propose
-        self._tasks = node.run_id.background_tasks
+        self._tasks = node.lifecycle.background_tasks
         self._leadership: Leadership[Any, Any] | None = None
         self._coroutine: Coroutine[Any, Any, None] | None = None
         """The work, until it has ended. That may be after the end of its term."""
@@ -120,7 +120,7 @@ class LeaderWork(Part):
             self._cancel(self._not_leader())
         if self._leadership is not None or self._coroutine is not None or self._stopped:
             return
-        if core.leads and self._applied.term == core.term and self._run_id.running and not self._run_id.leaving:
+        if core.leads and self._applied.term == core.term and self._lifecycle.running and not self._lifecycle.leaving:
             self._leadership = Leadership(core.term, self._node, self._propose)
             self._coroutine = self._run(self._leadership)
             self._running = Deferred.fromCoroutine(self._coroutine)
@@ -138,14 +138,19 @@ class LeaderWork(Part):
                     self._tasks.failed_once(self._name, Failure())
             if leadership is not self._leadership:
                 return
-            await self._run_id.sleep(_RESTART_SECONDS)
+            await self._lifecycle.sleep(_RESTART_SECONDS)
 
     def _is_expected(self, error: BaseException, leadership: Leadership[Any, Any]) -> bool:
         """Return whether the end of the leadership, or a transfer, explains an exception."""
         while isinstance(error, FirstError) and error.subFailure.value is not None:  # from gatherResults
             error = error.subFailure.value
-        run_id = self._run_id
-        leads = leadership is self._leadership and self._core.takes_proposals and run_id.running and not run_id.leaving
+        lifecycle = self._lifecycle
+        leads = (
+            leadership is self._leadership
+            and self._core.takes_proposals
+            and lifecycle.running
+            and not lifecycle.leaving
+        )
         # Work that waits in Deferred.fromFuture gets the cancellation of asyncio.
         return not leads and isinstance(error, CancelledError | asyncio.CancelledError | ConsensusError)
 
@@ -194,5 +199,5 @@ class LeaderWork(Part):
     def stop(self) -> None:
         """Cancel the work, and never start it again."""
         self._stopped = True
-        self._cancel(NodeStopped(self._run_id.cause) if self._run_id.over else NotLeader())
+        self._cancel(NodeStopped(self._lifecycle.cause) if self._lifecycle.over else NotLeader())
         self._end_overdue()

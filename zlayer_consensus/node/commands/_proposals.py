@@ -80,7 +80,7 @@ class Proposals(Part):
 
     def _flush(self) -> None:
         """Append or forward the next batch; further ones follow in later turns."""
-        if not self._run_id.running:
+        if not self._lifecycle.running:
             return
         if self._core.takes_proposals:
             self._queue.extendleft(reversed(self._forwards.take_back()))
@@ -104,7 +104,7 @@ class Proposals(Part):
 
     def _take_batch(self) -> list[Proposal]:
         batch: list[Proposal] = []
-        size, limits = 0, self._node.pieces
+        size, limits = 0, self._node.chunk_sizes
         while self._queue and len(batch) < limits.batch_entries and size < limits.batch_bytes:
             proposal = self._queue.popleft()
             if proposal.called:  # expired or cancelled
@@ -134,4 +134,4 @@ class Proposals(Part):
         """Fail the queued proposals, which have done nothing."""
         self._timer.cancel()
         while self._queue:
-            self._queue.popleft().fail(NodeStopped(self._run_id.cause))
+            self._queue.popleft().fail(NodeStopped(self._lifecycle.cause))

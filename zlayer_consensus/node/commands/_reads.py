@@ -207,4 +207,4 @@ class Reads(Part):
             self._timer.cancel()
             self._timer = None
         for batch in (gathered, again, *waiting.values()):
-            self._refuse(batch, NodeStopped(self._run_id.cause))
+            self._refuse(batch, NodeStopped(self._lifecycle.cause))

@@ -39,7 +39,7 @@ class Timers(Part):
         self._driver = driver
         self._applied = applied
         self._machine: IStateTimers = applied.machine
-        self._tasks = node.run_id.background_tasks
+        self._tasks = node.lifecycle.background_tasks
         self._call: IDelayedCall | None = None
         self._call_at = 0.0
         self._term = 0
@@ -65,7 +65,7 @@ class Timers(Part):
     def _check_in(self, seconds: float) -> None:
         """Check after ``seconds``, unless an earlier check is scheduled."""
         at = self._clock.seconds() + seconds
-        if self._run_id.running and (self._call is None or at < self._call_at):
+        if self._lifecycle.running and (self._call is None or at < self._call_at):
             self.stop()
             self._call, self._call_at = self._clock.callLater(seconds, self._check), at
 
@@ -73,7 +73,7 @@ class Timers(Part):
         self._call = None
         core = self._core
         schema = core.settled_membership.schema
-        if not self._run_id.running or (schema and not shapes_in(schema)["timers"]):
+        if not self._lifecycle.running or (schema and not shapes_in(schema)["timers"]):
             return  # members of an earlier version without timers would stop at the entry
         try:
             due_ms = self._machine.next_timer()

@@ -52,7 +52,7 @@ class Announcements(Part):
 
     def confirmed(self) -> None:
         """Note that a majority has just confirmed a leader."""
-        if self._wait.told and self._core.leader_id is not None:
+        if self._wait.logged and self._core.leader_id is not None:
             self._log.info(
                 "node {node} has a quorum again, after {seconds:.0f} s: {leader} leads in term {term} and takes writes",
                 node=self._me.node_id,
@@ -67,7 +67,7 @@ class Announcements(Part):
         now = self._clock.seconds()
         paused, self._checked_at = now - self._checked_at > self._limit, now
         membership = self._core.membership
-        if self._me.node_id not in membership.members or self._run_id.leaving or (paused and not self._wait.told):
+        if self._me.node_id not in membership.members or self._lifecycle.leaving or (paused and not self._wait.logged):
             self._wait = self._patience()
             return
         missing = self._peers.missing() & membership.all_voters
@@ -85,7 +85,7 @@ class Announcements(Part):
         elif missing and self._me.node_id not in membership.all_voters:  # a learner calls no member but the leader
             reason = f"Missing: {', '.join(map(self._who, sorted(missing)))}, which led last"
         # If enough voters have come back, an election is under way, which is no news.
-        if self._wait.is_over(now, self._missing):
+        if self._wait.should_log(now, self._missing):
             since = self._wall_clock() - now + self._wait.since
             self._log.error(
                 "node {node} has had no quorum since {since} ({seconds:.0f} s), and refuses writes. {reason}",
@@ -113,7 +113,7 @@ class Announcements(Part):
             self._commit_wait = None
             return
         self._commit_wait = self._commit_wait or LogLimit(now, 0.0)
-        if self._commit_wait.is_over(now, problem):
+        if self._commit_wait.should_log(now, problem):
             self._log.error(
                 "node {node} leads, but for {seconds:.0f} s {problem}. Check their disks, and the links to them",
                 node=self._me.node_id,
@@ -135,7 +135,7 @@ class Announcements(Part):
             limit=self._limit,
         )
         since = self._wait.since
-        if event.reason == "no_quorum" and not self._wait.told and self._clock.seconds() - since >= self._limit:
+        if event.reason == "no_quorum" and not self._wait.logged and self._clock.seconds() - since >= self._limit:
             self._wait = LogLimit(since, 0.0)  # an election cannot succeed
             self.check_quorum()
 

@@ -88,9 +88,9 @@ class Readiness(Part):
 
     def why_not(self) -> str:
         """Return why this node is not ready, as text for people, or an empty string if it is ready."""
-        if not self._run_id.running:
-            return self._run_id.why_not_running
-        if self._run_id.leaving:
+        if not self._lifecycle.running:
+            return self._lifecycle.why_not_running
+        if self._lifecycle.leaving:
             return "the node is stopping"
         core, me = self._core, self._me.node_id
         if core.repair:

@@ -258,7 +258,7 @@ class AddressBook(Part):
     def search(self) -> None:
         """Search for members whose address in the log may be wrong. Call this when the log or the hints have
         changed."""
-        members = self._core.membership.members.values() if self._run_id.running else ()
+        members = self._core.membership.members.values() if self._lifecycle.running else ()
         for member in members:
             if not self._is_settled(member):
                 self._start_search(member)
@@ -269,7 +269,7 @@ class AddressBook(Part):
         # Find a leader that has moved before requests are forwarded to its old address.
         leader = self._core.membership.members.get(leader_id)
         if leader is not None and leader_id in self._sought:  # the search under way may be pausing
-            _ = self._run_id.background(lambda: self._locate(leader), "looking for the leader")
+            _ = self._lifecycle.background(lambda: self._locate(leader), "looking for the leader")
         self.unreachable(leader_id)
 
     def unreachable(self, node_id: int) -> None:
@@ -309,7 +309,7 @@ class AddressBook(Part):
         node_id = member.node_id
         if node_id not in self._sought:
             self._sought.add(node_id)
-            searching = self._run_id.background(lambda: self._search(node_id), "looking for a member")
+            searching = self._lifecycle.background(lambda: self._search(node_id), "looking for a member")
             _ = searching.addBoth(lambda _: self._sought.discard(node_id))
 
     async def _search(self, node_id: int) -> None:
@@ -323,8 +323,8 @@ class AddressBook(Part):
                 # The search goes on if there is no leader, the leader disagrees, or another change is under way.
                 with suppress(ConsensusError):
                     await self._correct(node_id, found)
-            self._run_id.check_running()
-            await self._run_id.sleep(delay)
+            self._lifecycle.check_running()
+            await self._lifecycle.sleep(delay)
             delay = min(2 * delay, _RETRY_TO)
 
     async def _locate_self(self, own: Member) -> str:

@@ -109,14 +109,14 @@ class Bootstrap(Part):
             self._log.info("node {node} belongs to cluster {cluster}", node=mine.node_id, cluster=cluster_id.hex())
 
         def failed(failure: Failure) -> Failure:
-            self._run_id.fail_with(failure)
+            self._lifecycle.fail_with(failure)
             return failure
 
         return self._log_store.adopt(mine).addCallbacks(adopted, failed)
 
     async def bootstrap(self, members: Sequence[InitialMember] | None) -> None:
         """See :meth:`ConsensusNode.bootstrap <zlayer_consensus.node.ConsensusNode.bootstrap>`."""
-        self._run_id.check_running()
+        self._lifecycle.check_running()
         hints = {member.name: member.peer_address for member in members or ()}
         if not self._me.identity.cluster_id:
             alone = InitialMember(self._me.node_id, self._me.address, self._me.client_address, self._me.name)
@@ -124,7 +124,7 @@ class Bootstrap(Part):
             name = self._check_list(chosen)
             listed = encode_members(self._config.cluster_name, chosen)
             while self._me.initial_members == listed:  # another call has asked for the same
-                await self._run_id.sleep(_RETRY_FROM)
+                await self._lifecycle.sleep(_RETRY_FROM)
             if self._me.initial_members:
                 raise BootstrapMismatch("another bootstrap is under way on this node, with another list")
             if not self._me.identity.cluster_id:
@@ -153,7 +153,7 @@ class Bootstrap(Part):
         from the leader.
         """
         while self._me.initial_members:
-            await self._run_id.sleep(_RETRY_FROM)
+            await self._lifecycle.sleep(_RETRY_FROM)
         core, identity = self._core, self._me.identity
         if core.last == NO_LOG and core.snapshot is None and identity.origin and not identity.repair:
             await self._begin_with(decode_members(identity.origin)[1], identity.origin, identity.name)
@@ -209,13 +209,13 @@ class Bootstrap(Part):
                 ]
                 return Membership.initial(voters, release.levels, release.schema)
             self._say(patience, "the other initial members", missing)
-            await self._run_id.sleep(delay)
+            await self._lifecycle.sleep(delay)
             delay = min(2 * delay, _RETRY_TO)
 
     def _say(self, patience: LogLimit, whom: str, reasons: Iterable[str]) -> None:
         """Log whom this node waits for, and why, once the wait is long enough."""
         now, reason = self._clock.seconds(), "; ".join(reasons)
-        if patience.is_over(now, reason):
+        if patience.should_log(now, reason):
             self._log.warn(
                 "node {node} has waited for {whom} for {seconds:.0f} s: {reason}",
                 node=self._me.node_id,
@@ -322,10 +322,10 @@ class Bootstrap(Part):
         where = [*addresses]
         while True:
             self._me.outside, self._me.remedy = lost.text, lost.remedy
-            if patience.is_over(self._clock.seconds(), lost.text):
+            if patience.should_log(self._clock.seconds(), lost.text):
                 told = "node {node} waits: {text}. What to do: {remedy}"
                 self._log.warn(told, node=self._me.node_id, text=lost.text, remedy=lost.remedy)
-            await self._run_id.sleep(_RETRY_TO)
+            await self._lifecycle.sleep(_RETRY_TO)
             for address in dict.fromkeys([*lost.others, *where]):
                 if address == self._me.address:
                     continue
@@ -371,7 +371,7 @@ class Bootstrap(Part):
 
     async def join(self, addresses: Sequence[str]) -> None:
         """See :meth:`ConsensusNode.join <zlayer_consensus.node.ConsensusNode.join>`."""
-        self._run_id.check_running()
+        self._lifecycle.check_running()
         self._book.take_hints({}, addresses)
         if self._me.identity.cluster_id:
             await self._finish_interrupted()
@@ -386,7 +386,7 @@ class Bootstrap(Part):
             if reasons is None:
                 break
             self._say(patience, "a cluster to join", reasons)
-            await self._run_id.sleep(delay)
+            await self._lifecycle.sleep(delay)
             delay = min(2 * delay, _RETRY_TO)
         await self._observers.until(lambda metrics: self._me.node_id in metrics.membership.members)
         self._me.outside = self._me.remedy = ""

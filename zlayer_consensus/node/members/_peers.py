@@ -129,7 +129,7 @@ class Peers(Part):
         """Forget the calls to former members, and greet new ones."""
         for node_id in self.calls.keys() - self._core.membership.members:
             del self.calls[node_id]
-        if self._run_id.running:
+        if self._lifecycle.running:
             self.greet()
 
     def envelope(self, member: Member) -> Envelope:
@@ -164,14 +164,14 @@ class Peers(Part):
         now = self._clock.seconds()
         if not isinstance(result, Failure):
             failing = self._failing.pop((node_id, what), None)
-            if failing is not None and failing.patience.told:
+            if failing is not None and failing.patience.logged:
                 self._log.info("{what} to node {peer} works again", what=what, peer=node_id)
         elif isinstance(result.value, PeerUnreachable) and node_id not in self._silent:
             failing = self._failing.get((node_id, what))
             if failing is None or now - failing.last > self._failing_lasts:
                 failing = self._failing[node_id, what] = _Silence(now, self._config.election_timeout_max)
             failing.last, failing.reason = now, result.value.reason
-            if failing.patience.is_over(now, failing.reason):
+            if failing.patience.should_log(now, failing.reason):
                 self._log.error(
                     "{what} to node {peer} keeps failing, although it answers other requests: {reason}. "
                     "Check whether the link drops large packets (MTU)",
@@ -187,7 +187,7 @@ class Peers(Part):
         found = {
             f"{what} to node {node_id}": failing.reason
             for (node_id, what), failing in self._failing.items()
-            if failing.patience.told
+            if failing.patience.logged
             and failing.last >= since
             and node_id not in self._silent
             and leader == (node_id if what == _BULK[ProposeRequest] else self._me.node_id)
@@ -215,7 +215,7 @@ class Peers(Part):
         if isinstance(error, PeerUnreachable | PeerRefused):
             self._book.unreachable(node_id)
         if isinstance(error, NodeRemoved) and error.node_id == mine:
-            self._run_id.fail(error)
+            self._lifecycle.fail(error)
         elif isinstance(error, DirectoryOutdated) and error.node_id == mine:
             self._run_ids.refused(error)
         elif isinstance(error, IncarnationMismatch) and error.node_id == node_id != mine:
@@ -293,10 +293,10 @@ class Peers(Part):
         now = self._clock.seconds()
         limit = self._config.election_timeout_max
         silence = self._silent.get(node_id)
-        if silence is None or (now - silence.last > limit and not silence.patience.told):
+        if silence is None or (now - silence.last > limit and not silence.patience.logged):
             silence = self._silent[node_id] = _Silence(now, limit)
         silence.last = now
-        if silence.patience.is_over(now, reason):
+        if silence.patience.should_log(now, reason):
             self._log.warn(
                 "node {peer} {what} {seconds:.0f} s: {reason}",
                 peer=node_id,
@@ -312,7 +312,7 @@ class Peers(Part):
 
     def _heard_of(self, node_id: int) -> None:
         silence = self._silent.pop(node_id, None)
-        if silence is not None and silence.patience.told:
+        if silence is not None and silence.patience.logged:
             seconds = self._clock.seconds() - silence.patience.since
             self._log.info("node {peer} answers again, after {seconds:.0f} s", peer=node_id, seconds=seconds)
 
@@ -326,7 +326,7 @@ class Peers(Part):
         for member in self._core.membership.members.values():
             if member.node_id != self._me.node_id and member.incarnation not in self._greeted:
                 self._greeted.add(member.incarnation)
-                _ = self._run_id.background(partial(self._greet, member), "greeting a member")
+                _ = self._lifecycle.background(partial(self._greet, member), "greeting a member")
 
     async def _greet(self, member: Member) -> None:
         delay = _GREET_FROM
@@ -334,7 +334,7 @@ class Peers(Part):
             try:
                 await self.call(member.node_id, IdentifyRequest(b""), self._config.control_timeout)
             except ConsensusError:
-                await self._run_id.sleep(delay)
+                await self._lifecycle.sleep(delay)
                 delay = min(2 * delay, _GREET_TO)
             else:
                 return

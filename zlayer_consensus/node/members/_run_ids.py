@@ -116,7 +116,7 @@ class RunIds(Part):
             raise error
         # Without this record, peers that know nothing of the other life would believe this node after its next start.
         self._keep(mine.incarnation, run_id)
-        self._run_id.fail(error)
+        self._lifecycle.fail(error)
         raise error
 
     def refused(self, error: DirectoryOutdated) -> None:
@@ -131,7 +131,7 @@ class RunIds(Part):
         for former in [each for each in others if each not in known][:-_MOST_FORMER]:
             del others[former]
         self.heard = {**others, incarnation: run_id}  # newest last: if there are too many, the store drops the first
-        _ = self._log_store.save_run_ids(self.heard).addErrback(self._run_id.fail_with)
+        _ = self._log_store.save_run_ids(self.heard).addErrback(self._lifecycle.fail_with)
 
 
 def _said(run_id: RunId) -> tuple[int, str]:

@@ -47,8 +47,8 @@ class Reach(Part):
 
     def start(self) -> None:
         """Begin the check a little later, because an embedding application may listen only after the start."""
-        _ = self._run_id.background(
-            lambda: until_right(self._run_id.sleep, self._look, self._tell), "checking its address"
+        _ = self._lifecycle.background(
+            lambda: until_right(self._lifecycle.sleep, self._look, self._tell), "checking its address"
         )
 
     async def _look(self) -> str:

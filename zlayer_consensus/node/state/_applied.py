@@ -125,7 +125,7 @@ async def _chunks(
     node: NodeContext, state: AppliedState, reader: ISnapshotReader, loader: SessionLoader
 ) -> AsyncIterator[bytes]:
     """Read a snapshot in slices: pass its session table to ``loader``, and yield the rest for the machine."""
-    clock, run_id = node.clock, node.run_id
+    clock, lifecycle = node.clock, node.lifecycle
     end = clock.seconds() + SLICE_SECONDS
     while (chunk := await reader.next_chunk()) is not None:
         if loader.done:
@@ -133,7 +133,7 @@ async def _chunks(
         else:
             loader.feed(chunk)
         if clock.seconds() >= end:
-            await run_id.sleep(REST_SECONDS if run_id.running else 0)
+            await lifecycle.sleep(REST_SECONDS if lifecycle.running else 0)
             end = clock.seconds() + SLICE_SECONDS
     if loader.table is None or not loader.done:
         raise ValueError("it ends within the session table")

@@ -88,7 +88,7 @@ class DefaultDigests(Digests):
         return bool(self._clock.seconds() >= self._hashed_at + seconds)
 
     async def _hash(self, index: int) -> None:
-        tasks, began = self._run_id.background_tasks, self._clock.seconds()
+        tasks, began = self._lifecycle.background_tasks, self._clock.seconds()
         try:
             [digest], _ = await self._pauses.run("a digest", self._machine.digest_steps())
         except ConversionError as error:
@@ -106,7 +106,7 @@ class DefaultDigests(Digests):
     def _hashed(self, result: Failure | None) -> None:
         self._hashing = None
         if result is not None and not result.check(CancelledError):  # the leader asks again
-            self._run_id.background_tasks.failed(_TASK, result)
+            self._lifecycle.background_tasks.failed(_TASK, result)
 
     def forget(self) -> None:
         """Drop all digests, because the state was replaced: they describe the old one."""
@@ -167,7 +167,7 @@ class DefaultDigests(Digests):
         core = self._core
         term = core.term
         reports = await self._reports()
-        if not (core.leads and core.term == term and self._run_id.running):
+        if not (core.leads and core.term == term and self._lifecycle.running):
             return
         self._judge_reports(reports)
         if self._is_urgent():
@@ -176,7 +176,7 @@ class DefaultDigests(Digests):
         else:
             rest = _REST_FACTOR * self._cost
             needed = regular and (self._state.changed_at > self._entry or self._is_missed(reports))
-        await self._run_id.sleep(0)  # the last call may have ended during a step, when nothing can be proposed
+        await self._lifecycle.sleep(0)  # the last call may have ended during a step, when nothing can be proposed
         # Until it has applied an entry of its own term, this node does not know the last DIGEST entry.
         up_to_date = self._state.last >= max(self._appended, (term, 0)) and self._hashing is None
         if needed and up_to_date and self._has_rested(rest) and core.takes_proposals and not core.full_members:

@@ -141,7 +141,7 @@ class Digests(Part):
     def _stop_if_wrong(self, findings: Findings) -> None:
         if self._me.node_id in findings.contradicted:
             verdict, own = findings.contradicted[self._me.node_id]
-            self._run_id.fail(StateDiverged(verdict.index, own, verdict.digest))
+            self._lifecycle.fail(StateDiverged(verdict.index, own, verdict.digest))
 
     # The comparison with the other members.
 
@@ -176,15 +176,15 @@ class Digests(Part):
     def _compared(self, result: Any) -> None:
         self._comparing = None
         if result is None:
-            self._run_id.background_tasks.succeeded("comparing digests")
-        elif self._run_id.running:  # this says nothing about any member's state
-            self._run_id.background_tasks.failed("comparing digests", result)
+            self._lifecycle.background_tasks.succeeded("comparing digests")
+        elif self._lifecycle.running:  # this says nothing about any member's state
+            self._lifecycle.background_tasks.failed("comparing digests", result)
 
     async def _compare(self) -> None:
         core = self._core
         term = core.term
         reports = await self._reports()
-        if core.role is Role.LEADER and core.term == term and self._run_id.running:
+        if core.role is Role.LEADER and core.term == term and self._lifecycle.running:
             self._judge(compare(core.membership, reports))
 
     async def _reports(self) -> dict[int, DigestReply]:

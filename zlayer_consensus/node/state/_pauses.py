@@ -35,7 +35,7 @@ class Pauses(Part):
         :param purpose: for the log, such as ``a snapshot``.
         :raises CancelledError: if a leader's snapshot has replaced the state meanwhile.
         """
-        clock, index, delay = self._clock, self._applied.index, self._node.pieces.encode_step_seconds
+        clock, index, delay = self._clock, self._applied.index, self._node.chunk_sizes.encode_step_seconds
         began = clock.seconds()
         end = began + SLICE_SECONDS
         output = []
@@ -47,7 +47,9 @@ class Pauses(Part):
                     output.append(data)
                 if delay or clock.seconds() >= end:
                     waited = True
-                    await self._run_id.sleep(delay)  # without the rest that other background work takes: callers wait
+                    await self._lifecycle.sleep(
+                        delay
+                    )  # without the rest that other background work takes: callers wait
                     if self._applied.index != index:
                         raise CancelledError
                     end = clock.seconds() + SLICE_SECONDS

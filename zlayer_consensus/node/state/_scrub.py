@@ -54,14 +54,14 @@ class Scrubber(Part):
             self._task.cancel()
 
     def _ended(self, failure: Any) -> None:
-        if not self._run_id.running or failure.check(CancelledError):
+        if not self._lifecycle.running or failure.check(CancelledError):
             return
         if not isinstance(failure.value, ConsensusError):
             self._log.failure("Scrubbing failed", failure)
-        self._run_id.fail(failure.value)
+        self._lifecycle.fail(failure.value)
 
     async def _run(self) -> None:
-        await self._run_id.sleep(min(self._pause, _FIRST_PASS_AFTER))
+        await self._lifecycle.sleep(min(self._pause, _FIRST_PASS_AFTER))
         while True:
             before, self._damaged = self._damaged, {}
             for store in (self._log_store, self._store):
@@ -69,7 +69,7 @@ class Scrubber(Part):
             self._path = ""
             self._passes += 1
             self._finished_ms = int(self._wall_clock() * 1000)
-            await self._run_id.sleep(self._pause)
+            await self._lifecycle.sleep(self._pause)
 
     async def _scrub(self, store: ILogStore | IStateMachineStore, before: dict[str, str]) -> None:
         done = False
@@ -80,7 +80,7 @@ class Scrubber(Part):
             self._path = step.path
             if step.damage is not None:
                 self._report(step.damage, before)
-            await self._run_id.sleep(step.size / self._rate)
+            await self._lifecycle.sleep(step.size / self._rate)
 
     def _report(self, damage: StorageCorrupt, before: dict[str, str]) -> None:
         self._damaged[damage.path] = str(damage)

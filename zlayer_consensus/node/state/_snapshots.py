@@ -62,7 +62,7 @@ class SnapshotBuilder(Part):
         self._space = space
         self._pauses = pauses
         self._rest_until = 0.0
-        self._pieces = node.pieces
+        self._chunk_sizes = node.chunk_sizes
         self.count_anew()
         self._task: Deferred[int | None] | None = None
         self._waiters: list[Deferred[None]] = []
@@ -110,8 +110,8 @@ class SnapshotBuilder(Part):
         """Take a snapshot; return once one is published that has at least all entries applied before the call."""
         wanted = self._applied.index
         while self._published() < wanted:
-            if self._stopped or not self._run_id.running:
-                raise NodeStopped(self._run_id.cause)
+            if self._stopped or not self._lifecycle.running:
+                raise NodeStopped(self._lifecycle.cause)
             waiter: Deferred[None] = Deferred()
             self._waiters.append(waiter)  # first, because the snapshot may end at once
             if self._task is None:
@@ -136,7 +136,7 @@ class SnapshotBuilder(Part):
         )
         self.count_anew()
         # The state is captured here: in one step, or while nothing is applied. It is read later, in slices.
-        machine, sessions = applied.machine, applied.sessions.snapshot(self._pieces.session_bytes)
+        machine, sessions = applied.machine, applied.sessions.snapshot(self._chunk_sizes.session_bytes)
         try:
             with _saving(applied.index):
                 pieces = _Joined(sessions, self._capture(machine), applied.index)
@@ -225,7 +225,7 @@ class SnapshotBuilder(Part):
                     raise StorageFull("writing", "the snapshot", f"{kept} of {space.free} free bytes are for the log")
             await writer.write(piece)
             if clock.seconds() >= end:
-                await self._run_id.sleep(REST_SECONDS)
+                await self._lifecycle.sleep(REST_SECONDS)
                 end = clock.seconds() + SLICE_SECONDS
 
     def _ended(self, result: Any) -> None:
@@ -235,16 +235,16 @@ class SnapshotBuilder(Part):
         covered, error = (None, result.value) if isinstance(result, Failure) else (result, None)
         if isinstance(error, CancelledError):
             # Cancelled because a leader's snapshot has more, or because the node stops.
-            error = NodeStopped(self._run_id.cause) if self._stopped else None
+            error = NodeStopped(self._lifecycle.cause) if self._stopped else None
         elif isinstance(error, StorageFull | SnapshotFailed):
             # The older snapshots and the log are unchanged; the policy will try again (S-11).
             self._postpone(error)
         elif error is not None:
-            if self._run_id.running:
+            if self._lifecycle.running:
                 self._log.failure("A snapshot could not be taken", result)
             if not isinstance(error, ConsensusError):
                 error = InvariantBroken(f"writing a snapshot failed: {type(error).__name__}: {error}")
-            self._run_id.fail(error)
+            self._lifecycle.fail(error)
         if error is None:
             self.problem, self._back_off = "", 1
         self._space.snapshot_ended(covered, failed=isinstance(error, StorageFull | SnapshotFailed))
@@ -330,13 +330,13 @@ class _Encoded(Iterator[Any]):
 
     def __init__(self, encoding: Deferred[list[bytes]]) -> None:
         self._encoding = encoding
-        self._pieces: deque[Any] = deque([encoding])
-        _ = encoding.addCallback(self._pieces.extend)
+        self._chunk_sizes: deque[Any] = deque([encoding])
+        _ = encoding.addCallback(self._chunk_sizes.extend)
 
     def __next__(self) -> Any:
-        if not self._pieces:
+        if not self._chunk_sizes:
             raise StopIteration
-        return self._pieces.popleft()
+        return self._chunk_sizes.popleft()
 
     def close(self) -> None:
         _ = self._encoding.addErrback(lambda _: None)  # the snapshot has ended, with this error or another
@@ -353,7 +353,7 @@ class _Joined(Iterator[Any]):
 
     def __init__(self, sessions: Iterator[bytes], pieces: Iterable[Any], index: int) -> None:
         self._sessions = sessions
-        self._pieces = iter(pieces)
+        self._chunk_sizes = iter(pieces)
         self._index = index
 
     def saving(self) -> AbstractContextManager[None]:
@@ -364,7 +364,7 @@ class _Joined(Iterator[Any]):
         piece: Any = next(self._sessions, None)
         if piece is None:
             with self.saving():
-                piece = next(self._pieces, None)
+                piece = next(self._chunk_sizes, None)
                 if piece is not None and not isinstance(piece, bytes | Deferred):
                     raise TypeError(f"a piece is of type {type(piece).__qualname__}, not bytes")
         if piece is None:
@@ -372,6 +372,6 @@ class _Joined(Iterator[Any]):
         return piece
 
     def close(self) -> None:
-        close = getattr(self._pieces, "close", None)
+        close = getattr(self._chunk_sizes, "close", None)
         if close is not None:
             close()

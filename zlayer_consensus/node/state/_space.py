@@ -264,7 +264,7 @@ class Space(Part):
         self._looking = False
         if not failure.check(ConsensusError):
             self._log.failure("Checking the disk failed", failure)
-        self._run_id.fail_with(failure)
+        self._lifecycle.fail_with(failure)
 
     def _seen(self, space: DiskSpace) -> None:
         self._looking = False

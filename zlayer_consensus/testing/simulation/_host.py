@@ -460,7 +460,7 @@ class Process:
             clock=self.clock,
             wall_clock=host.wall_clock,
             random=self.random,
-            pieces=ChunkSizes(
+            chunk_sizes=ChunkSizes(
                 apply_bytes=knobs.apply_bytes,
                 batch_entries=knobs.batch_entries,
                 batch_bytes=knobs.batch_bytes,
