@@ -88,7 +88,7 @@ class SlowLinkTests(SynchronousTestCase):
         reading = self.client.get(b"a", timeout=0.05)
         self.accept()
         self.protocol.dataReceived(b"HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n")
-        self.assertIn("302, and not from a node", str(self.failureResultOf(reading, ClusterUnreachable).value))
+        self.assertIn("302, and was not from a node", str(self.failureResultOf(reading, ClusterUnreachable).value))
 
     def test_call_that_is_cancelled_while_it_connects(self) -> None:
         writing = self.client.put(b"a", b"")

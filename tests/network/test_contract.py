@@ -77,7 +77,7 @@ class _OnlyStreams(StreamNetwork):
         if link.stream or self._stopped or not (envelope.cluster_id and envelope.target_incarnation):
             return call(address, envelope, request, timeout, progress)
         if link.attempt is None:
-            link.attempt = Deferred.fromCoroutine(self._begin(link, address, envelope)).addErrback(lambda _: None)
+            link.attempt = Deferred.fromCoroutine(self._open_stream(link, address, envelope)).addErrback(lambda _: None)
         turn: Deferred[None] = Deferred()
         _ = link.attempt.addCallback(turn.callback)
         return turn.addCallback(lambda _: call(address, envelope, request, timeout, progress))

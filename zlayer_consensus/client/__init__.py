@@ -3,15 +3,15 @@
 ``_client``
     the client, with a method for each request.
 ``_members``
-    finds the leader, and decides which member to ask, and how often.
+    finds the leader, chooses the member for each request, and retries.
 ``_sessions``
-    numbers the writes, so that none happens twice.
+    numbers the writes, so that none is applied twice.
 ``_caller``
     connections, and a single request to a single node.
-``_answers``
-    answers, and the errors in them.
+``_responses``
+    responses, and the errors in them.
 ``_types``
-    what requests take and return.
+    the types of arguments and results.
 """
 
 from ..tls import ClientTls

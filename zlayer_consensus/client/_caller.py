@@ -1,4 +1,4 @@
-"""Sends single requests to nodes. Whether to send another one is decided elsewhere."""
+"""Sends single requests to nodes. Retries are decided in ``_members``."""
 
 from __future__ import annotations
 
@@ -31,31 +31,31 @@ from ..web import (
     make_pool,
     reason_of,
 )
-from ._responses import Answer
+from ._responses import Response
 
-__all__ = ["BrokenOff", "Caller", "Request", "reply_margin"]
+__all__ = ["Caller", "Request", "ResponseTruncated", "reply_margin"]
 
 _T = TypeVar("_T")
 _CONNECT_TIMEOUT: Final = 5.0
 _IDLE_CONNECTIONS: Final = 64
 _IDLE_TIMEOUT: Final = 50.0
-"""Seconds; nodes close idle connections after 75, and a request that crosses this would have an unknown outcome."""
+"""Seconds. Nodes close idle connections after 75, and a request that races with that would have an unknown outcome."""
 _LONGEST_WAIT: Final = 300.0
 """The largest ``timeout`` that nodes accept, in seconds."""
 
 
 def reply_margin(timeout: float) -> float:
-    """Return the seconds of a timeout that are left for the response when a node stops waiting."""
+    """Return the seconds of a timeout that are reserved for the response to arrive after the node stops waiting."""
     return min(0.3, timeout / 5)
 
 
 @attrs.frozen
 class Request:
-    """A request, whichever member gets it.
+    """A request that can be sent to any member.
 
-    :param target: path and query, ready for the wire.
+    :param target: path and query, already percent-encoded.
     :param waits: whether the node may wait for the cluster before it responds, and so takes a ``timeout``.
-    :param is_long: whether a node that works may be silent for minutes before it responds.
+    :param is_long: whether a healthy node may be silent for minutes before it responds.
     """
 
     method: str
@@ -73,17 +73,17 @@ class Request:
         return attrs.evolve(self, target=f"{self.target}{'&' if '?' in self.target else '?'}timeout={timeout:.3f}")
 
 
-class BrokenOff(PeerUnreachable):
-    """An answer ended too early, after a part of it had been passed on."""
+class ResponseTruncated(PeerUnreachable):
+    """A response was truncated after part of its body had been passed to the consumer."""
 
 
 class Caller:
-    """Keeps the connections to nodes, and says in each request who sends it, and to which cluster.
+    """Manages the connections to nodes, and adds the token and the cluster id to each request.
 
     :param clock: for the timeouts.
     :param token: the client's token; empty if it has none.
     :param cluster_id: empty if it is not known yet.
-    :param agent: sends the requests, instead of one with connections of its own.
+    :param agent: replaces the default agent and its connection pool.
     """
 
     def __init__(
@@ -100,14 +100,14 @@ class Caller:
         self._reactor = reactor
         self._clock = clock
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        # A call tries one member after the other, and has no time for a dead connection to each.
+        # A call tries the members in turn, and cannot afford to wait on a dead connection to each of them.
         self._endpoints = Endpoints(reactor, _CONNECT_TIMEOUT, tls, together=True)
         self._pool = make_pool(reactor, _IDLE_CONNECTIONS, _IDLE_TIMEOUT)
         self._agent = agent
         self._clients: dict[str, HTTPClient] = {}
-        """By host: with TLS, each has to show its own certificate."""
+        """Keyed by host, because with TLS each host must present its own certificate."""
         self._pending: dict[Deferred[Any], Callable[[], object]] = {}
-        """The requests and pauses in progress, and what ends each of them."""
+        """The requests and pauses in progress, each with a function that ends it."""
 
     def call(
         self,
@@ -115,25 +115,26 @@ class Caller:
         request: Request,
         silence: float,
         timeout: float = math.inf,
-        take: Callable[[bytes], object] | None = None,
-    ) -> Deferred[Answer]:
+        on_chunk: Callable[[bytes], object] | None = None,
+    ) -> Deferred[Response]:
         """Send a request, and return the response.
 
-        :param url: the node's, without a slash at the end.
-        :param silence: seconds for which neither the request nor the response may stand still.
-        :param timeout: seconds for everything.
-        :param take: called with the chunks of a successful response's body, which is then empty in the result.
+        :param url: the node's base URL, without a trailing slash.
+        :param silence: maximum seconds without progress in sending the request or receiving the response.
+        :param timeout: maximum seconds for the whole call.
+        :param on_chunk: called with the chunks of a successful response's body, which is then empty in the result.
         :raises PeerUnreachable: if there is no complete response in time, or the caller is closed. Its ``sent`` is
-            false if the node has certainly not executed the request. It is :exc:`BrokenOff` if ``take`` was called.
+            false if the node has certainly not executed the request. It is :exc:`ResponseTruncated` if
+            ``on_chunk`` was called.
         """
         if self.closed:
             return fail(PeerUnreachable(url, str(ClientClosed()), sent=False))
         headers = {**self._headers, **request.headers}
         if self.cluster_id:
             headers["X-ZLayer-Cluster"] = self.cluster_id
-        sending = _Sending(self._clock, url, request, silence, timeout, take)
-        response = sending.begin(self._client(url), headers, self._reactor)
-        return self._until_closed(response, lambda: sending.abandon(str(ClientClosed())))
+        exchange = _Exchange(self._clock, url, request, silence, timeout, on_chunk)
+        response = exchange.start(self._client(url), headers, self._reactor)
+        return self._until_closed(response, lambda: exchange.abandon(str(ClientClosed())))
 
     def pause(self, seconds: float) -> Deferred[None]:
         """Wait, but no longer than until :meth:`close`."""
@@ -173,8 +174,8 @@ class Caller:
         await self._pool.closeCachedConnections()
 
 
-class _Sending:
-    """One request, until the last byte of the answer."""
+class _Exchange:
+    """One request, until the last byte of the response."""
 
     def __init__(
         self,
@@ -183,7 +184,7 @@ class _Sending:
         request: Request,
         silence: float,
         timeout: float,
-        take: Callable[[bytes], object] | None,
+        on_chunk: Callable[[bytes], object] | None,
     ) -> None:
         self._clock = clock
         self._url = url
@@ -191,17 +192,17 @@ class _Sending:
         self._silence = silence
         self._timeout = timeout
         self._deadline = clock.seconds() + timeout
-        self._take = take
+        self._on_chunk = on_chunk
         self._body = None if request.method == "GET" else BytesProducer(request.body or b"", self._uploaded)
-        self._timer = clock.callLater(min(silence, timeout), self._late)
-        self._asked: Deferred[Any] | None = None
+        self._timer = clock.callLater(min(silence, timeout), self._timed_out)
+        self._response: Deferred[Any] | None = None
         self._abandoned = ""
-        """Why this side has ended the request."""
-        self._has_progressed = self._has_passed_on = False
+        """Why the client aborted the request, or empty."""
+        self._has_progressed = self._has_delivered = False
 
-    def begin(self, http: HTTPClient, headers: Mapping[str, str], reactor: Any) -> Deferred[Answer]:
+    def start(self, http: HTTPClient, headers: Mapping[str, str], reactor: Any) -> Deferred[Response]:
         """Send the request."""
-        self._asked = http.request(
+        self._response = http.request(
             self._request.method,
             ReadyUrl(self._url + self._request.target),
             headers=Headers({name: [value] for name, value in headers.items()}),
@@ -211,21 +212,21 @@ class _Sending:
             unbuffered=True,
             reactor=reactor,
         )
-        return self._asked.addCallback(self._read).addErrback(self._failed).addBoth(self._ended)
+        return self._response.addCallback(self._read).addErrback(self._failed).addBoth(self._ended)
 
     def abandon(self, reason: str) -> None:
         """Fail the request, and close its connection."""
-        assert self._asked is not None
+        assert self._response is not None
         self._abandoned = reason
-        self._asked.cancel()
+        self._response.cancel()
 
-    def _read(self, response: IResponse) -> Deferred[Answer]:
+    def _read(self, response: IResponse) -> Deferred[Response]:
         parts: list[bytes] = []
 
         def received(data: bytes) -> None:
-            if self._take is not None and response.code == 200:
-                self._has_passed_on = True
-                self._take(data)
+            if self._on_chunk is not None and response.code == 200:
+                self._has_delivered = True
+                self._on_chunk(data)
             else:
                 parts.append(data)
             self._progressed()
@@ -233,10 +234,10 @@ class _Sending:
         self._progressed()
         reader = _Reader(received)
         response.deliverBody(reader)
-        return reader.done.addCallback(lambda _: Answer(response.code, response.headers, b"".join(parts)))
+        return reader.done.addCallback(lambda _: Response(response.code, response.headers, b"".join(parts)))
 
     def _uploaded(self, size: int) -> None:
-        if size:  # a connection alone is no sign that the node works
+        if size:  # an established connection does not prove that the node is healthy
             self._progressed()
 
     def _progressed(self) -> None:
@@ -244,20 +245,20 @@ class _Sending:
         if self._timer.active():
             self._timer.reset(max(0.0, min(self._silence, self._deadline - self._clock.seconds())))
 
-    def _late(self) -> None:
+    def _timed_out(self) -> None:
         if self._has_progressed and self._clock.seconds() >= self._deadline:
             self.abandon(f"the transfer was not complete within {round(self._timeout, 1):g} s")
         else:
-            self.abandon(f"no answer within {round(min(self._silence, self._timeout), 1):g} s")
+            self.abandon(f"no response within {round(min(self._silence, self._timeout), 1):g} s")
 
     def _failed(self, failure: Failure) -> Failure:
         cause = cause_of(failure)
-        if isinstance(cause, _TakingFailed):
+        if isinstance(cause, _ConsumerFailed):
             return Failure(cause.error)
         if not self._abandoned and isinstance(cause, CancelledError | ConnectingCancelledError):
             return Failure(CancelledError())
         sent = self._body is None or self._body.is_written
-        kind = BrokenOff if self._has_passed_on else PeerUnreachable
+        kind = ResponseTruncated if self._has_delivered else PeerUnreachable
         reason = self._abandoned or reason_of(failure)
         return Failure(kind(self._url, reason, sent and not refuses_certificate(cause)))
 
@@ -267,28 +268,28 @@ class _Sending:
         return result
 
 
-class _TakingFailed(Exception):
+class _ConsumerFailed(Exception):
     def __init__(self, error: Exception) -> None:
         super().__init__()
         self.error = error
 
 
 class _Reader(Protocol):
-    """Reads the body of an answer. ``done`` fires at its end; cancelling it closes the connection."""
+    """Reads the body of a response. ``done`` fires at its end; cancelling it closes the connection."""
 
-    def __init__(self, take: Callable[[bytes], object]) -> None:
+    def __init__(self, on_chunk: Callable[[bytes], object]) -> None:
         self.done: Deferred[None] = Deferred(lambda _: self._close())
-        self._take = take
+        self._on_chunk = on_chunk
 
     def dataReceived(self, data: bytes) -> None:
-        """Take a piece."""
+        """Pass a chunk to the consumer."""
         if self.done.called:
             return
         try:
-            self._take(data)
+            self._on_chunk(data)
         except Exception as error:
             self._close()
-            self.done.errback(_TakingFailed(error))
+            self.done.errback(_ConsumerFailed(error))
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Fire ``done``."""

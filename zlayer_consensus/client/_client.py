@@ -18,7 +18,7 @@ from ..errors import RequestRefused
 from ..tls import ClientTls
 from ._caller import Caller, Request
 from ._members import STATUS, Members, Retry
-from ._responses import Answer
+from ._responses import Response
 from ._sessions import Sessions
 from ._types import (
     Compare,
@@ -45,24 +45,25 @@ _JSON: Final = {"Content-Type": "application/json"}
 class ConsensusClient:
     """A client of a cluster that runs the key-value store.
 
-    It finds the leader and follows it, and continues at another member if one fails. Each method returns a Deferred,
-    and ends within its ``timeout``. A write happens once, or the client says that it does not know:
-    :exc:`~zlayer_consensus.errors.OutcomeUnknown`. Cancelling a Deferred ends the wait, but a write may still happen.
+    The client finds and follows the leader, and fails over to another member when one fails. Each method returns a
+    Deferred that fires within its ``timeout``. A write is applied at most once; if the client cannot determine whether
+    it was applied, it fails with :exc:`~zlayer_consensus.errors.OutcomeUnknown`. Cancelling a Deferred stops waiting,
+    but a write may still be applied.
 
     Errors are those of :doc:`errors`, with the text and attributes that the node gave them. A request that a node
-    refuses for another reason fails with :exc:`~zlayer_consensus.errors.RequestRefused`. If no member answers, it is
-    :exc:`~zlayer_consensus.errors.ClusterUnreachable`.
+    refuses for another reason fails with :exc:`~zlayer_consensus.errors.RequestRefused`. If no member responds, the
+    error is :exc:`~zlayer_consensus.errors.ClusterUnreachable`.
 
     :param reactor: for connections.
-    :param addresses: client addresses of one or more members, as ``host:port`` or as URLs. The client asks them for the
-        others.
+    :param addresses: client addresses of one or more members, as ``host:port`` or as URLs. The client discovers the
+        other members through them.
     :param discover: whether to use the addresses that the members advertise, too. Turn it off behind a proxy or tunnel.
     :param cluster_id: the cluster's id, as ``zconsensus status`` shows it. By default, the client takes it from the
         first of ``addresses`` that responds. It never changes, and nodes of other clusters refuse the requests.
-    :param clock: for all time-outs and pauses. The default is the reactor, whose time is the wall clock's.
+    :param clock: for all timeouts and pauses. The default is the reactor, whose time is the wall clock's.
     :param tls: for ``https``, which is then the default. The nodes' certificates are checked.
     :param token: the client's token, if the nodes ask for one.
-    :param timeout: seconds for each call, unless the method is given others.
+    :param timeout: the default timeout of each call, in seconds.
     :param agent: sends the requests, for tests without a network.
     :raises ValueError: if an address, the cluster's id or the token is invalid.
     """
@@ -122,21 +123,21 @@ class ConsensusClient:
         """Read a key.
 
         :param revision: read the key as of this revision; 0 for the newest.
-        :param stale: read what the member has, which may be old, but needs no leader. Otherwise the read includes every
-            write that was acknowledged before.
+        :param stale: read the member's local state, which may be out of date but needs no leader. Otherwise the read
+            reflects every write that was acknowledged before it.
         :return: None if there is no such key.
         """
 
         async def run() -> KeyValue | None:
             query = _query(revision=revision or None, consistency="stale" if stale else None)
             try:
-                answer = await self._read(_key_path(key) + query, timeout, waits=not stale)
+                response = await self._read(_key_path(key) + query, timeout, waits=not stale)
             except RequestRefused as error:
                 if error.reason == "key_not_found":
                     return None
                 raise
-            numbers = (answer.number(f"X-ZLayer-{name}") for name in ("Create-Revision", "Mod-Revision", "Version"))
-            return KeyValue(key, answer.body, *numbers)
+            numbers = (response.number(f"X-ZLayer-{name}") for name in ("Create-Revision", "Mod-Revision", "Version"))
+            return KeyValue(key, response.body, *numbers)
 
         return Deferred.fromCoroutine(run())
 
@@ -171,9 +172,10 @@ class ConsensusClient:
     ) -> Deferred[Page]:
         """Read a page of keys, in byte order. :meth:`scan` reads all of them.
 
-        :param prefix: only keys that begin with it.
+        :param prefix: only keys that start with this prefix.
         :param start, end: only keys from ``start`` up to, but not including, ``end``. With a prefix, there is no end.
-        :param limit: the most keys in the page. A page never has more than 1000 keys, or more than about 1 MiB.
+        :param limit: the maximum number of keys in the page. A page never has more than 1000 keys, or more than about 1
+            MiB.
         :param revision, stale: as for :meth:`get`.
         """
 
@@ -212,7 +214,7 @@ class ConsensusClient:
         *,
         timeout: float | None = None,
     ) -> Deferred[TxnResult]:
-        """Carry out ``success`` if every comparison holds, and ``failure`` otherwise: in order, in one step."""
+        """Atomically execute the operations of ``success`` in order if all comparisons hold, else of ``failure``."""
 
         async def run() -> TxnResult:
             lists = {"compare": compare, "success": success, "failure": failure}
@@ -225,8 +227,8 @@ class ConsensusClient:
 
     def compact(self, revision: int, *, timeout: float | None = None) -> Deferred[int]:
         """Remove the history before a revision; return the oldest revision that can still be read."""
-        asked = self._post("/v1/compact", {"revision": revision}, timeout, Retry.ALWAYS)
-        return asked.addCallback(lambda answer: int(answer["compacted_revision"]))
+        result = self._post("/v1/compact", {"revision": revision}, timeout, Retry.ALWAYS)
+        return result.addCallback(lambda response: int(response["compacted_revision"]))
 
     # The cluster
 
@@ -234,15 +236,15 @@ class ConsensusClient:
         """Return the status of one member. Use :meth:`at` to choose it."""
 
         async def run() -> Status:
-            answer = await self._members.ask(STATUS, self._seconds(timeout), Retry.NEVER)
-            value = answer.json
+            response = await self._members.send(STATUS, self._seconds(timeout), Retry.NEVER)
+            value = response.json
             status: Status = structure({**value, "plain": value}, Status)
             return status
 
         return Deferred.fromCoroutine(run())
 
     def cluster(self, *, timeout: float | None = None) -> Deferred[Mapping[str, Any]]:
-        """Return how all members are, as one of them hears it from the others. :doc:`http-api` explains the fields."""
+        """Return the status of all members, as collected by one of them. :doc:`http-api` explains the fields."""
 
         async def run() -> Mapping[str, Any]:
             state: Mapping[str, Any] = (await self._read("/v1/cluster", timeout)).json
@@ -272,8 +274,8 @@ class ConsensusClient:
         """Add a node, which must already run.
 
         :param peer_address: where the other members reach it.
-        :param client_address: where clients reach it; by default what the node itself says.
-        :param voter: whether it gets a vote as soon as it has caught up. The call waits for that.
+        :param client_address: where clients reach it; by default the address that the node advertises.
+        :param voter: promote it to voter as soon as it has caught up, and wait for that.
         :param auto_promote: the same, without waiting.
         :param wait: for a learner: whether to wait until it has caught up.
         :raises MembershipRefused: for a reason that :doc:`http-api` explains.
@@ -283,7 +285,7 @@ class ConsensusClient:
         return self._post("/v1/members", body, timeout).addCallback(_membership)
 
     def promote_member(self, node_id: int, *, timeout: float | None = None) -> Deferred[Membership]:
-        """Give a learner a vote, once it has caught up."""
+        """Promote a learner to voter once it has caught up."""
         return self._post(f"/v1/members/{node_id}/promote", {}, timeout).addCallback(_membership)
 
     def move_member(
@@ -297,58 +299,59 @@ class ConsensusClient:
     ) -> Deferred[Membership]:
         """Change the address of a member.
 
-        :param force: whether to do so before the member has moved.
+        :param force: whether to change the address before the member has moved.
         """
         body = {"peer_address": peer_address, "client_address": client_address}
         options = {"force": "yes" if force else None}
-        asked = self._post(f"/v1/members/{node_id}/address", body, timeout, method="PUT", options=options)
-        return asked.addCallback(_membership)
+        result = self._post(f"/v1/members/{node_id}/address", body, timeout, method="PUT", options=options)
+        return result.addCallback(_membership)
 
     def replace_member(
         self, node_id: int, peer_address: str = "", *, timeout: float | None = None
     ) -> Deferred[Membership]:
         """Give a new id to a member that has lost its data.
 
-        It then gets the data from the others, and its vote. To wait for the vote, promote the new id.
+        The member then receives the data from the others and becomes a voter again. To wait for that, call
+        :meth:`promote_member` with the new id.
 
         :param peer_address: where it runs now, if that is not its address in the cluster.
         """
-        asked = self._post(f"/v1/members/{node_id}/replace", {"peer_address": peer_address}, timeout)
-        return asked.addCallback(_membership)
+        result = self._post(f"/v1/members/{node_id}/replace", {"peer_address": peer_address}, timeout)
+        return result.addCallback(_membership)
 
     def remove_member(
         self, node_id: int, *, retain: bool = False, force: bool = False, timeout: float | None = None
     ) -> Deferred[Membership]:
-        """Remove a member for ever.
+        """Remove a member permanently.
 
         :param retain: whether it stays as a learner.
         :param force: whether to remove it even if no majority of the remaining voters can be reached.
         """
         options = {"retain": "yes" if retain else None, "force": "yes" if force else None}
-        asked = self._post(f"/v1/members/{node_id}", None, timeout, method="DELETE", options=options)
-        return asked.addCallback(_membership)
+        result = self._post(f"/v1/members/{node_id}", None, timeout, method="DELETE", options=options)
+        return result.addCallback(_membership)
 
     def transfer(self, target: int | None = None, *, timeout: float | None = None) -> Deferred[int]:
-        """Hand leadership over to a voter, by default the most up-to-date one; return the new leader's id."""
+        """Transfer leadership to a voter, by default the most up-to-date one; return the new leader's id."""
         body = {} if target is None else {"target": target}
-        return self._post("/v1/transfer", body, timeout).addCallback(lambda answer: int(answer["leader_id"]))
+        return self._post("/v1/transfer", body, timeout).addCallback(lambda response: int(response["leader_id"]))
 
     def snapshot(self, node_id: int | None = None, *, timeout: float | None = None) -> Deferred[LogPosition]:
         """Make one member take a snapshot, and return its position. Use :meth:`at` to choose the member.
 
-        :param node_id: the member that is expected there. Another one refuses, with the reason ``target_mismatch``.
+        :param node_id: the id of the expected member. Any other member refuses with the reason ``target_mismatch``.
         """
 
         async def run() -> LogPosition:
             body = json.dumps({} if node_id is None else {"id": node_id}).encode()
             request = Request("POST", "/v1/snapshot", body, _JSON, is_long=True)
-            found = (await self._members.ask(request, self._seconds(timeout), Retry.NEVER)).json["snapshot"]
+            found = (await self._members.send(request, self._seconds(timeout), Retry.NEVER)).json["snapshot"]
             return LogPosition(found["term"], found["index"])
 
         return Deferred.fromCoroutine(run())
 
     def check_writes(self, *, timeout: float | None = None) -> Deferred[int]:
-        """Prove that writes at one member work, and return the index of an entry that changes nothing.
+        """Verify that writes through one member work, by committing a no-op entry; return its index.
 
         Use :meth:`at` to choose the member. See :meth:`ConsensusNode.check_writes
         <zlayer_consensus.node.ConsensusNode.check_writes>`.
@@ -356,26 +359,26 @@ class ConsensusClient:
 
         async def run() -> int:
             request = Request("POST", "/v1/check", b"{}", _JSON, waits=True)
-            return int((await self._members.ask(request, self._seconds(timeout), Retry.NEVER)).json["index"])
+            return int((await self._members.send(request, self._seconds(timeout), Retry.NEVER)).json["index"])
 
         return Deferred.fromCoroutine(run())
 
     def backup(
-        self, take: Callable[[bytes], object], *, stale: bool = False, timeout: float | None = None
+        self, on_chunk: Callable[[bytes], object], *, stale: bool = False, timeout: float | None = None
     ) -> Deferred[int]:
         """Save the state of the cluster, with every write that was acknowledged before.
 
-        :param take: called with each piece of the file that :doc:`backup` describes.
+        :param on_chunk: called with each chunk of the file that :doc:`backup` describes.
         :param stale: save the state of the member instead, which needs no leader.
-        :param timeout: seconds without a piece after which the backup fails.
+        :param timeout: seconds without data after which the backup fails.
         :return: the log index of the state.
         :raises PeerUnreachable: if the file ends too early.
         """
 
         async def run() -> int:
             request = Request("GET", "/v1/backup" + _query(consistency="stale" if stale else None), is_long=True)
-            answer = await self._members.ask(request, self._seconds(timeout), Retry.NEVER, take)
-            return answer.number("X-ZLayer-Index")
+            response = await self._members.send(request, self._seconds(timeout), Retry.NEVER, on_chunk)
+            return response.number("X-ZLayer-Index")
 
         return Deferred.fromCoroutine(run())
 
@@ -384,25 +387,25 @@ class ConsensusClient:
     def _seconds(self, timeout: float | None) -> float:
         return self._timeout if timeout is None else timeout
 
-    async def _read(self, target: str, timeout: float | None, *, waits: bool = False) -> Answer:
-        return await self._members.ask(Request("GET", target, waits=waits), self._seconds(timeout), Retry.ALWAYS)
+    async def _read(self, target: str, timeout: float | None, *, waits: bool = False) -> Response:
+        return await self._members.send(Request("GET", target, waits=waits), self._seconds(timeout), Retry.ALWAYS)
 
     async def _write(
         self, method: str, target: str, body: bytes, headers: Mapping[str, str], timeout: float | None
-    ) -> Answer:
-        """Send a write, once, however often it takes."""
+    ) -> Response:
+        """Send a write in the session, so that it is applied at most once however often it is retried."""
 
-        def send(session: dict[str, str], seconds: float) -> Coroutine[Any, Any, Answer]:
+        def send(session: dict[str, str], seconds: float) -> Coroutine[Any, Any, Response]:
             request = Request(method, target, body, {**headers, **session}, waits=True)
-            return self._members.ask(request, seconds, Retry.IN_SESSION)
+            return self._members.send(request, seconds, Retry.IN_SESSION)
 
-        answer: Answer = await self._sessions.write(send, self._seconds(timeout))
-        return answer
+        response: Response = await self._sessions.write(send, self._seconds(timeout))
+        return response
 
     async def _register(self, seconds: float) -> int:
         request = Request("POST", "/v1/sessions", b"{}", _JSON, waits=True)
-        answer = await self._members.ask(request, seconds, Retry.ALWAYS)
-        return int(answer.json["session"])
+        response = await self._members.send(request, seconds, Retry.ALWAYS)
+        return int(response.json["session"])
 
     def _post(
         self,
@@ -414,12 +417,12 @@ class ConsensusClient:
         method: str = "POST",
         options: Mapping[str, str | None] | None = None,
     ) -> Deferred[Any]:
-        """Change the cluster. The node may take all the time that there is."""
+        """Send an administrative request, for which the node may use the whole timeout."""
 
         async def run() -> Any:
             body = None if value is None else json.dumps(value).encode()
             request = Request(method, path + _query(**(options or {})), body, _JSON, waits=True, is_long=True)
-            return (await self._members.ask(request, self._seconds(timeout), retry)).json
+            return (await self._members.send(request, self._seconds(timeout), retry)).json
 
         return Deferred.fromCoroutine(run())
 

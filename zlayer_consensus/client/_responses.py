@@ -1,4 +1,4 @@
-"""Answers of a node, and the errors in them."""
+"""Responses from a node, and the errors in them."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from twisted.web.http_headers import Headers
 
 from ..errors import ConsensusError, NotLeader, RequestRefused, error_classes
 
-__all__ = ["Answer"]
+__all__ = ["Response"]
 
 _KINDS: Final = {**{kind.code: kind for kind in error_classes()}, "no_leader": NotLeader}
 
 
 @attrs.frozen
-class Answer:
-    """A complete answer."""
+class Response:
+    """A complete HTTP response."""
 
     status: int
     headers: Headers
@@ -37,12 +37,12 @@ class Answer:
 
     @property
     def retry_after(self) -> float:
-        """The seconds after which an overloaded node wants to be asked again."""
+        """The seconds after which an overloaded node wants the request to be retried."""
         text = self.headers.getRawHeaders("retry-after", ["0"])[0]
         return float(text) if text.isdecimal() else 0.0
 
     def error(self) -> ConsensusError | None:
-        """Return the error that the node raised, with its text and attributes; None if a node has not sent this."""
+        """Return the error that the node raised, with its text and attributes; None if this is not from a node."""
         try:
             body = self.json
             code, message, attributes = body["code"], str(body["message"]), dict(body["attributes"])

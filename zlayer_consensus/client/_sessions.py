@@ -1,4 +1,4 @@
-"""The session of a client: it gives each write a number, by which the cluster recognises a repetition."""
+"""Client sessions, which number the writes so that the cluster can detect duplicates."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from ..errors import DeadlineExceeded, SessionExpired, SessionSequenceStale
 __all__ = ["Sessions"]
 
 _WINDOW: Final = 64
-"""Sequence numbers from the oldest unfinished write to the newest one. The cluster keeps the replies to so many, unless
-``session_window`` says otherwise."""
+"""Maximum span of sequence numbers from the oldest unfinished write to the newest. By default (``session_window``), the
+cluster keeps this many replies."""
 
 
 class _Session:
@@ -23,7 +23,7 @@ class _Session:
         self.number = number
         self.last = 0
         self.unfinished: dict[int, None] = {}
-        """The sequence numbers of writes under way, oldest first."""
+        """The sequence numbers of writes in progress, oldest first."""
 
     @property
     def is_full(self) -> bool:
@@ -46,8 +46,8 @@ class Sessions:
     async def write(self, send: Callable[[dict[str, str], float], Awaitable[Any]], timeout: float) -> Any:
         """Send a write in the session.
 
-        :param send: sends it with the given headers, within a number of seconds, and as often as it likes. If it raises
-            :exc:`SessionExpired` or :exc:`SessionSequenceStale`, the write must certainly not have happened.
+        :param send: sends the write with the given headers within a number of seconds, and may retry. It may raise
+            :exc:`SessionExpired` or :exc:`SessionSequenceStale` only if the write was certainly not applied.
         :raises DeadlineExceeded: if the write was not sent in time.
         """
         end = self._clock.seconds() + timeout
@@ -55,7 +55,7 @@ class Sessions:
             session = await self._open(end, timeout)
             sequence = session.last = session.last + 1
             session.unfinished[sequence] = None
-            self._wake()  # those that have waited for the registration
+            self._wake()  # writes that were waiting for the registration
             headers = {"X-ZLayer-Session": str(session.number), "X-ZLayer-Sequence": str(sequence)}
             try:
                 return await send(headers, end - self._clock.seconds())
@@ -63,7 +63,7 @@ class Sessions:
                 if self._session is session:
                     self._session = None
             except SessionSequenceStale:
-                pass  # the window is smaller than usual
+                pass  # the cluster's window is smaller than the default
             finally:
                 del session.unfinished[sequence]
                 self._wake()
@@ -71,17 +71,17 @@ class Sessions:
     async def _open(self, end: float, timeout: float) -> _Session:
         """Return a session that has room for another write."""
 
-        def late(_result: object, _seconds: float) -> None:
+        def timed_out(_result: object, _seconds: float) -> None:
             raise DeadlineExceeded("the wait for other writes of this client", timeout)
 
         while True:
             left = end - self._clock.seconds()
             if left <= 0:
-                late(None, 0)
+                timed_out(None, 0)
             if self._must_wait:
                 turn: Deferred[None] = Deferred(self._waiting.remove)
                 self._waiting.append(turn)
-                await turn.addTimeout(left, self._clock, late)
+                await turn.addTimeout(left, self._clock, timed_out)
             elif self._session is None:
                 self._is_registering = True
                 try:
@@ -99,9 +99,9 @@ class Sessions:
         return self._is_registering or (self._session is not None and self._session.is_full)
 
     def _wake(self) -> None:
-        """Let the writes that wait try again, in their order.
+        """Wake the waiting writes in order.
 
-        Each of them may call this again before it returns. That must not nest, because thousands may wait.
+        A woken write may call this method again. Such calls must not recurse, because thousands may be waiting.
         """
         if self._is_waking:
             return

@@ -1,4 +1,4 @@
-"""What a client sends and gets: keys, transactions, members, and the status of a node."""
+"""The client's argument and result types: keys, transactions, members, and the status of a node."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ class Page(NamedTuple):
     """Some keys of a range, in byte order.
 
     :param revision: the revision at which they were read.
-    :param next: the key at which the next page starts, or None after the last one. A page before that may be empty.
+    :param next: the key at which the next page starts, or None after the last one. Even a page that is not the last may
+        be empty.
     """
 
     kvs: tuple[KeyValue, ...]
@@ -129,7 +130,7 @@ class Delete(NamedTuple):
 class TxnResult(NamedTuple):
     """The result of a transaction.
 
-    :param succeeded: whether all comparisons held, so that ``success`` was carried out, and not ``failure``.
+    :param succeeded: whether all comparisons held, so that ``success`` was executed instead of ``failure``.
     :param results: one for each operation, in their order.
     """
 
@@ -155,7 +156,7 @@ class LogPosition:
 
 @attrs.frozen
 class Member:
-    """A member of the cluster, as the configuration has it. :doc:`http-api` explains the fields."""
+    """A member of the cluster, as recorded in the configuration. :doc:`http-api` explains the fields."""
 
     id: int
     name: str
@@ -196,7 +197,7 @@ class Peer:
 class Status:
     """The state of one node. :doc:`http-api` explains the fields.
 
-    :param plain: the whole answer, with those that have no attribute here.
+    :param plain: the complete JSON response, including fields that have no attribute here.
     """
 
     id: int

@@ -7,9 +7,9 @@
 ``stream``
     both ends of a connection that carries many calls at once, for any transport that delivers bytes in order.
 ``http``
-    the transport over HTTP: single requests, and streams that begin as one.
+    the transport over HTTP: one request per call, or a stream that is upgraded from a request.
 
-Another transport is another package beside ``http``. ``docs/transports.rst`` shows one, and every place to touch.
+To add a transport, add a package next to ``http``. ``docs/transports.rst`` has an example and lists what to change.
 """
 
 from lazy_loader import attach_stub

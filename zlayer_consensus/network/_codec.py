@@ -1,7 +1,7 @@
 """The wire codec: encodes envelopes and messages as CBOR, and decodes them strictly.
 
 A body is one map with the keys ``protocol``, ``cluster``, ``from``, ``to``, ``rpc``, ``type`` and ``body``. A reply
-repeats ``rpc`` and swaps ``from`` and ``to``, so a caller notices the reply to another request (J-41).
+repeats ``rpc`` and swaps ``from`` and ``to``, so the caller can detect a reply that belongs to another request.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from .interfaces import Envelope, RpcReply, RpcRequest
 
 __all__ = [
     "PROTOCOL_VERSION",
-    "UNDERSTOOD",
+    "SUPPORTED_VERSIONS",
     "Frame",
     "decode_reply",
     "decode_request",
@@ -41,13 +41,13 @@ __all__ = [
 ]
 
 PROTOCOL_VERSION = 1
-"""The version for a peer whose version is not known."""
+"""The version used with a peer whose version is not known yet."""
 
-UNDERSTOOD = range(1, 2)
-"""The versions that this node understands; for rolling upgrades, the previous release's too."""
+SUPPORTED_VERSIONS = range(1, 2)
+"""The versions that this node supports. Rolling upgrades need the previous release's version to be included."""
 
 _MAX_ITEMS = 2048
-"""The most values in a body. A full batch of forwarded proposals has 1829."""
+"""Maximum number of values in a body. A full batch of forwarded proposals has 1829."""
 
 _KEYS = frozenset({"protocol", "cluster", "from", "to", "rpc", "type", "body"})
 
@@ -57,7 +57,7 @@ class Frame(NamedTuple):
 
     :param version: its protocol version. The reply has the same one.
     :param rpc: the caller's number for this call. The reply repeats it.
-    :param envelope: who calls whom. A reply has the envelope of its request.
+    :param envelope: the sender and the target. A reply has the envelope of its request.
     """
 
     version: int
@@ -71,7 +71,7 @@ def encode_request(
 ) -> tuple[str, bytes]:
     """Return the name of the RPC that takes ``request``, and the body: at most :data:`MAX_BODY_BYTES`.
 
-    :param rpc: a number that the reply repeats. It tells replies apart where several calls share a connection.
+    :param rpc: a number that the reply repeats. It matches replies to requests when several calls share a connection.
     """
     endpoint = ENDPOINT_OF[type(request)]
     return endpoint.name, _encode(endpoint.request, envelope, request, rpc, version)
@@ -80,7 +80,7 @@ def encode_request(
 def encode_reply(
     envelope: Envelope, reply: RpcReply, rpc: int = 0, version: int = PROTOCOL_VERSION
 ) -> tuple[str, bytes]:
-    """Return the name of the RPC that ``reply`` answers, and the body: at most :data:`MAX_BODY_BYTES`.
+    """Return the name of the RPC that ``reply`` belongs to, and the body: at most :data:`MAX_BODY_BYTES`.
 
     :param envelope, rpc, version: those of the request.
     """
@@ -127,9 +127,9 @@ def decode_reply(
     cluster_id = _read(schema.name, "cluster", CLUSTER_ID, plain["cluster"])
     found = Envelope(cluster_id, *sender[:2], *target[:2], sender[2], target[2])
     if envelope is not None and found != envelope:
-        raise InvalidMessage(f"{schema.name}: it answers a request of other nodes or another cluster")
+        raise InvalidMessage(f"{schema.name}: it belongs to a request of other nodes or another cluster")
     if rpc is not None and plain["rpc"] != rpc:
-        raise InvalidMessage(f"{schema.name}.rpc: it answers request {plain['rpc']} instead of {rpc}")
+        raise InvalidMessage(f"{schema.name}.rpc: it belongs to request {plain['rpc']} instead of {rpc}")
     return Frame(version, found, plain["rpc"], _message(schema, plain["body"]))
 
 
@@ -143,18 +143,18 @@ def decode_response(
     rpc: int = 0,
     version: int = PROTOCOL_VERSION,
 ) -> RpcReply:
-    """Return the reply in a peer's answer, or raise the error that :meth:`INetwork.call` has to fail with.
+    """Return the reply in a peer's response, or raise the error that :meth:`INetwork.call` has to fail with.
 
     :param name, envelope, rpc, version: those of the request.
     :param status, body: 200 and an encoded reply, or what :func:`encode_error` returned.
-    :param address: the peer's.
+    :param address: the peer's address, for error messages.
     """
     if status != 200:
         raise decode_error(status, body, address, envelope)
     try:
         reply: RpcReply = decode_reply(name, body, version, envelope, rpc).message
     except InvalidMessage as error:
-        # Not passed on: it would say that the peer refused the request, which it may have executed.
+        # InvalidMessage would mean that the peer refused the request, but the peer may have executed it.
         raise PeerUnreachable(address, f"the reply is invalid: {error.detail}", sent=True) from None
     return reply
 
@@ -206,18 +206,20 @@ def _check_keys(name: str, plain: Any, keys: frozenset[str] | set[str]) -> None:
         missing = sorted(keys - plain.keys())
         if missing:
             raise InvalidMessage(f"{name}.{missing[0]}: is missing")
-        # Their names are not repeated: whatever the peer sent would get into our log.
+        # Leave out the key names, so that a peer cannot write arbitrary text to our log.
         raise InvalidMessage(f"{name}: has {len(plain.keys() - keys)} unknown keys")
 
 
 def _end(schema: MessageSchema, plain: dict[str, Any], key: str) -> tuple[int, bytes, RunId]:
     end = plain[key]
     if type(end) is not list or len(end) != 4:
-        raise InvalidMessage(f"{schema.name}.{key}: must be a list of id, incarnation, and count and ids of lives")
+        raise InvalidMessage(f"{schema.name}.{key}: must be a list of id, incarnation, start count and run ids")
     return (
         _read(schema.name, f"{key} id", OPTIONAL_ID, end[0]),
         _read(schema.name, f"{key} incarnation", CLUSTER_ID, end[1]),
-        RunId(_read(schema.name, f"{key} life", U64, end[2]), _read(schema.name, f"{key} lives", NONCES, end[3])),
+        RunId(
+            _read(schema.name, f"{key} start count", U64, end[2]), _read(schema.name, f"{key} run ids", NONCES, end[3])
+        ),
     )
 
 
@@ -227,7 +229,7 @@ def _check_envelope(endpoint: Endpoint, envelope: Envelope) -> None:
     _read(name, "from id", ID, envelope.sender_id)
     _read(name, "from incarnation", INCARNATION, envelope.sender_incarnation)
     if not envelope.sender_run_id.ids:
-        raise InvalidMessage(f"{name}.from lives: must have an id")
+        raise InvalidMessage(f"{name}.from run ids: must not be empty")
     if endpoint is IDENTIFY:
         return
     if not envelope.cluster_id:

@@ -32,8 +32,8 @@ def pack_entries(entries: Sequence[Entry]) -> bytes:
 def unpack_entries(blob: bytes, prev: LogId, term: int) -> tuple[Entry, ...]:
     """Unpack the entries that follow ``prev`` in a message of ``term``.
 
-    :raises ValueError: if the form is broken, or the entries do not follow ``prev`` without a gap, their terms fall or
-        exceed ``term``, or a kind is unknown (A-22).
+    :raises ValueError: if the data is malformed, the indexes do not follow ``prev`` without a gap, the terms decrease
+        or exceed ``term``, or a kind is unknown.
     """
     lengths, at = _lengths(blob)
     entries: list[Entry] = []
@@ -42,7 +42,7 @@ def unpack_entries(blob: bytes, prev: LogId, term: int) -> tuple[Entry, ...]:
     for length in lengths:
         index, entry_term, kind = _HEAD.unpack_from(blob, at)
         if index != expected or entry_term < lowest or kind > _MAX_KIND:
-            raise ValueError(_what_is_wrong(index, entry_term, kind, expected, lowest))
+            raise ValueError(_describe_error(index, entry_term, kind, expected, lowest))
         end = at + length
         entries.append(Entry(index, entry_term, kind, blob[at:end]))
         expected, lowest, at = expected + 1, entry_term or 1, end
@@ -73,7 +73,7 @@ def _lengths(blob: bytes) -> tuple[tuple[int, ...], int]:
     return lengths, start
 
 
-def _what_is_wrong(index: int, term: int, kind: int, expected: int, lowest: int) -> str:
+def _describe_error(index: int, term: int, kind: int, expected: int, lowest: int) -> str:
     if index != expected:
         return f"index {index} where {expected} must come"
     if term < lowest:

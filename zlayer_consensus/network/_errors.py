@@ -1,7 +1,7 @@
 """Errors between nodes.
 
-The refusal of a request is a status and a CBOR map ``{code, message, attributes}``, each code with its own attributes.
-The error of a forwarded operation is part of a reply, as its code and its attributes.
+A refused request gets a status and a CBOR map ``{code, message, attributes}``; the attributes depend on the code. The
+error of a forwarded operation is sent inside a normal reply, as its code and its attributes.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ __all__ = [
 ]
 
 MAX_ERROR_BYTES = 16 << 10
-"""Most bytes of an error's body that a caller reads."""
+"""Maximum number of bytes that a caller reads of an error's body."""
 
 _MAX_TEXT = 1000
 _NO_TEXT = "no reason given, perhaps this is not the peer address of a node"
 _PARAMETERS = {
     kind: inspect.signature(kind).parameters for kind in error_classes() if kind.travels or kind.peer_status is not None
 }
-"""The attributes of each error that one node tells another."""
+"""The attributes of each error that can be sent to another node."""
 
 
 # The refusal of a request
@@ -67,9 +67,9 @@ _REFUSAL_OF = {kind.code: kind for kind in _REFUSALS}
 
 
 def encode_error(error: BaseException) -> tuple[int, bytes]:
-    """Return the status and the body that tell a caller of ``error``.
+    """Return the status and the body that report ``error`` to the caller.
 
-    An error without a ``peer_status`` is told as an internal error, without its text: status 500.
+    An error without a ``peer_status`` is reported as an internal error (status 500), without its text.
     """
     kind = next((kind for kind in type(error).__mro__ if kind in _REFUSALS), None)
     if kind is None or not isinstance(error, ConsensusError) or error.peer_status is None:
@@ -85,7 +85,7 @@ def error_body(code: str, message: str, attributes: dict[str, Any] | None = None
 
 
 def _clean(value: Any) -> Any:
-    """Bring text into the form that :data:`TEXT` asks for."""
+    """Truncate text and replace unprintable characters, as :data:`TEXT` requires."""
     if not isinstance(value, str):
         return value
     text = value[:_MAX_TEXT]
@@ -93,12 +93,12 @@ def _clean(value: Any) -> Any:
 
 
 def decode_error(status: int, body: bytes, address: str, envelope: Envelope) -> ConsensusError:
-    """Return the error that a peer's answer other than 200 stands for.
+    """Return the error for a response whose status is not 200.
 
-    Only a body of the exact form is believed to come from the peer's node: a proxy's 503 says nothing about whether the
-    request was executed, and a forged 410 would take this node out of service.
+    Only a body in exactly the expected format is trusted to come from the peer's node: a proxy's 503 does not say
+    whether the request was executed, and a forged 410 would take this node out of service.
 
-    :param envelope: the request's.
+    :param envelope: the envelope of the request.
     """
     code, message, attributes = _parse(body)
     kind = _REFUSAL_OF.get(code)
@@ -109,16 +109,16 @@ def decode_error(status: int, body: bytes, address: str, envelope: Envelope) -> 
             error = None
         if error is not None and not (isinstance(error, NodeRemoved) and error.node_id != envelope.sender_id):
             return error
-    reason = f"{address} answered {status}: {message}"
+    reason = f"{address} responded with {status}: {message}"
     if status in (400, 404, 405, 411, 412, 413, 415, 417, 426, 431):
         return InvalidMessage(reason)
     if status in (401, 403, 407, 421):
         return PeerRefused(reason)
-    return PeerUnreachable(address, f"the answer was {status}: {message}", sent=True)
+    return PeerUnreachable(address, f"it responded with {status}: {message}", sent=True)
 
 
 def _parse(body: bytes) -> tuple[str, str, dict[str, Any]]:
-    """Read an error's body as far as it has the common form; else the code is empty."""
+    """Return the code, message and attributes in an error's body. The code is empty if the body is malformed."""
     nothing = "", _NO_TEXT, {}  # type: tuple[str, str, dict[str, Any]]
     try:
         plain = _cbor.loads(body, max_items=_cbor.FEW_ITEMS)
@@ -137,14 +137,14 @@ def _parse(body: bytes) -> tuple[str, str, dict[str, Any]]:
 # The error of a forwarded operation
 
 _ATTRIBUTES = PlainCodec("error", keep_order=True, max_items=_cbor.MANY_ITEMS)
-_TRAVELLING = {kind.code: kind for kind in error_classes() if kind.travels}
+_FORWARDABLE = {kind.code: kind for kind in error_classes() if kind.travels}
 
 
 def encode_forwarded_error(error: ConsensusError) -> tuple[str, bytes]:
     """Return the code and the encoded attributes of the error that a forwarded operation ended with.
 
-    :param error: one that travels. An application's subclass arrives as the class that it is derived from.
-    :raises ConversionError: if an attribute is no plain value.
+    :param error: an error whose class has ``travels`` set. An application's subclass arrives as its base class.
+    :raises ConversionError: if an attribute is not a plain value.
     """
     kind = next(kind for kind in type(error).__mro__ if kind in _PARAMETERS)
     attributes = error.attributes()
@@ -153,10 +153,10 @@ def encode_forwarded_error(error: ConsensusError) -> tuple[str, bytes]:
 
 def decode_forwarded_error(code: str, payload: bytes) -> ConsensusError:
     """Return the error that :func:`encode_forwarded_error` was given, or an unknown outcome if it cannot be read."""
-    kind = _TRAVELLING.get(code)
+    kind = _FORWARDABLE.get(code)
     if kind is None:
-        return OutcomeUnknown(f"the leader answered with the error {code!r}")
+        return OutcomeUnknown(f"the leader replied with the error {code!r}")
     try:
         return kind(**_ATTRIBUTES.decode(payload))
     except (ValueError, TypeError) as error:
-        return OutcomeUnknown(f"the leader answered with an error that cannot be read ({error})")
+        return OutcomeUnknown(f"the leader replied with an error that cannot be read ({error})")

@@ -1,4 +1,4 @@
-"""Messages between nodes beside those of the algorithm: bootstrap and join, snapshots, forwarding, digests, status."""
+"""Messages between nodes other than Raft's own: bootstrap and join, snapshots, forwarding, digests, status."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ MAX_FORWARDED = 256
 MAX_OUTCOME_BYTES = 32 << 20
 """Maximum total size of the payloads of all outcomes in one message."""
 MAX_TIMEOUT_MS = 86_400_000
-"""Longest time-out in a message: one day."""
+"""Maximum timeout in a message: one day."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,9 +86,9 @@ class SnapshotChunkReply:
 
     :param term: the receiver's term.
     :param status: ``continue``: send from ``part`` and ``offset`` on. ``busy``: the snapshot is being installed, or
-        another transfer is under way; ask again. ``installed``: the receiver has everything up to ``last`` on disk,
-        from this transfer or from before. ``restart``: send the manifest again. ``stale``: the term is old. ``full``:
-        the receiver's disk has no room for the snapshot; ask again.
+        another transfer is in progress; retry. ``installed``: the receiver has everything up to ``last`` on disk, from
+        this transfer or from before. ``restart``: send the manifest again. ``stale``: the term is old. ``full``: the
+        receiver's disk has no room for the snapshot; retry.
     :param repair: the id of the repair of the receiver's log, as in the replies of :mod:`zlayer_consensus.raft`.
     """
 
@@ -133,11 +133,11 @@ class ForwardedOutcome(NamedTuple):
 class ProposeRequest:
     """Proposals that a follower forwards to the leader, to be appended in this order. They are never forwarded again.
 
-    :param term: the term in which the receiver leads, as far as the sender knows. In another term the receiver refuses
-        them. Otherwise they could follow proposals that the sender sent later, to a later leader (H-88).
-    :param oldest: the number of the oldest request for whose reply the sender still waits. Whatever is older counts as
-        seen, however late it arrives.
-    :param number: counts the requests that the sender has forwarded in its present life, so that a request that arrives
+    :param term: the term in which the sender believes the receiver to be leader. In any other term the receiver refuses
+        the proposals, because they could otherwise be appended after newer ones that the sender sent to a later leader.
+    :param oldest: the number of the oldest request that the sender still awaits a reply to. The receiver treats older
+        requests as duplicates, however late they arrive.
+    :param number: the sequence number of this request within the sender's current run, so that a request that arrives
         twice is executed once.
     :param proposals: 1 to :data:`MAX_FORWARDED` proposals.
     """
@@ -206,8 +206,8 @@ class IdentifyReply:
     :param leader_id: the current leader, or 0 if the node knows none.
     :param name: the name of the node.
     :param peer_address, client_address: the addresses that it advertises.
-    :param levels: the feature levels that it understands.
-    :param run_id: the present life of its data directory.
+    :param levels: the feature levels that it supports.
+    :param run_id: identifies the current run of its data directory.
     :param cluster_name_digest: the SHA-256 digest of its cluster's name.
     :param schema_id: identifies the types of its application.
     """
@@ -239,7 +239,7 @@ class DigestAt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DigestRequest:
-    """Asks for the digests of a node's state, and tells it a digest on which a majority of the voters agrees (J-92).
+    """Requests the digests of a node's state, and sends it a digest on which a majority of the voters agree.
 
     The state after an entry never changes, so the message stays true however late it arrives.
 
@@ -259,7 +259,7 @@ class DigestReply:
 
     :param kind: their kind, or empty if there are none.
     :param digests: at most :data:`MAX_DIGESTS`.
-    :param applied: the last entry that it has applied, and for which it is not still computing a digest.
+    :param applied: the index of the last applied entry for which no digest is still being computed.
     """
 
     kind: str
@@ -269,7 +269,7 @@ class DigestReply:
 
 @dataclass(frozen=True, slots=True)
 class StatusRequest:
-    """Asks a member how it is, for people who watch the cluster.
+    """Requests a member's status, for monitoring.
 
     :param since_ms: the time of the last event that the sender has from this member, or 0.
     """
@@ -304,18 +304,18 @@ class FollowerStatus(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StatusReply:
-    """How a member is. The fields that are not explained here are those of :class:`~zlayer_consensus.node.Metrics`.
+    """A member's status. Fields not described here are the same as in :class:`~zlayer_consensus.node.Metrics`.
 
     :param leader_id: the leader that it knows, or 0.
     :param snapshot: the index of its newest snapshot, or 0.
-    :param problem: why it is not ready, has found different states, cannot take snapshots, or a background task fails,
-        as text; else empty.
+    :param problem: why the member is not ready, has detected diverging states, cannot take snapshots, or has a failing
+        background task; otherwise empty.
     :param free_bytes, needed_bytes: free disk space, and the space below which the disk counts as full. Both are 0 if
         the stores are in memory.
-    :param writes: how many writes it has carried out as the leader, since its start.
+    :param writes: the number of writes that it has executed as leader since it started.
     :param write_us: how long these took in total, each from its arrival at the leader until it was applied there.
     :param stall_ms: the longest delay of its event loop in the last minute.
-    :param followers: the other members, if it leads.
+    :param followers: the other members, if this one is the leader.
     :param events: its latest events that are newer than ``since_ms``, oldest first.
     :param application_version: the version of the application that it runs.
     """

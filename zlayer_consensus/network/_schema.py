@@ -1,7 +1,7 @@
 """The schema of every message on the wire.
 
 A message is a CBOR map with exactly the keys of its schema, and values of exactly their types. A schema may also have a
-rule about several fields. Every correct sender keeps these rules, in every version that this node understands.
+rule about several fields. Every correct sender follows these rules, in every supported protocol version.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class Field(NamedTuple):
 
     :param form: describes a valid value, in words that follow "must be".
     :param read: converts a decoded value to the message's; raises :class:`ValueError` if it is invalid.
-    :param write: converts the message's value to one that CBOR can encode; None if it is one already.
+    :param write: converts the message's value to one that CBOR can encode; None if no conversion is needed.
     """
 
     form: str
@@ -294,7 +294,7 @@ class Endpoint(NamedTuple):
     """One RPC.
 
     :param name: its name, over HTTP the last segment of the path.
-    :param lane: the kind of traffic that it shares connections with.
+    :param lane: the traffic class. RPCs in the same lane share connections.
     :param request_limit, reply_limit: maximum size of an encoded request or reply in bytes.
     """
 
@@ -330,7 +330,7 @@ def _match(message: AppendReply) -> tuple[str, str] | None:
 
 def _chunk(message: SnapshotChunk) -> tuple[str, str] | None:
     if message.last == NO_LOG:
-        return "last", "must not be the beginning of the log"
+        return "last", "must not be the start of the log"
     if message.manifest and (message.data or message.part or message.offset):
         return "manifest", "must come alone, before the data"
     return _last_term(message)
@@ -575,6 +575,6 @@ def request_limits() -> dict[str, int]:
     """Return the maximum size of each request in bytes, by the name of the RPC.
 
     These limits cannot be configured. Every node has to accept whatever another may send; otherwise a single large
-    entry could block replication to it for good.
+    entry could block replication to it permanently.
     """
     return {endpoint.name: endpoint.request_limit for endpoint in _ENDPOINTS}

@@ -1,8 +1,8 @@
 """The contract of a transport: how a node calls its peers, and how peers call a node.
 
-A transport carries a request and its *envelope* (who calls whom, in which cluster) to the peer's service, and the reply
-or the error back. It checks the form of messages only. Whether the envelope fits is decided by the node, so all
-transports refuse alike. ``docs/transports.rst`` shows how to write one.
+A transport carries a request and its *envelope* (sender, target and cluster) to the peer's service, and returns the
+reply or the error. It only checks that messages are well-formed. The node validates the envelope, so all transports
+refuse the same requests. ``docs/transports.rst`` shows how to write one.
 """
 
 from __future__ import annotations
@@ -36,25 +36,25 @@ RpcRequest = Request | SnapshotChunk | ProposeRequest | OperateRequest | Identif
 RpcReply = Reply | SnapshotChunkReply | ProposeReply | OperateReply | IdentifyReply | DigestReply | StatusReply
 """The reply to an :data:`RpcRequest`: each type of request has one type of reply."""
 Progress = Callable[[int], object]
-"""Called while a large request is on its way, with the number of its bytes that have arrived so far."""
+"""Called while a large request is being sent, with the number of bytes that have arrived so far."""
 
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """Who calls whom.
+    """The sender, the target and the cluster of a request.
 
-    Only with an :class:`IdentifyRequest` may the cluster id and the target's incarnation be empty, and the target id 0:
-    that request asks for them.
+    The cluster id and the target's incarnation may be empty, and the target id 0, only with an
+    :class:`IdentifyRequest`, whose purpose is to discover them.
 
     :param cluster_id: 16 bytes.
     :param sender_id, sender_incarnation: the caller: a positive integer, and 16 bytes.
     :param target_id, target_incarnation: the node that the caller wants to reach.
-    :param sender_run_id: the caller's current life, that is, the latest start of its data directory.
-    :param target_run_id: the newest life of the target that the caller has heard of.
-    :param target_name: set by the caller, and not sent: the target's name in the configuration, if the caller knows it.
-        A transport that checks certificates sends the request to nobody else.
-    :param sender_name: set by a transport that checks certificates, when a request arrives: the name in the caller's.
-        None: the transport checks none. See :func:`zlayer_consensus.tls.speaks_for`.
+    :param sender_run_id: the caller's current run, that is, the latest start of its data directory.
+    :param target_run_id: the latest run of the target that the caller knows of.
+    :param target_name: the target's name in the configuration, if known. Set by the caller and not transmitted. A
+        transport that checks certificates sends the request only to a peer with this name.
+    :param sender_name: the name in the caller's certificate, set by the receiving transport; None if the transport does
+        not check certificates. See :func:`zlayer_consensus.tls.speaks_for`.
     """
 
     cluster_id: bytes
@@ -75,23 +75,24 @@ class IRaftService(Interface):
     """
 
     def admit(envelope: Envelope, kind: type[RpcRequest]) -> None:
-        """Check who calls whom. A transport that knows this early calls it before it decodes the request.
+        """Check the sender and the target. A transport that knows them early calls this before decoding the request.
 
-        :param envelope: the envelope, perhaps without the lives.
+        :param envelope: the envelope; its run ids may be missing.
         :param kind: the class of the request.
         :raises ConsensusError: the error with which :meth:`handle` would refuse any such request.
         """
 
     def handle(envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
-        """Handle one request; the Deferred fires with the reply, perhaps at once, perhaps only after minutes.
+        """Handle one request; the Deferred fires with the reply, which may be immediate or take minutes.
 
-        Call it in the reactor's thread, once for each request that arrives, in any order and with any number under way.
-        Do not cancel the Deferred when the caller has gone: the work may be shared, or half done.
+        Call it in the reactor thread, once for each incoming request, in any order and with any concurrency. Do not
+        cancel the Deferred when the caller disconnects: the work may be shared or partly done.
 
-        :raises PeerRefused: if the envelope does not fit or the request breaks a rule. Nothing has changed.
+        :raises PeerRefused: if the envelope does not match this node, or the request breaks a rule. Nothing has
+            changed.
         :raises NodeRemoved: if the committed configuration says that the *sender* was removed.
         :raises NodeStopped: if this node has stopped or has not started yet.
-        :raises Overloaded: if too many requests are under way.
+        :raises Overloaded: if too many requests are in progress.
         """
 
 
@@ -109,34 +110,34 @@ class INetwork(Interface):
         The method never raises, and returns before any service handles the request. Envelope and request arrive
         unchanged, at most once for each call: a transport does not send a request again.
 
-        Calls are independent of each other. They may arrive and be answered in any order. A peer that does not answer
-        delays no call to another peer. Votes, heartbeats and other small requests do not wait for appends, and appends
-        do not wait for snapshots or forwarded proposals. The caller limits how many calls are under way.
+        Calls are independent of each other. Requests and replies may arrive in any order. An unresponsive peer does not
+        delay calls to other peers. Votes, heartbeats and other small requests do not wait for appends, and appends do
+        not wait for snapshots or forwarded proposals. The caller limits the number of concurrent calls.
 
         Cancelling the Deferred ends the call with :exc:`~twisted.internet.defer.CancelledError`. After that, as after a
-        time-out, the peer may still execute the request.
+        timeout, the peer may still execute the request.
 
-        :param address: the peer's address as the configuration has it: at most 255 printable characters. Only the
-            transport interprets it.
-        :param timeout: seconds without progress after which the call fails. Progress is that the request is sent over a
-            new connection, or that more bytes of the request, of its reply, or of what they wait behind have arrived.
-            A transport that cannot tell applies the timeout to the whole call.
-        :param progress: optional for the transport. Without these calls, a leader may take a slow link for a broken
-            one.
+        :param address: the peer's address from the configuration: at most 255 printable characters. Only the transport
+            interprets it.
+        :param timeout: seconds without progress after which the call fails. Progress means that the request was sent on
+            a new connection, or that more bytes arrived of the request, its reply, or a message queued ahead of them. A
+            transport that cannot detect progress applies the timeout to the whole call.
+        :param progress: a callback that the transport may ignore. Without it, a leader may mistake a slow link for a
+            broken one.
         :raises PeerUnreachable: if no usable reply arrived in time: the address is invalid, nobody listens there, the
-            connection broke, the time is over, :meth:`stop` was called, or the service failed with an error that is not
-            meant for callers. ``sent`` is False only if the peer certainly never gets the request: the node then tells
-            its client of a definite failure, and otherwise of an unknown outcome.
+            connection broke, the timeout expired, :meth:`stop` was called, or the service failed with an error that is
+            not meant for callers. ``sent`` is False only if the peer certainly never gets the request: the node then
+            reports a definite failure to its client instead of an unknown outcome.
         :raises PeerRefused: if the peer refused the request, or :exc:`~zlayer_consensus.errors.InvalidMessage` if it
             breaks the schema.
         :raises ConsensusError: any other error that :meth:`IRaftService.handle` raises, with its class and attributes.
         """
 
     def transport(address: str) -> str:
-        """Return how requests get to a peer at present, in a word for the status, such as ``stream`` or ``http``."""
+        """Return one word for the status that says how a peer is currently reached, such as ``stream`` or ``http``."""
 
     def stop() -> Deferred[None]:
-        """End all calls under way with ``PeerUnreachable``, and close the connections; fires when they are closed.
+        """Fail all pending calls with ``PeerUnreachable``, and close the connections; fires when they are closed.
 
         Later calls fail with ``sent`` False. May be called more than once.
         """

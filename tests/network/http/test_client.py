@@ -352,7 +352,7 @@ class BadPeerTests(LoopbackCase):
 
         for reply in (of_another_call, of_another_node):
             reason = await self.unreachable(self.call(VOTE, self.listen(Peer(reply))), sent=True)
-            self.assertIn("answers", reason)
+            self.assertIn("belongs to", reason)
 
     async def test_redirect_is_not_followed(self) -> None:
         """A-30"""
@@ -530,7 +530,7 @@ class InjectedTests(SynchronousTestCase):
         node, root = RecordingService(), Resource()
         root.putChild(b"raft", raft_service_resource(node, clock=self.clock))
         self.patch(_client, "PROTOCOL_VERSION", 2)
-        self.patch(_client, "UNDERSTOOD", range(1, 3))
+        self.patch(_client, "SUPPORTED_VERSIONS", range(1, 3))
         network = self.network(RequestTraversalAgent(root))
         error = self.failureResultOf(network.call("node:1", ENVELOPE, VOTE, 1.0), InvalidMessage).value
         self.assertIn("426", error.detail)
@@ -542,7 +542,7 @@ class InjectedTests(SynchronousTestCase):
         root = Resource()
         root.putChild(b"raft", raft_service_resource(RecordingService(), clock=self.clock))
         self.patch(_client, "PROTOCOL_VERSION", 3)
-        self.patch(_client, "UNDERSTOOD", range(2, 4))
+        self.patch(_client, "SUPPORTED_VERSIONS", range(2, 4))
         network = self.network(RequestTraversalAgent(root))
         for _ in range(2):
             self.failureResultOf(network.call("node:1", ENVELOPE, VOTE, 1.0), InvalidMessage)

@@ -50,7 +50,7 @@ class ReaderTests(SynchronousTestCase):
         for cut in [*sorted(cuts), len(data)]:
             found += self.read(reader, data[at:cut])
             at = max(at, min(cut, len(data)))
-        self.assertEqual((found, reader.kept), (sent, 0))
+        self.assertEqual((found, reader.buffered), (sent, 0))
 
     @given(st.lists(frames, max_size=8), st.integers(0, 3))
     def test_frames_that_wait_for_a_later_turn(self, sent: list[Frame], taken: int) -> None:
@@ -90,6 +90,6 @@ class ReaderTests(SynchronousTestCase):
         data, found, most = encoded(unwanted) + encoded(ping), [], 0
         for at in range(0, len(data), 1000):
             found += self.read(reader, data[at : at + 1000])
-            most = max(most, reader.kept)
+            most = max(most, reader.buffered)
         self.assertEqual((found, asked), ([ping], [(REQUEST, APPEND, 7)]))
         self.assertLess(most, 1000)

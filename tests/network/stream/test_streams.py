@@ -27,7 +27,7 @@ from zlayer_consensus.network._errors import encode_error
 from zlayer_consensus.network.stream import _client, _server
 from zlayer_consensus.network.stream._client import ClientStream
 from zlayer_consensus.network.stream._frames import NUMBERS, REQUEST, Traffic, frame_header, request_frame_limits
-from zlayer_consensus.network.stream._server import SILENCE, ServerStream
+from zlayer_consensus.network.stream._server import SILENCE_TIMEOUT, ServerStream
 from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, EntryKind, ReadIndexReply, ReadIndexRequest, RunId
 from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 
@@ -134,7 +134,7 @@ class Case(SynchronousTestCase):
         end = self.clock.seconds() + seconds
         while min(self.due) <= end:
             self.clock.advance(max(0.0, min(self.due) - self.clock.seconds()))
-            self.due[:] = [self.client.look(self.clock.seconds())]
+            self.due[:] = [self.client.check_timeouts(self.clock.seconds())]
             self.pump()
         self.clock.advance(end - self.clock.seconds())
         self.pump()
@@ -262,7 +262,7 @@ class SlowLinkTests(Case):
                 wire.producer.resumeProducing()
             wire.other.flush()
             self.clock.advance(0.2)
-            self.client.look(self.clock.seconds())
+            self.client.check_timeouts(self.clock.seconds())
 
     def test_large_request_and_what_waits_behind_it(self) -> None:
         calls = [self.call(LARGE), self.call(REQUESTS["append"])]
@@ -324,7 +324,7 @@ class SilentPeerTests(Case):
         self.call(LARGE).addErrback(lambda _: None).cancel()
         call = self.call(REQUESTS["append"], 600.0)
         self.pass_time(10.1)
-        self.assertIn("stopped answering", self.unreachable(call, sent=False))
+        self.assertIn("stopped responding", self.unreachable(call, sent=False))
         self.assertEqual(self.died, [0.0])
 
     def test_idle_stream_is_closed_when_another_connection_has_died(self) -> None:
@@ -376,7 +376,7 @@ class ServerTests(Case):
     def test_answers_that_nobody_reads(self) -> None:
         """They take a limited amount of memory, which the listener knows."""
         kept: list[int] = []
-        self.server.keep = kept.append
+        self.server.report_memory = kept.append
         self.patch(_server, "_MAX_UNREAD", 1000)
         self.patch(self.there, "BUFFER", 1)
         self.node.hold()
@@ -390,7 +390,7 @@ class ServerTests(Case):
         self.assertTrue(1000 < max(kept) < 1500, kept)
 
     def test_silent_caller(self) -> None:
-        self.clock.advance(SILENCE - 1)
+        self.clock.advance(SILENCE_TIMEOUT - 1)
         self.assertTrue(self.there.open)
         self.clock.advance(1)
         self.assertFalse(self.there.open)
@@ -418,7 +418,7 @@ class ServerTests(Case):
     def test_connection_that_is_lost_before_its_turn(self) -> None:
         """Nothing of it is handled or kept."""
         kept: list[int] = []
-        self.server.keep = kept.append
+        self.server.report_memory = kept.append
         while not self.turns.over:
             self.clock.rightNow += 1.0
         call = self.call(REQUESTS["vote"])
@@ -436,7 +436,7 @@ class ServerTests(Case):
 
         self.patch(self.node, "admit", admit)
         kept: list[int] = []
-        self.server.keep = kept.append
+        self.server.report_memory = kept.append
         call = self.call(LARGE)
         data, self.here.sent = self.here.sent, b""
         for at in range(0, len(data), 10_000):

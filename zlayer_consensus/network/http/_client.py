@@ -29,7 +29,7 @@ from ...web import (
     ready_url,
     reason_of,
 )
-from .._codec import PROTOCOL_VERSION, UNDERSTOOD, decode_response, encode_request
+from .._codec import PROTOCOL_VERSION, SUPPORTED_VERSIONS, decode_response, encode_request
 from .._errors import MAX_ERROR_BYTES
 from .._schema import ENDPOINTS, Endpoint
 from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
@@ -42,15 +42,15 @@ if TYPE_CHECKING:
 __all__ = ["HttpNetwork"]
 
 _LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32}
-"""The kinds of traffic, which share no connections, and how many unused connections each keeps to a peer."""
+"""The traffic classes (lanes), which never share connections, and the idle connections that each keeps per peer."""
 
 _MAX_PEERS = 1024
 _SMALL_BYTES = 64 << 10
-"""A larger request can be on a slow link for seconds after the socket has taken its last byte."""
+"""A larger request can still be in transit on a slow link for seconds after the socket has accepted its last byte."""
 
 
 class _Peer:
-    """What the client keeps for each address: URLs, headers and the protocol version."""
+    """Cached state for one address: URLs, headers and the protocol version."""
 
     def __init__(self, address: str, scheme: str) -> None:
         base = base_url(address, scheme)
@@ -62,17 +62,17 @@ class _Peer:
 
     def headers(self, envelope: Envelope) -> Headers:
         """Return the headers of a request; they are built again when an identity or the version changes."""
-        kept = self._headers
-        if kept is None or kept[0] != envelope or kept[1] != self.version:
+        cached = self._headers
+        if cached is None or cached[0] != envelope or cached[1] != self.version:
             headers = Headers({b"Content-Type": [CBOR], PROTOCOL_HEADER: [b"%d" % self.version]})
             for name, value in identity_headers(envelope):
                 headers.setRawHeaders(name, [value])
-            kept = self._headers = (envelope, self.version, headers)
-        return kept[2]
+            cached = self._headers = (envelope, self.version, headers)
+        return cached[2]
 
-    def refused_version(self, understood: bytes | None) -> None:
-        """Use the newest version that both sides understand, after the peer has refused ours."""
-        both = [version for version in parse_versions(understood or b"") if version in UNDERSTOOD]
+    def refused_version(self, supported: bytes | None) -> None:
+        """Use the newest version that both sides support, after the peer has refused ours."""
+        both = [version for version in parse_versions(supported or b"") if version in SUPPORTED_VERSIONS]
         if both:
             self.version = max(both)
 
@@ -86,16 +86,15 @@ class HttpNetwork:
     appends, snapshots, and forwarded proposals each have connections of their own. The client does not follow
     redirects, keeps no cookies, and stops reading a reply that exceeds its limit.
 
-    :param reactor: for connections and their idle time-outs.
+    :param reactor: for connections and their idle timeouts.
     :param clock: for the timeouts of calls; by default the reactor.
     :param connect_timeout: seconds for making a connection, without its TLS handshake. A call that waits longer than
         its own timeout for a connection fails; a handshake then goes on, and the next call gets the connection. Once
-        the request is sent, the call's timeout starts anew.
-    :param idle_timeout: seconds after which an unused connection is closed. It must be shorter than the idle time-out
-        of the peer's site (75 for ours, 60 for twisted.web's); otherwise a request may be lost when the peer closes
-        first.
-    :param tls: TLS for all calls, with this node's certificate. Each call reaches the member that it is meant for, or
-        fails. None: the calls are neither encrypted nor protected against strangers.
+        the request is sent, the call's timeout restarts.
+    :param idle_timeout: seconds after which an unused connection is closed. It must be shorter than the idle timeout of
+        the peer's site (75 for ours, 60 for twisted.web's); otherwise a request may be lost when the peer closes first.
+    :param tls: enables TLS for all calls, with this node's certificate. A call then reaches the intended member or
+        fails. With None, calls are neither encrypted nor authenticated.
     :param agent_factory: returns the agent for a kind of traffic (``control``, ``append``, ``snapshot``, ``forward``),
         instead of the default with a connection pool.
     """
@@ -114,8 +113,8 @@ class HttpNetwork:
         self._clock: IReactorTime = monotonic(IReactorTime(reactor) if clock is None else clock)
         self._pools: list[HTTPConnectionPool] = []
         self._clients: dict[tuple[str, str], HTTPClient] = {}
-        """By kind of traffic, and by the name of the member that has to answer. No two members share a connection, also
-        if one has taken over the address of the other."""
+        """Keyed by lane and by the name of the expected member. Two members never share a connection, even if one has
+        taken over the other's address."""
         self._peers: dict[str, _Peer] = {}
         self._calls: dict[_Call, None] = {}
         self._last_rpc = 0
@@ -143,7 +142,7 @@ class HttpNetwork:
         call = _Call(
             self._calls, peer, address, ENDPOINTS[name], envelope, self._last_rpc, body, self.traffic, progress
         )
-        # The time-out starts first, because sending may fail at once.
+        # Start the timeout first, because sending may fail immediately.
         call.start(self._clock, timeout, self._suspect)
         call.send(self._client(call.endpoint.lane, envelope.target_name if self._tls else ""), self._reactor)
         return call.result
@@ -153,7 +152,7 @@ class HttpNetwork:
         return "http"
 
     def _suspect(self, address: str, silent_since: float) -> None:
-        """Act on a connection that has died. A NAT or a firewall that forgets one has usually forgotten all."""
+        """React to a dead connection. A NAT or firewall that has dropped one has usually dropped them all."""
         for call in self._calls:
             if call.address == address:
                 call.suspect(silent_since)
@@ -231,8 +230,8 @@ class _Call:
         self._progress = progress
         self._traffic = traffic
         self._worked_at, self._ends_at = -math.inf, math.inf
-        self._moved_at: float | None = None
-        """When more of the request was last sent, or more of the reply arrived; None until there is a connection."""
+        self._progressed_at: float | None = None
+        """When more of the request was last sent, or more of the reply arrived; None until connected."""
         self._deadline: IDelayedCall | None = None
         self._exchange: Deferred[Any] | None = None
         self._reader: _Reader | None = None
@@ -240,47 +239,53 @@ class _Call:
     def start(self, clock: IReactorTime, timeout: float, died: Callable[[str, float], object]) -> None:
         """Start the timeout.
 
-        :param died: called with the address and the start of the silence, if the call fails on its connection.
+        :param died: called with the address and the start of the silence, if the call times out after connecting.
         """
         self._calls[self] = None
         self._clock, self._timeout, self._died = clock, timeout, died
-        self._deadline = clock.callLater(timeout, self._late)
+        self._deadline = clock.callLater(timeout, self._timed_out)
 
-    def moved(self, *, confirmed: bool = True) -> None:
+    def progressed(self, *, confirmed: bool = True) -> None:
         """Restart the timeout.
 
         :param confirmed: whether this shows that the connection works.
         """
         if self._deadline is not None and self._deadline.active():
-            self._moved_at = self._clock.seconds()
-            self._ends_at = self._moved_at + self._timeout
+            self._progressed_at = self._clock.seconds()
+            self._ends_at = self._progressed_at + self._timeout
             self._deadline.reset(self._timeout)
             if confirmed:
-                self._worked_at = self._moved_at
+                self._worked_at = self._progressed_at
 
     def suspect(self, silent_since: float) -> None:
-        """Wait only as long again as a dead connection was silent, unless this one has worked since.
+        """Shorten the timeout to the duration of a dead connection's silence, unless this call has progressed since.
 
-        HTTP has no ping, so a call that may be silent for long keeps its timeout: one late heartbeat must not end it.
+        HTTP has no ping, so calls that can legitimately be silent for long keep their timeout: one late heartbeat must
+        not abort them.
         """
         if self._body.length > _SMALL_BYTES or self.endpoint.name == "operate":
             return
         deadline, now = self._deadline, self._clock.seconds()
-        if self._moved_at is not None and self._worked_at < silent_since and deadline is not None and deadline.active():
+        if (
+            self._progressed_at is not None
+            and self._worked_at < silent_since
+            and deadline is not None
+            and deadline.active()
+        ):
             self._ends_at = min(self._ends_at, 2 * now - silent_since)
             deadline.reset(max(0.0, self._ends_at - now))
 
     def _uploaded(self, size: int) -> None:
-        self.moved(confirmed=size > 0)
+        self.progressed(confirmed=size > 0)
         if size and self._progress is not None:
             self._progress(size)
 
-    def _late(self) -> None:
-        if self._moved_at is None:
+    def _timed_out(self) -> None:
+        if self._progressed_at is None:
             self.abandon(f"no connection within {self._timeout:g} s; the host is down, or round trips take longer")
         else:
-            self._died(self.address, self._moved_at)  # before the caller calls again
-            self.abandon(f"no reply within {round(self._ends_at - self._moved_at, 3):g} s")
+            self._died(self.address, self._progressed_at)  # first, because the errback may start a new call
+            self.abandon(f"no reply within {round(self._ends_at - self._progressed_at, 3):g} s")
 
     def send(self, client: HTTPClient, reactor: Any) -> None:
         """Send the request."""
@@ -300,10 +305,10 @@ class _Call:
     def abandon(self, reason: str) -> None:
         """Fail the call, and close its connection."""
         self._finish(Failure(PeerUnreachable(self.address, reason, sent=self._body.is_written)))
-        self._cut()
+        self._disconnect()
 
     def complete(self, status: int, headers: Headers, body: bytes) -> None:
-        """Take a complete reply."""
+        """Decode a complete response, and finish the call."""
         self._traffic.received[self._envelope.target_id] += len(body)
         if status == 426:
             self._peer.refused_version(headers.getRawHeaders(PROTOCOL_HEADER, [None])[0])
@@ -329,7 +334,7 @@ class _Call:
 
     def _fail(self, failure: Failure) -> None:
         self._exchange = None
-        if self._moved_at is None:
+        if self._progressed_at is None:
             # The peer is down. It may come back with another version.
             self._peer.version = PROTOCOL_VERSION
         self.abandon(reason_of(failure))
@@ -341,7 +346,7 @@ class _Call:
 
     def _cancelled(self, _result: Deferred[RpcReply]) -> None:
         self._end()
-        self._cut()
+        self._disconnect()
 
     def _end(self) -> None:
         self._calls.pop(self, None)
@@ -350,14 +355,14 @@ class _Call:
         if self._body.is_written:
             self._traffic.sent[self._envelope.target_id] += self._body.length
 
-    def _cut(self) -> None:
+    def _disconnect(self) -> None:
         """Close the connection if the call still uses it."""
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
             exchange.cancel()
         reader, self._reader = self._reader, None
         if reader is not None:
-            reader.cut()
+            reader.disconnect()
 
 
 class _Reader(Protocol):
@@ -377,7 +382,7 @@ class _Reader(Protocol):
         else:
             self._parts.append(data)
             if self._call.endpoint.lane != "control":  # those replies are small, and some come from unknown servers
-                self._call.moved()
+                self._call.progressed()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Pass a complete body on, or fail the call."""
@@ -386,7 +391,7 @@ class _Reader(Protocol):
         else:
             self._call.abandon(f"the reply was cut off: {reason_of(reason)}")
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Stop reading and close the connection."""
         if self.transport is not None:
             self.transport.loseConnection()

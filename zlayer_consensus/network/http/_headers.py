@@ -1,4 +1,4 @@
-"""The headers in which nodes name each other, and the version of their protocol."""
+"""The headers that identify the nodes and the protocol version."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def identity_headers(envelope: Envelope) -> tuple[tuple[bytes, bytes], ...]:
 
 
 def parse_identities(cluster: bytes, sender: bytes, target: bytes) -> Envelope:
-    """Return the envelope that :func:`identity_headers` was given, but without the lives, which no header has.
+    """Invert :func:`identity_headers`. The run ids are left empty, because no header carries them.
 
-    :raises ValueError: if a value is not in its form; names the header.
+    :raises ValueError: if a value is malformed; names the header.
     """
     ends = []
     for name, value in ((FROM_HEADER, sender), (TO_HEADER, target)):
@@ -72,7 +72,7 @@ def _node(node_id: int, incarnation: bytes) -> bytes:
 
 
 def format_versions(versions: range) -> bytes:
-    """Return the first and last of ``versions`` as a refusal has them in :data:`PROTOCOL_HEADER`."""
+    """Format the range of supported versions for the :data:`PROTOCOL_HEADER` of a refusal."""
     return b"%d-%d" % (versions[0], versions[-1])
 
 

@@ -35,7 +35,7 @@ class RpcResource(Resource):
         self._klein = _app(server).resource()
 
     def putChild(self, path: bytes, child: IResource) -> None:
-        """Raise an error, because all paths below belong to the protocol."""
+        """Raise an error, because all paths below this resource belong to the protocol."""
         raise TypeError("the RPC resource takes no children")
 
     def render(self, request: IRequest) -> bytes | int:
@@ -53,7 +53,7 @@ class RpcResource(Resource):
     def route(self, head: Head) -> Route:
         """Decide from its head whether the body of a request is read; see :meth:`LimitedSite.serve`.
 
-        Paths that are not directly below ``raft`` get no body.
+        Paths that are not directly below ``raft`` may not have a body.
         """
         if head.segments[-2:-1] != (b"raft",):
             return Route()
@@ -69,7 +69,7 @@ def _app(server: RpcServer) -> Klein:
 
 def _route(server: RpcServer, name: str) -> Callable[[IRequest], Deferred[bytes]]:
     def route(request: IRequest) -> Deferred[bytes]:
-        return server.answer(name, request)
+        return server.handle(name, request)
 
     route.__name__ = name.replace("-", "_")
     return route

@@ -1,7 +1,7 @@
-"""Answers the HTTP requests of peers.
+"""Handles HTTP requests from peers.
 
-The cheapest checks come first. The headers say who calls whom, and the node checks that before the body is decoded. A
-:class:`~zlayer_consensus.web.LimitedSite` asks even before it reads the body.
+The cheapest checks come first. The headers identify sender and target, and the node checks them before the body is
+decoded. In a :class:`~zlayer_consensus.web.LimitedSite` this happens even before the body is read.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ...errors import ConsensusError, PeerRefused, SenderUnconfirmed
 from ...raft import VoteRequest
 from ...tls import certified_name
 from ...web import Channel, Head, HttpResponse, Route, header_lines
-from .._codec import UNDERSTOOD, Frame, decode_request, encode_reply
+from .._codec import SUPPORTED_VERSIONS, Frame, decode_request, encode_reply
 from .._errors import encode_error, error_body
 from .._schema import ENDPOINTS, request_limits
 from ..interfaces import Envelope, IRaftService, RpcReply, RpcRequest
@@ -42,7 +42,7 @@ from ._headers import (
     identity_headers,
     parse_identities,
 )
-from ._upgrade import asks_for_stream, hand_over
+from ._upgrade import asks_for_stream, switch_to_stream
 
 __all__ = ["Refused", "RpcServer"]
 
@@ -67,7 +67,7 @@ class Refused(Exception):
 
 
 class RpcServer:
-    """Answers the requests to one node.
+    """Handles the requests to one node.
 
     :param service: the node.
     :param clock: limits the rate of log lines.
@@ -110,7 +110,7 @@ class RpcServer:
         if len(hosts) > 1 or any(len(host) > _MAX_HOST or not _HOST.fullmatch(host) for host in hosts):
             raise Refused(400, "bad_header", "the header Host is not a host name")
         if head.values(b"Origin"):
-            # Without TLS, a page whose own name leads here (DNS rebinding) could otherwise speak as a member.
+            # Without TLS, a web page could otherwise use DNS rebinding to pose as a member.
             raise Refused(403, "foreign_origin", "this is for members, not for web pages")
         if name not in ENDPOINTS and name != STREAM:
             raise Refused(404, "not_found", "there is no such RPC")
@@ -119,16 +119,16 @@ class RpcServer:
             raise Refused(405, "method_not_allowed", f"the method must be {method.decode()}", {b"Allow": method})
 
     def check_caller(self, name: str, head: Head) -> tuple[int, Envelope]:
-        """Check everything else that the head of a request says.
+        """Check the remaining headers of a request, and that the node admits the caller.
 
-        :return: the version of the protocol, and who calls whom.
+        :return: the protocol version and the envelope.
         :raises Refused: if a header is missing or wrong.
         :raises ConsensusError: if the node refuses the caller.
         """
         if name == STREAM:
             if not asks_for_stream(head):
                 raise Refused(400, "bad_header", "the headers Connection and Upgrade do not ask for a stream")
-            # Whoever may ask for votes may send all other requests, too.
+            # A caller that may request votes may send every other request too.
             kind: type[RpcRequest] = VoteRequest
         else:
             _check_body(head)
@@ -138,7 +138,7 @@ class RpcServer:
         return version, caller
 
     def upgrade(self, request: IRequest, head: Head) -> bytes | int:
-        """Make a stream of a request's connection, or refuse that."""
+        """Upgrade a request's connection to a stream, or refuse the request."""
         try:
             version, caller = self.check_caller(STREAM, head)
         except (Refused, ConsensusError) as error:
@@ -148,20 +148,20 @@ class RpcServer:
             return _reply(501, error_body("not_supported", "this site accepts no streams")).set_up(request)
 
         def refuse(failure: Failure, name: str, body: bytes | None) -> tuple[int, bytes]:
-            answer = self._failed(failure, head, name, body)
-            return answer.status, answer.body
+            response = self._failed(failure, head, name, body)
+            return response.status, response.body
 
         host = head.caller
         ends = self._service, caller, version, self._frames, refuse
         stream = ServerStream(*ends, self._clock, self._turns, host, self._traffic)
-        hand_over(channel, version, stream)
+        switch_to_stream(channel, version, stream)
         return NOT_DONE_YET
 
-    def answer(self, name: str, request: IRequest) -> Deferred[bytes]:
-        """Answer a request of the RPC ``name``: set status and headers, and fire with the body. Never fails.
+    def handle(self, name: str, request: IRequest) -> Deferred[bytes]:
+        """Handle a request for the RPC ``name``: set status and headers, and fire with the body. Never fails.
 
-        Klein cancels the Deferred when the client has gone. That drops the answer, but does not cancel the node's work,
-        which may be shared with other requests or half written to disk.
+        Klein cancels the Deferred when the client disconnects. That drops the response, but does not cancel the node's
+        work, which may be shared with other requests or half written to disk.
         """
         waiter: Deferred[HttpResponse] = Deferred()
         head = Head.of(request)
@@ -175,9 +175,9 @@ class RpcServer:
             return succeed(self.refuse(head, error, body).set_up(request))
         self._traffic.received[caller.sender_id] += len(body)
 
-        def send(answer: HttpResponse) -> bytes:
-            self._traffic.sent[caller.sender_id] += len(answer.body)
-            return answer.set_up(request)
+        def send(response: HttpResponse) -> bytes:
+            self._traffic.sent[caller.sender_id] += len(response.body)
+            return response.set_up(request)
 
         envelope = replace(frame.envelope, sender_name=caller.sender_name)
         replied: Deferred[Any] = maybeDeferred(self._service.handle, envelope, frame.message)
@@ -186,37 +186,37 @@ class RpcServer:
         return waiter.addCallback(send)
 
     def refuse(self, head: Head, error: Refused | ConsensusError, body: bytes | None = None) -> HttpResponse:
-        """Return the answer to a request that is refused, and log it.
+        """Log a refused request, and return the response to it.
 
-        :param body: the request's, if it was read.
+        :param body: the request's body, if it was read.
         """
         headers: Mapping[bytes, bytes] = {}
         if isinstance(error, Refused):
-            status, answer, headers = error.status, error_body(error.code, error.message), error.headers
+            status, content, headers = error.status, error_body(error.code, error.message), error.headers
         else:
-            status, answer = encode_error(error)
-        # HEAD does nothing: the doctor uses it to see who answers, and how late it is there. And members start again in
-        # normal operation; if one remains unconfirmed, it says so itself.
-        worth_telling = isinstance(error, Refused | PeerRefused) and not isinstance(error, SenderUnconfirmed)
-        if worth_telling and head.method != b"HEAD":
-            self._tell(head, status, str(error), body)
-        return _reply(status, answer, headers)
+            status, content = encode_error(error)
+        # Do not log HEAD requests, which `doctor` sends to identify a node and read its clock. Do not log
+        # SenderUnconfirmed either: restarts are normal, and a member that stays unconfirmed logs that itself.
+        should_log = isinstance(error, Refused | PeerRefused) and not isinstance(error, SenderUnconfirmed)
+        if should_log and head.method != b"HEAD":
+            self._log_refusal(head, status, str(error), body)
+        return _reply(status, content, headers)
 
     def _failed(self, failure: Failure, head: Head, name: str, body: bytes | None) -> HttpResponse:
         error = failure.value
         if isinstance(error, ConsensusError):
-            answer = self.refuse(head, error, body)
-            if answer.status == 500:
-                text = "The node failed to answer {name}: {error}. The caller gets an unknown outcome"
+            response = self.refuse(head, error, body)
+            if response.status == 500:
+                text = "The node failed to handle {name}: {error}. The caller gets an unknown outcome"
                 self._refusals.log(text, LogLevel.error, name=name, error=failure.getErrorMessage())
-            return answer
-        # A defect is always logged, with its traceback.
-        _log.failure("The node failed to answer {name}; the caller gets an unknown outcome", failure, name=name)
+            return response
+        # A bug is always logged, with its traceback.
+        _log.failure("The node failed to handle {name}; the caller gets an unknown outcome", failure, name=name)
         assert error is not None
         return _reply(*encode_error(error))
 
     def _read(self, name: str, request: IRequest) -> bytes:
-        # Our own site never reads a larger body. Another site has read it by now.
+        # Our own site never reads a larger body, but a stock site has already read it.
         limit, size = self._limits[name], request.content.seek(0, 2)
         if size > limit:
             raise Refused(413, "body_too_large", f"the body has {size} bytes, the limit is {limit}")
@@ -224,7 +224,7 @@ class RpcServer:
         body: bytes = request.content.read()
         return body
 
-    def _tell(self, head: Head, status: int, reason: str, body: bytes | None) -> None:
+    def _log_refusal(self, head: Head, status: int, reason: str, body: bytes | None) -> None:
         """Log a refusal, with the size and the hash of the body, but never its content."""
 
         def with_body() -> str:
@@ -242,9 +242,9 @@ class RpcServer:
 
 
 def _encode(reply: RpcReply, name: str, frame: Frame) -> HttpResponse:
-    answered, body = encode_reply(frame.envelope, reply, frame.rpc, frame.version)
-    if answered != name:
-        raise TypeError(f"the service answered {name} with {type(reply).__name__}")
+    reply_name, body = encode_reply(frame.envelope, reply, frame.rpc, frame.version)
+    if reply_name != name:
+        raise TypeError(f"the service replied to {name} with {type(reply).__name__}")
     return _reply(200, body)
 
 
@@ -278,15 +278,15 @@ def _version(head: Head) -> int:
     if not _VERSION.fullmatch(value):
         raise Refused(400, "bad_header", f"the header {PROTOCOL_HEADER.decode()} is not a version")
     version = int(value)
-    if version not in UNDERSTOOD:
-        understood = format_versions(UNDERSTOOD)
-        text = f"protocol version {version} is not understood, only {understood.decode()}"
-        raise Refused(426, "unsupported_protocol", text, {PROTOCOL_HEADER: understood})
+    if version not in SUPPORTED_VERSIONS:
+        supported = format_versions(SUPPORTED_VERSIONS)
+        text = f"protocol version {version} is not supported, only {supported.decode()}"
+        raise Refused(426, "unsupported_protocol", text, {PROTOCOL_HEADER: supported})
     return version
 
 
 def _envelope(head: Head) -> Envelope:
-    """Return who calls whom, according to the headers and the caller's certificate."""
+    """Return the envelope, according to the headers and the caller's certificate."""
     values = []
     for name in (CLUSTER_HEADER, FROM_HEADER, TO_HEADER):
         value = _only(head, name)

@@ -33,8 +33,8 @@ def raft_service_resource(
     ``http://host:port/inner`` it is the child ``raft`` of the child ``inner``.
 
     In a stock ``Site``, each call is a POST request, whose body twisted.web reads before the resource can refuse it. A
-    :func:`~zlayer_consensus.limited_site` also accepts streams. If its ``serve`` is given the resource's method
-    ``route``, it reads no body that is too large or comes from a caller that the node refuses.
+    :func:`~zlayer_consensus.limited_site` also accepts streams. If you pass the resource's ``route`` method to its
+    ``serve``, it does not read bodies that are too large or come from a caller that the node refuses.
 
     This function installs the default reactor if there is none, because Klein does so.
 
@@ -59,7 +59,7 @@ def raft_site(
     """Return a site that serves the peers' requests to a node and nothing else. It does not log requests.
 
     :param service: the node.
-    :param connections: the most connections that peers may open.
+    :param connections: the maximum number of connections that peers may open.
     :param traffic: counts the bytes of requests and replies.
     """
     root = Resource()

@@ -1,4 +1,4 @@
-"""How an HTTP connection becomes a stream: a GET request with the header ``Upgrade``, and the answer 101.
+"""How an HTTP connection becomes a stream: a GET request with the header ``Upgrade``, and a 101 response.
 
 Both sides are here. The rest of the connection belongs to :mod:`zlayer_consensus.network.stream`.
 """
@@ -19,7 +19,7 @@ from ..stream._client import ClientStream
 from ..stream._server import ServerStream
 from ._headers import PROTOCOL_HEADER, identity_headers
 
-__all__ = ["ClientUpgrade", "asks_for_stream", "hand_over"]
+__all__ = ["ClientUpgrade", "asks_for_stream", "switch_to_stream"]
 
 _TOKEN: Final = b"zlayer-raft"
 _MAX_HEAD: Final = 16 << 10
@@ -32,17 +32,17 @@ def asks_for_stream(head: Head) -> bool:
     return asks and not head.values(b"Transfer-Encoding")
 
 
-def hand_over(channel: Channel, version: int, stream: ServerStream) -> None:
+def switch_to_stream(channel: Channel, version: int, stream: ServerStream) -> None:
     """Respond to a request with 101, and give its connection to a stream."""
-    stream.keep = channel.connection.hold
+    stream.report_memory = channel.connection.hold
     headers = b"Connection: Upgrade\r\nUpgrade: %b\r\n%b: %d\r\n" % (_TOKEN, PROTOCOL_HEADER, version)
     channel.connection.upgrade(headers, stream)
 
 
 class ClientUpgrade(Protocol):
-    """Asks a peer to make a stream of a new connection.
+    """Asks a peer to upgrade a new connection to a stream.
 
-    ``accepted`` fires when the stream has begun, or fails with the reason. Cancelling it closes the connection.
+    ``accepted`` fires when the stream is open, or fails with the reason. Cancelling it closes the connection.
 
     :param uri: where the peer accepts streams.
     :param envelope, version: those of the stream.
@@ -60,29 +60,29 @@ class ClientUpgrade(Protocol):
         self.accepted: Deferred[None] = Deferred(self._abort)
         self._request = b"\r\n".join([*lines, b"", b""])
         self._stream = stream
-        self._answer = b""
+        self._response = b""
 
     def connectionMade(self) -> None:
         """Send the request."""
         assert self.transport is not None
         if ITCPTransport.providedBy(self.transport):
-            # Or a small frame waits until the one before is acknowledged. The site does this at the other end.
+            # Otherwise a small frame waits until the previous one is acknowledged. The server sets this too.
             self.transport.setTcpNoDelay(True)
         self.transport.write(self._request)
 
     def dataReceived(self, data: bytes) -> None:
-        """Read the head of the answer. What follows it belongs to the stream."""
-        self._answer += data
-        head, end, rest = self._answer.partition(b"\r\n\r\n")
+        """Read the head of the response. What follows it belongs to the stream."""
+        self._response += data
+        head, end, rest = self._response.partition(b"\r\n\r\n")
         if not end and len(head) <= _MAX_HEAD:
             return
         status, *headers = head.split(b"\r\n")
         if status.split(b" ")[1:2] != [b"101"] or b"upgrade: " + _TOKEN not in map(bytes.lower, headers):
             self._abort()
-            self._fail(Exception(f"it answered {status[:50].decode('latin-1')!r}"))
+            self._fail(Exception(f"it responded with {status[:50].decode('latin-1')!r}"))
             return
         stream: Any = self._stream
-        # Later calls of the transport reach the stream without a detour.
+        # From now on, the transport calls the stream directly.
         self.dataReceived = stream.dataReceived  # type: ignore[method-assign]
         self.connectionLost = stream.connectionLost  # type: ignore[method-assign]
         stream.makeConnection(self.transport)

@@ -1,4 +1,4 @@
-"""The end of a stream that calls."""
+"""The client side of a stream."""
 
 from __future__ import annotations
 
@@ -37,45 +37,45 @@ from ._frames import (
 __all__ = ["ClientStream"]
 
 _MAX_WAITING: Final = 64 << 20
-"""Bytes of requests that may wait until the peer reads."""
+"""Maximum bytes of requests to queue while the peer is not reading."""
 _LIMITS: Final = reply_limits()
 
 
 class _Call(Deferred[RpcReply]):
     """One call, which fires with the reply."""
 
-    __slots__ = ("envelope", "moved_at", "name", "number", "progress", "timeout", "unsent")
+    __slots__ = ("envelope", "name", "number", "progress", "progressed_at", "timeout", "unsent")
 
     number: int
     name: str
     envelope: Envelope
     timeout: float
-    moved_at: float
-    """When the call began, or when more of it, or of a call before it, last arrived."""
+    progressed_at: float
+    """When the call started, or when data of this call or an earlier one last arrived."""
     progress: Progress | None
     unsent: tuple[bytes, bytes] | None
-    """The frame, while it waits here."""
+    """The frame, while it is queued."""
 
 
 @implementer(IPushProducer)
 class ClientStream(Protocol):
     """Calls one peer over one connection. Replies may arrive in any order.
 
-    A call fails when nothing of it, or of a call before it, has arrived at either end for its timeout. While the peer
-    does not read, requests wait here, up to a limit, and may fail as not sent. A peer that sends nothing at all for
-    half of a call's timeout gets a ping; if it stays silent for as long again, the connection is closed.
+    A call times out when no data of it, or of an earlier call, has arrived at either end for its timeout. While the
+    peer is not reading, requests are queued up to a limit, and may fail as not sent. A peer that sends nothing for half
+    of a call's timeout is pinged; if it stays silent for the same time again, the connection is closed.
 
-    The stream has no timers: somebody has to call :meth:`look` when it is due.
+    The stream has no timers: its owner must call :meth:`check_timeouts` at the times passed to ``due``.
 
-    :param address: the peer's, for errors.
-    :param envelope: who calls whom. Only the lives may differ from call to call.
+    :param address: the peer's address, for error messages.
+    :param envelope: the sender and the target. Only the run ids may differ between calls.
     :param version: the version of the protocol.
     :param seconds: returns monotonic time.
-    :param ping_timeout: most seconds of silence before a ping, however long a call may take.
+    :param ping_timeout: maximum seconds of silence before a ping, regardless of the calls' timeouts.
     :param idle_timeout: seconds after which an unused connection is closed.
-    :param due: called with the time when :meth:`look` has to be called.
+    :param due: called with the time at which :meth:`check_timeouts` must be called.
     :param ended: called once, with this stream, when it takes no more calls.
-    :param died: called before that if the peer has stopped answering, with the time since which it is silent.
+    :param died: called before ``ended`` if the peer has stopped responding, with the time at which it fell silent.
     :param traffic: counts the bytes.
     """
 
@@ -110,24 +110,24 @@ class ClientStream(Protocol):
         self._calls: dict[int, _Call] = {}
         self._number = 0
         """The number of the last call."""
-        self._heard_at = -math.inf
-        self._silent_since = self._given_up_at = math.inf
-        """After a ping: since when a reply is awaited, and when the connection is closed without one."""
+        self._received_at = -math.inf
+        self._silent_since = self._ping_deadline = math.inf
+        """After a ping: when the peer fell silent, and when to close the connection if it stays silent."""
         self._paused = False
         self._unsent: deque[_Call] = deque()
         self._unsent_bytes = 0
         self._idle = -1, 0.0
-        """The number of the last call before the connection was found unused, and when that was."""
+        """The number of the last call when the connection was found idle, and the time of that check."""
 
     def connectionMade(self) -> None:
-        """Have the transport say when the peer does not read."""
+        """Register for flow control."""
         self._wire = self.transport
         self._wire.registerProducer(self, True)
 
     @property
-    def answered(self) -> bool:
+    def has_responded(self) -> bool:
         """Whether the peer has ever sent anything."""
-        return self._heard_at > -math.inf
+        return self._received_at > -math.inf
 
     def serves(self, envelope: Envelope) -> bool:
         """Return whether calls with this envelope may use the stream."""
@@ -160,7 +160,7 @@ class ClientStream(Protocol):
         call.name = name
         call.envelope = envelope
         call.timeout = timeout
-        call.moved_at = now = self._seconds()
+        call.progressed_at = now = self._seconds()
         call.progress = progress
         call.unsent = None
         self._traffic.sent[envelope.target_id] += HEADER_BYTES + size
@@ -177,10 +177,10 @@ class ClientStream(Protocol):
     def _cancelled(self, call: Deferred[RpcReply]) -> None:
         assert isinstance(call, _Call)
         self._calls.pop(call.number, None)
-        self._take_back(call)
+        self._unqueue(call)
 
-    def _take_back(self, call: _Call) -> bool:
-        """Do not send a request that still waits; return whether it was sent."""
+    def _unqueue(self, call: _Call) -> bool:
+        """Remove a request from the send queue; return whether it had already been sent."""
         if call.unsent is None:
             return True
         self._unsent_bytes -= len(call.unsent[1])
@@ -188,25 +188,25 @@ class ClientStream(Protocol):
         return False
 
     def pauseProducing(self) -> None:
-        """Let further requests wait here, because the peer does not read."""
+        """Queue further requests, because the peer is not reading."""
         self._paused = True
 
     def resumeProducing(self) -> None:
-        """Send the requests that wait, because the peer has read those before."""
+        """Send the queued requests, because the peer is reading again."""
         self._paused = False
         while self._unsent and not self._paused:
             call = self._unsent.popleft()
             frame = call.unsent
             if frame is not None:
-                self._take_back(call)
+                self._unqueue(call)
                 self._wire.writeSequence(frame)
 
     def stopProducing(self) -> None:
         """Do nothing: the transport calls :meth:`connectionLost`, too."""
 
     def dataReceived(self, data: bytes) -> None:
-        """Take answers."""
-        self._heard_at, self._given_up_at = self._seconds(), math.inf
+        """Process replies."""
+        self._received_at, self._ping_deadline = self._seconds(), math.inf
         self._traffic.received[self._envelope.target_id] += len(data)
         reader = self._reader
         reader.feed(data)
@@ -216,30 +216,30 @@ class ClientStream(Protocol):
                 if kind == PONG:
                     continue
                 call = self._calls.get(number) if kind == PROGRESS else self._calls.pop(number, None)
-                self._moved(number)
-                if call is None:  # it has ended before
+                self._progressed(number)
+                if call is None:  # it has timed out or was cancelled
                     continue
                 if kind != PROGRESS:
-                    self._answered(call, 200 if kind == REPLY else status, body)
+                    self._complete(call, 200 if kind == REPLY else status, body)
                 elif call.progress is not None:
                     call.progress(status << 10)
             if arriving := reader.arriving:
-                self._moved(arriving[0])
+                self._progressed(arriving[0])
         except BadFrame as error:
-            self.give_up(f"it sent a frame that is no answer: {error}")
+            self.abort(f"it sent a frame that is not a reply: {error}")
 
-    def _moved(self, number: int) -> None:
-        """Restart the timeouts of a call, and of those that wait behind it."""
+    def _progressed(self, number: int) -> None:
+        """Restart the timeouts of a call, and of the calls queued behind it."""
         for call in self._calls.values():
             if call.number >= number:
-                call.moved_at = self._heard_at
+                call.progressed_at = self._received_at
 
     def _expects(self, _kind: int, rpc: int, number: int) -> bool:
-        """Return whether the rest of an answer is worth keeping."""
+        """Return whether a call is waiting for this reply, so that its body must be buffered."""
         call = self._calls.get(number)
         return call is not None and call.name == RPCS[rpc]
 
-    def _answered(self, call: _Call, status: int, body: bytes) -> None:
+    def _complete(self, call: _Call, status: int, body: bytes) -> None:
         try:
             reply = decode_response(
                 call.name,
@@ -252,68 +252,69 @@ class ClientStream(Protocol):
             )
         except ConsensusError as error:
             if isinstance(error, NodeStopped):
-                self.retire()  # another node may answer there soon, but not to this connection
+                self.retire()  # a new node may soon listen there, but not on this connection
             call.errback(Failure())
         else:
             call.callback(reply)
 
-    def look(self, now: float) -> float:
-        """End what has taken too long: calls, silence, and the connection if it is unused.
+    def check_timeouts(self, now: float) -> float:
+        """Fail calls that have timed out, ping a silent peer, and close a dead or idle connection.
 
         :return: when to call this again.
         """
-        if self._given_up_at <= now:
-            self._given_up_at = math.inf
+        if self._ping_deadline <= now:
+            self._ping_deadline = math.inf
             self._died(self._silent_since)
-            self.give_up("it has stopped answering")
-        due = math.inf if self._calls else self._look_when_idle(now)
+            self.abort("it has stopped responding")
+        due = math.inf if self._calls else self._check_idle(now)
         for call in list(self._calls.values()):
             wait = min(call.timeout / 2, self._ping_timeout)
-            silent_since = max(call.moved_at, self._heard_at)
+            silent_since = max(call.progressed_at, self._received_at)
             if silent_since + wait <= now:
                 self._ping(silent_since, now + wait)
             else:
                 due = min(due, silent_since + wait)
-            if call.moved_at + call.timeout <= now:
+            if call.progressed_at + call.timeout <= now:
                 self._fail(call, f"no reply within {call.timeout:g} s")
             else:
-                due = min(due, call.moved_at + call.timeout)
-        return min(due, self._given_up_at)
+                due = min(due, call.progressed_at + call.timeout)
+        return min(due, self._ping_deadline)
 
     def suspect(self, silent_since: float) -> None:
-        """Act on another connection to the peer that has died, unless this one has worked since it fell silent.
+        """React to the death of another connection to the peer, unless this one has received data since then.
 
-        An idle stream is closed, which loses nothing. A busy one gets as long again to answer a ping.
+        An idle stream is closed, which loses nothing. A busy one is pinged, and has as long to respond as the other
+        connection has been silent.
         """
-        if self._heard_at >= silent_since:
+        if self._received_at >= silent_since:
             return
         if self._calls:
             self._ping(silent_since, 2 * self._seconds() - silent_since)
-            self._due(self._given_up_at)
+            self._due(self._ping_deadline)
         else:
-            self.give_up("another connection to it has died")
+            self.abort("another connection to it has died")
 
     def _ping(self, silent_since: float, deadline: float) -> None:
-        if self._given_up_at == math.inf:
+        if self._ping_deadline == math.inf:
             self._silent_since = silent_since
             self._wire.write(frame_header(PING, 0, 0, 0, 0))
-        self._given_up_at = min(self._given_up_at, deadline)
+        self._ping_deadline = min(self._ping_deadline, deadline)
 
-    def _look_when_idle(self, now: float) -> float:
+    def _check_idle(self, now: float) -> float:
         if self._idle[0] != self._number:
             self._idle = self._number, now
         end = self._idle[1] + self._idle_timeout
         if end <= now:
-            self.give_up("the connection was not used")
+            self.abort("the connection was not used")
         return end if self._open else math.inf
 
     def retire(self) -> None:
-        """Take no more calls, and close the connection when the present ones have ended."""
+        """Accept no more calls, and close the connection when the pending ones have finished."""
         self._retired = True
         self._idle_timeout = 0.0
         self._due(0.0)
 
-    def give_up(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """Fail all calls, and close the connection at once."""
         if self._open:
             self._close(reason)
@@ -326,11 +327,11 @@ class ClientStream(Protocol):
     def _close(self, reason: str) -> None:
         if self._open:
             self._open = False
-            self._ended(self)  # before a caller that hears of a failure calls again
+            self._ended(self)  # first, because an errback may start a new call
             for call in list(self._calls.values()):
                 self._fail(call, reason)
 
     def _fail(self, call: _Call, reason: str) -> None:
         if self._calls.pop(call.number, None) is not None:  # the failure of another call may have cancelled it
-            sent = self._take_back(call)
+            sent = self._unqueue(call)
             call.errback(PeerUnreachable(self._address, reason, sent=sent))

@@ -1,6 +1,6 @@
 """The frames of a stream: a header of 16 bytes, and the same encoded message that HTTP carries as a body.
 
-Nothing here does I/O. Whoever reads a frame decides by its header whether the rest is kept.
+Nothing here does I/O. The reader's owner decides from a frame's header whether its body is buffered.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ REQUEST: Final = 1
 REPLY: Final = 2
 ERROR: Final = 3
 PING: Final = 4
-"""Asks for a :data:`PONG` at once, from a peer that has been silent."""
+"""Sent to a silent peer, which must respond with a :data:`PONG` immediately."""
 PONG: Final = 5
 PROGRESS: Final = 6
-"""Confirms the beginning of a request that is still arriving. Its status is the number of KiB so far."""
+"""Acknowledges part of a request that is still arriving. The status field holds the KiB received so far."""
 
 RPCS: Final = ("", *ENDPOINTS)
 """The name of each RPC by its number in a header. 0 is for frames that belong to none."""
@@ -53,7 +53,7 @@ Limits = Mapping[tuple[int, int], int]
 
 
 def request_frame_limits(limits: Mapping[str, int]) -> Limits:
-    """Return the limits for the end that answers.
+    """Return the limits for the server side.
 
     :param limits: maximum size of each request in bytes, by the name of the RPC.
     """
@@ -61,7 +61,7 @@ def request_frame_limits(limits: Mapping[str, int]) -> Limits:
 
 
 def reply_limits() -> Limits:
-    """Return the limits for the end that calls."""
+    """Return the limits for the client side."""
     limits = {(PONG, 0): 0, (PROGRESS, 0): 0}
     for name, endpoint in ENDPOINTS.items():
         limits[REPLY, NUMBERS[name]] = endpoint.reply_limit
@@ -70,14 +70,14 @@ def reply_limits() -> Limits:
 
 
 Frame = tuple[int, int, int, int, bytes]
-"""The kind; the RPC as a place in :data:`RPCS`; the status of an error as in HTTP, or else 0; the caller's number for
-the call, which the answer repeats; the body."""
+"""The kind; the RPC as an index into :data:`RPCS`; the HTTP status of an error, or 0; the caller's number for the call,
+which the reply repeats; the body."""
 
 
 class BadFrame(Exception):
     """A header that this end does not accept. Nothing after it can be read.
 
-    :param status: the status that HTTP has for it.
+    :param status: the equivalent HTTP status.
     """
 
     def __init__(self, status: int, code: str, message: str, rpc: int, number: int) -> None:
@@ -106,61 +106,61 @@ class FrameReader:
     """Divides received bytes into frames.
 
     :param limits: the frames that are allowed.
-    :param begin: called with kind, RPC and number of a frame whose body has not arrived completely. If it returns
+    :param wants_body: called with kind, RPC and number of a frame whose body has not arrived completely. If it returns
         False, the body is dropped as it arrives.
     """
 
-    def __init__(self, limits: Limits, begin: Callable[[int, int, int], bool]) -> None:
+    def __init__(self, limits: Limits, wants_body: Callable[[int, int, int], bool]) -> None:
         self._limits = limits
-        self._begin = begin
-        self.kept = 0
-        """The number of bytes that are kept at present."""
+        self._wants_body = wants_body
+        self.buffered = 0
+        """The number of bytes currently buffered."""
         self._data = b""
-        """What has arrived last. The next frame begins ``kept`` bytes before its end."""
+        """The most recent data. The next frame starts ``buffered`` bytes before its end."""
         self._partial = bytearray()
-        """A frame that is not complete. Unlike a list of pieces, it takes no more memory if it comes byte by byte."""
+        """An incomplete frame. Unlike a list of chunks, this needs no extra memory if data arrives byte by byte."""
         self._wanted = 0
-        """The size of ``_partial`` from which on it is looked at again; 0 if there is none."""
+        """The size that ``_partial`` must reach before it is parsed again; 0 if there is no incomplete frame."""
         self._skip = 0
-        self._begun = 0, 0
+        self._incomplete = 0, 0
         """The number and the size of the last frame that did not arrive at once."""
 
     @property
     def arriving(self) -> tuple[int, int] | None:
         """The number of the frame whose body is incomplete, and how many of its bytes have arrived; or None."""
-        number, size = self._begun
+        number, size = self._incomplete
         if self._skip:
             return number, size - self._skip
-        return (number, self.kept) if self._wanted > HEADER_BYTES else None
+        return (number, self.buffered) if self._wanted > HEADER_BYTES else None
 
     def feed(self, data: bytes) -> None:
-        """Take received bytes. Then call :meth:`next` until it returns None."""
+        """Add received bytes. Then call :meth:`next` until it returns None."""
         if self._skip:
             skipped = min(self._skip, len(data))
             self._skip -= skipped
             data = data[skipped:]
         if self._wanted:
             self._partial += data
-            self.kept = len(self._partial)
-            if self.kept < self._wanted:
+            self.buffered = len(self._partial)
+            if self.buffered < self._wanted:
                 return
             data = bytes(self._partial)
             self._partial = bytearray()
             self._wanted = 0
-        elif self.kept:
-            data = self._data[-self.kept :] + data
+        elif self.buffered:
+            data = self._data[-self.buffered :] + data
         self._data = data
-        self.kept = len(data)
+        self.buffered = len(data)
 
     def next(self) -> Frame | None:
         """Return the next complete frame, or None if more bytes have to arrive.
 
         :raises BadFrame: if a frame is not allowed. Do not use the reader any more.
         """
-        if self._wanted or not self.kept:
+        if self._wanted or not self.buffered:
             return None
         data = self._data
-        at = len(data) - self.kept
+        at = len(data) - self.buffered
         start = at + HEADER_BYTES
         if start > len(data):
             self._wait_for(HEADER_BYTES)
@@ -173,17 +173,17 @@ class FrameReader:
             raise BadFrame(413, "body_too_large", f"the body has {size} bytes, the limit is {limit}", rpc, number)
         end = start + size
         if end <= len(data):
-            self.kept = len(data) - end
+            self.buffered = len(data) - end
             return kind, rpc, status, number, data[start:end]
-        self._begun = number, HEADER_BYTES + size
-        if self._begin(kind, rpc, number):
+        self._incomplete = number, HEADER_BYTES + size
+        if self._wants_body(kind, rpc, number):
             self._wait_for(HEADER_BYTES + size)
         else:
             self._skip = end - len(data)
-            self._data, self.kept = b"", 0
+            self._data, self.buffered = b"", 0
         return None
 
     def _wait_for(self, size: int) -> None:
-        self._partial += memoryview(self._data)[-self.kept :]
+        self._partial += memoryview(self._data)[-self.buffered :]
         self._wanted = size
         self._data = b""

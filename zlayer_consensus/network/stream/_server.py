@@ -1,4 +1,4 @@
-"""The end of a stream that answers."""
+"""The server side of a stream."""
 
 from __future__ import annotations
 
@@ -32,34 +32,35 @@ from ._frames import (
     frame_header,
 )
 
-__all__ = ["SILENCE", "ServerStream"]
+__all__ = ["SILENCE_TIMEOUT", "ServerStream"]
 
-SILENCE: Final = 75.0
-"""Seconds after which a silent caller is given up, perhaps only after twice as long."""
+SILENCE_TIMEOUT: Final = 75.0
+"""Seconds between checks for a silent caller, which is disconnected after one to two such intervals."""
 _MAX_UNREAD: Final = 64 << 20
-"""Bytes of answers that may wait until the caller reads. Then the connection is given up."""
+"""Maximum bytes of replies to buffer while the caller is not reading. Beyond that, the connection is closed."""
 _PROGRESS_INTERVAL: Final = 0.1
-"""Least seconds between two confirmations of a request that is still arriving."""
+"""Minimum seconds between two progress frames for a request that is still arriving."""
 _FRAMES_AT_ONCE: Final = 4
 """Frames that are handled before it is another connection's turn."""
 
 
 @implementer(IPushProducer)
 class ServerStream(Protocol):
-    """Passes the requests of one peer to a node, and sends the answers back as they come.
+    """Passes the requests of one peer to a node, and sends each reply as soon as it is ready.
 
-    Nothing is read while the peer does not read its answers, or while requests wait for their turn.
+    Reading pauses while the peer is not reading its replies, and while requests wait for their turn.
 
     :param service: the node.
-    :param caller: who calls whom, as the connection began, with the name in the caller's certificate. Every request has
-        to say the same, but for the lives.
+    :param caller: the envelope that the connection was opened with, including the name in the caller's certificate.
+        Every request must have the same envelope, except for the run ids.
     :param version: the version of the protocol.
     :param limits: the frames that are accepted.
-    :param refuse: logs an error of a request if necessary, and returns the status and body of the answer. Its arguments
-        are the failure, the name of the RPC, and the request's body if there is one.
-    :param clock: for the end of a silent connection.
+    :param refuse: logs an error of a request if necessary, and returns the status and body of the response. Its
+        arguments are the failure, the name of the RPC, and the request's body if there is one.
+    :param clock: for the idle timeout.
     :param turns: divides the time of the event loop among all streams.
-    :param host: the caller's. All streams from there, or with the same certificate, together wait like one.
+    :param host: the caller's host. Streams with the same certificate, or else from the same host, share one queue for
+        turns.
     :param traffic: counts the bytes.
     """
 
@@ -75,8 +76,8 @@ class ServerStream(Protocol):
         host: str = "",
         traffic: Traffic | None = None,
     ) -> None:
-        self.keep: Callable[[int], object] = lambda _size: None
-        """Told how many bytes are kept for this connection, whenever that changes."""
+        self.report_memory: Callable[[int], object] = lambda _size: None
+        """Called with the number of bytes buffered for this connection, whenever it changes."""
         self._traffic = traffic or Traffic()
         self._service = service
         self._caller = caller
@@ -84,46 +85,46 @@ class ServerStream(Protocol):
         self._refuse = refuse
         self._clock = clock
         self._turns = turns
-        self._waits_as = caller.sender_name or host
-        self._reader = FrameReader(limits, self._begins)
+        self._queue_key = caller.sender_name or host
+        self._reader = FrameReader(limits, self._admit_frame)
         self._wire: Any = None
         self._open = False
-        self._heard = False
+        self._received = False
         self._silence: IDelayedCall | None = None
         self._queued = False
         """Whether requests wait for a later turn."""
         self._reading = True
         self._paused = False
         self._unread = 0
-        """Bytes of answers since the peer has stopped reading."""
-        self._kept = 0
+        """Bytes of replies written since the peer stopped reading."""
+        self._buffered = 0
         self._confirm_at = 0.0
 
     def connectionMade(self) -> None:
-        """Begin to take requests."""
+        """Start accepting requests."""
         self._open = True
         self._wire = self.transport
         self._wire.registerProducer(self, True)
-        self._silence = self._clock.callLater(SILENCE, self._look)
+        self._silence = self._clock.callLater(SILENCE_TIMEOUT, self._check_silence)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Stop the timer. The node's work goes on, for it may be shared or half done."""
+        """Stop the timer. The node's work continues, because it may be shared or partly done."""
         self._open = False
         if self._silence is not None and self._silence.active():
             self._silence.cancel()
 
-    def _look(self) -> None:
-        if self._heard:
-            self._heard = False
-            self._silence = self._clock.callLater(SILENCE, self._look)
+    def _check_silence(self) -> None:
+        if self._received:
+            self._received = False
+            self._silence = self._clock.callLater(SILENCE_TIMEOUT, self._check_silence)
         else:
             self._wire.abortConnection()
 
     def dataReceived(self, data: bytes) -> None:
-        """Take requests."""
+        """Process requests."""
         if not self._open:
             return
-        self._heard = True
+        self._received = True
         self._traffic.received[self._caller.sender_id] += len(data)
         self._reader.feed(data)
         if not self._queued:
@@ -133,11 +134,11 @@ class ServerStream(Protocol):
                 self._wait_for_turn()
 
     def _wait_for_turn(self) -> None:
-        """Handle no more frames before a later turn."""
+        """Defer the remaining frames to a later turn."""
         self._queued = True
-        self._turns.later(self._work, caller=self._waits_as)
-        self._read_or_wait()
-        self._count()
+        self._turns.later(self._work, caller=self._queue_key)
+        self._update_reading()
+        self._report_memory()
 
     def _work(self) -> None:
         """Handle the frames that are complete, or as many as fit into this turn."""
@@ -164,12 +165,12 @@ class ServerStream(Protocol):
                 self._confirm_at = now + _PROGRESS_INTERVAL
                 self._send(PROGRESS, 0, arriving[1] >> 10, arriving[0], b"")
             if not self._reading:
-                self._read_or_wait()
-            if self._reader.kept or self._kept:
-                self._count()
+                self._update_reading()
+            if self._reader.buffered or self._buffered:
+                self._report_memory()
 
-    def _begins(self, _kind: int, rpc: int, number: int) -> bool:
-        """Ask the node about the caller before a long request is kept."""
+    def _admit_frame(self, _kind: int, rpc: int, number: int) -> bool:
+        """Check that the node admits the caller before buffering a large request."""
         try:
             self._service.admit(self._caller, ENDPOINTS[RPCS[rpc]].request.message)
         except ConsensusError:
@@ -202,15 +203,15 @@ class ServerStream(Protocol):
         try:
             name, body = encode_reply(envelope, reply, number, self._version)
             if name != RPCS[rpc]:
-                raise TypeError(f"the service answered {RPCS[rpc]} with {type(reply).__name__}")
+                raise TypeError(f"the service replied to {RPCS[rpc]} with {type(reply).__name__}")
         except Exception:
             self._failed(Failure(), rpc, number)
         else:
             self._send(REPLY, rpc, 0, number, body)
 
     def _failed(self, failure: Failure, rpc: int, number: int, body: bytes | None = None) -> None:
-        status, answer = self._refuse(failure, RPCS[rpc], body)
-        self._send(ERROR, rpc, status, number, answer)
+        status, response = self._refuse(failure, RPCS[rpc], body)
+        self._send(ERROR, rpc, status, number, response)
 
     def _send(self, kind: int, rpc: int, status: int, number: int, body: bytes) -> None:
         if not self._open:
@@ -222,24 +223,24 @@ class ServerStream(Protocol):
             if self._unread > _MAX_UNREAD:
                 self._open = False
                 self._wire.abortConnection()
-            self._count()
+            self._report_memory()
 
     def pauseProducing(self) -> None:
-        """Read no more requests, because the peer does not read the answers."""
+        """Stop reading requests, because the peer is not reading the replies."""
         self._paused = True
-        self._read_or_wait()
+        self._update_reading()
 
     def resumeProducing(self) -> None:
-        """Read again, because the peer has read all answers."""
+        """Resume reading, because the peer has read all replies."""
         self._paused = False
         self._unread = 0
-        self._read_or_wait()
-        self._count()
+        self._update_reading()
+        self._report_memory()
 
     def stopProducing(self) -> None:
         """Do nothing: the transport calls :meth:`connectionLost`, too."""
 
-    def _read_or_wait(self) -> None:
+    def _update_reading(self) -> None:
         reading = not (self._paused or self._queued)
         if reading != self._reading and self._open:
             self._reading = reading
@@ -248,9 +249,9 @@ class ServerStream(Protocol):
             else:
                 self._wire.pauseProducing()
 
-    def _count(self) -> None:
-        """Tell how many bytes are kept, if that has changed."""
-        kept = self._unread + self._reader.kept
-        if kept != self._kept:
-            self._kept = kept
-            self.keep(kept)
+    def _report_memory(self) -> None:
+        """Report the number of buffered bytes if it has changed."""
+        buffered = self._unread + self._reader.buffered
+        if buffered != self._buffered:
+            self._buffered = buffered
+            self.report_memory(buffered)
