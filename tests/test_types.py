@@ -356,6 +356,7 @@ class ClassTests(SynchronousTestCase):
         for kind, place in (
             (Outer, "Outer.inner.what: Ours has no conversion: use an attrs class or a dataclass"),
             (object, "object"),
+            (dataclasses.make_dataclass("Table", [("x", int)], bases=(dict,)), "its items would be lost"),
             (OrderedDict[str, int], "OrderedDict"),
             (TypedDict("Row", {"id": int}), "Row has no conversion"),  # type: ignore[operator]
             (Literal[Color.RED, "r"], "the same encoding"),

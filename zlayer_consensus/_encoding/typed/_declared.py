@@ -159,6 +159,8 @@ class _Builder:
 
     def _record(self, kind: Any, path: str) -> Form:
         origin = _class_of(kind)
+        if issubclass(origin, tuple(CONTAINERS)) and not _is_named_tuple(origin):
+            raise TypeError("only fields are saved, so its items would be lost; make them a field, not a base class")
         record = self._records[kind] = Record(
             origin, mutable=_is_mutable(origin), needs_round_trip=not _only_stores(origin)
         )
