@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import pairwise
+from decimal import Decimal
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -200,6 +201,11 @@ class MistakeTests(TimersTestCase):
         self.assertEqual(lead.metrics().failing_tasks, {})
         self.assertIn("running timers", self.cluster.leader().metrics().failing_tasks)
         self.flushLoggedErrors(TypeError)
+
+    def test_a_deadline_may_be_a_decimal(self) -> None:
+        self.begin(lambda: function_machine(next_timer=lambda alarms: Decimal(alarms["a"]) if "a" in alarms else None))
+        self.set("a", 500)
+        self.cluster.until(lambda: all(self.fired.values()), 2.0)
 
     def test_an_exception_in_on_timer_stops_the_node(self) -> None:
         def refuse(_alarms: object, _context: ApplyContext) -> None:

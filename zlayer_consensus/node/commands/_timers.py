@@ -92,7 +92,7 @@ class Timers(Part):
             return
         wait_ms = min(core.elapsed_ms + _RECORD_MS, due_ms) - core.advance_time(self._clock.seconds())
         if wait_ms > 0:
-            self._check_in(max(wait_ms / 1000, _SPACING_SECONDS))
+            self._check_in(max(float(wait_ms) / 1000, _SPACING_SECONDS))
             return
         self._still_due += still_due
         if self._still_due == _STUCK_AFTER:
