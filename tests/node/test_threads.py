@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from twisted.application.service import Service
+from twisted.internet.defer import Deferred
 
 from tests import DOCS
 from tests.kits.node_cluster import NodeTestCase
@@ -42,6 +43,9 @@ class WrongThreadTests(NodeTestCase):
         self.assert_refused(lambda: node.stopped)
         self.cluster.run(1)
         self.assertEqual((node.metrics().last, node.metrics().stopped, node.running), (before, False, Service.running))
+
+    def test_ending_the_work_for_the_leader_raises(self) -> None:
+        self.assert_refused(self.lead.while_leader(lambda node, leadership: Deferred()))
 
     def test_a_stopped_node_raises_too(self) -> None:
         self.cluster.result(self.lead.shutdown())

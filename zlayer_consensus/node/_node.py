@@ -646,6 +646,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             task.update()
 
         def end() -> None:
+            self._lifecycle.check_thread()
             if task in self._leader_work:
                 self._leader_work.remove(task)
                 task.stop()

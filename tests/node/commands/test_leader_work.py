@@ -196,6 +196,23 @@ class ProposeTests(LeaderWorkTestCase):
         self.cluster.until(lambda: not self.lead.is_leader)
         self.assertEqual(len(attempts), 1)
 
+    def test_a_loop_that_ignores_even_its_cancellation_waits_between_attempts(self) -> None:
+        """First during a transfer, then after its term, and then on a stopped node."""
+        times: list[float] = []
+
+        async def work(_node: ConsensusNode, leadership: Leadership) -> None:
+            while len(times) < 1000:
+                try:
+                    await leadership.propose(["add", "n", 1])
+                except Exception:
+                    times.append(self.cluster.clock.seconds())
+
+        self.cluster.network.default.delay = (0.001, 0.001)
+        self.lead.while_leader(work)
+        self.cluster.result(self.lead.shutdown())
+        self.cluster.until(lambda: len(times) == 1000, seconds=60)
+        self.assertLess(max(map(times.count, times)), 5)
+
     def test_an_immediate_refusal_arrives_in_a_later_turn(self) -> None:
         refused = self.leadership.propose(object())
         self.assertNoResult(refused)

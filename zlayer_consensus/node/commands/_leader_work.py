@@ -9,6 +9,7 @@ from typing import Any, Generic
 
 from twisted.internet.defer import CancelledError, Deferred, FirstError
 from twisted.internet.interfaces import IDelayedCall
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, NodeStopped, NotLeader, OutcomeUnknown
@@ -22,6 +23,8 @@ __all__ = ["LeaderWork", "Leadership"]
 
 _RESTART_SECONDS = 1.0
 """How long work pauses after an exception."""
+_REFUSAL_SECONDS = 0.001
+"""How long a refusal takes. Without any delay, a loop that tries again would keep a manual clock from advancing."""
 _CLEANUP_SECONDS = 10.0
 """How long cancelled work may take to end before that is reported."""
 
@@ -64,7 +67,8 @@ class Leadership(Generic[Request, Response]):
         return proposal.addBoth(self._settled, proposal)
 
     def _fail_later(self, failure: Failure) -> Deferred[Any]:
-        return self._node.lifecycle.sleep(0).addCallback(lambda _: failure)
+        # Not the node's sleep, which fails at once when the node has stopped.
+        return deferLater(self._node.clock, _REFUSAL_SECONDS, lambda: failure)
 
     def _settled(self, result: Any, proposal: Proposal) -> Any:
         del self._proposals[proposal]
