@@ -1,4 +1,4 @@
-# `make help` lists the targets.
+# `make help` lists the targets. Keep to GNU Make 3.81 and the tools of POSIX: macOS has no others.
 
 PYTHON ?= python3
 VENV := .venv
@@ -13,7 +13,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help venv lint format docs unit pythons trial test simulate soak fuzz acceptance mutants bench demo cluster clean
 
 help: ## Show this list
-	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
+	@sed -n 's/^\([a-z-]*\):.*## /\1	/p' $(MAKEFILE_LIST) | expand -t 12
 
 venv: $(STAMP) ## Make .venv with the project and its tools (PYTHON=... chooses the interpreter)
 
@@ -42,9 +42,8 @@ format: venv ## Format the code, and mend what the linter can mend
 docs: venv ## Build the documentation into docs/_build/html; a warning is an error
 	@$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going --builder html docs docs/_build/html
 
-# One process more than there are cores, because some tests wait for processes, disks and clocks.
 unit: venv ## Run the tests alone, on all cores: make unit TESTS=tests/cli
-	@$(BIN)/python -m pytest --quiet --no-header --numprocesses $$(($$(nproc) + 1)) --dist worksteal $(TESTS)
+	@$(BIN)/python -m pytest --quiet --no-header --numprocesses auto --dist worksteal $(TESTS)
 
 # Each gets an environment of its own. They are found on PATH and among those of pyenv. Tests
 # that fail run once more: those that depend on the version fail again, and those that the busy machine has delayed pass.
@@ -78,7 +77,7 @@ soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS
 # Types and documentation take one core each; the simulator then has those that are free. The tests come last, so that
 # their closing line is the last of the output.
 test: venv ## Run all checks and tests
-	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target lint docs simulate
+	@$(MAKE) --no-print-directory --jobs=2 lint docs simulate
 	@$(MAKE) --no-print-directory unit
 
 # How long the torture lasts, and what it does: make acceptance SECONDS=600 SEED=7

@@ -170,7 +170,7 @@ class ProcessTests(SynchronousTestCase):
 
     def test_another_reactor(self) -> None:
         """The choice of the reactor is twistd's, also when our modules are what is loaded next."""
-        done = self.node().twistd("--reactor=poll", "-n", "zconsensus", "--config", "node.toml", "--check")
+        done = self.node().twistd("--reactor=select", "-n", "zconsensus", "--config", "node.toml", "--check")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
 
     def test_address_in_use(self) -> None:

@@ -26,7 +26,7 @@ def _preload() -> None:
         "encodings.idna",
         "tests.kits.forked_cluster",
         "twisted.cred.strcred",
-        "twisted.internet.epollreactor",
+        "twisted.internet.default",
         "twisted.scripts.twistd",
         "twisted.web.template",
         "werkzeug.test",

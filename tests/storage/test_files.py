@@ -263,7 +263,7 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         """S-12."""
         file = self.files.create(self.path("a"))
         self.addCleanup(file.close)
-        with mock.patch("zlayer_consensus.storage.files._sync_fd", side_effect=OSError(errno.EIO, "bad")):
+        with mock.patch("zlayer_consensus.storage.files.sync_data", side_effect=OSError(errno.EIO, "bad")):
             error = self.assertRaises(StorageFailed, file.sync)
         self.assertEqual(("sync", self.path("a")), (error.operation, error.path))
 

@@ -17,6 +17,7 @@ from typing import Any, BinaryIO
 import click
 from twisted.internet.defer import Deferred
 
+from .._sync import sync_file
 from ..client import ConsensusClient
 from ..errors import DeadlineExceeded, ExitCode, NotLeader
 from ..offline.backup import BACKUP_MAGIC, BackupDamage, BackupFile
@@ -60,7 +61,7 @@ def take(remote: Remote, path: str, out: Output, stale: bool) -> ExitCode:
                 raise CommandFailed(f"{path} exists already", ExitCode.CONFIGURATION)
             backup = _received(remote, file, out, stale)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
             os.rename(temporary, path)
         sync_directory_of(path)
     _show(backup, path, out)

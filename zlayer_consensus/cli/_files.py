@@ -8,6 +8,7 @@ import sys
 import tempfile
 from typing import BinaryIO
 
+from .._sync import sync_file
 from ..errors import ExitCode
 from ._exit import CommandFailed
 
@@ -65,7 +66,7 @@ def write_new_file(path: str, data: bytes, mode: int = 0o600) -> None:
             os.fchmod(fd, mode)
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         os.rename(temporary, path)
     except BaseException:
         os.remove(temporary)
@@ -77,6 +78,6 @@ def sync_directory_of(path: str) -> None:
     """Make a file's directory entry durable."""
     fd = os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(fd)
+        sync_file(fd)
     finally:
         os.close(fd)

@@ -16,6 +16,7 @@ from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
+from .._sync import sync_file
 from ..errors import ConsensusError
 from ..node import ConsensusNode
 from ..offline.backup import BackupDamage, BackupFile, BackupHeader, encode_backup_head
@@ -303,7 +304,7 @@ class _NewFile:
         :raises BackupDamage: if the disk does not have what was written.
         """
         self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_file(self._file.fileno())
         self._file.seek(0)
         backup = BackupFile(self._file)
         backup.verify()

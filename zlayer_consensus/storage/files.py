@@ -19,6 +19,7 @@ from twisted.logger import Logger
 from zope.interface import Attribute, Interface, implementer
 
 from .._histogram import Histogram
+from .._sync import sync_data, sync_file
 from ..errors import StorageFailed, StorageFull, StorageLocked
 
 __all__ = ["DiskSpace", "IFile", "IFileLock", "IFileSystem", "RealFileSystem"]
@@ -170,11 +171,6 @@ class _translated:
             raise _translate(self._operation, self._path, error) from error
 
 
-def _full_sync(fd: int) -> None:
-    # macOS has no fdatasync, and its fsync does not flush the drive's cache; F_FULLFSYNC does.
-    fcntl.fcntl(fd, fcntl.F_FULLFSYNC)  # type: ignore[attr-defined, unused-ignore]
-
-
 def _open(path: str, flags: int) -> int:
     # O_NONBLOCK: opening a named pipe would block until its other end is opened. It has no effect on regular files.
     try:
@@ -194,7 +190,6 @@ def _not_regular_file() -> OSError:
 
 
 _allocate: Callable[[int, int, int], None] | None = getattr(os, "posix_fallocate", None)
-_sync_fd: Callable[[int], None] = _full_sync if hasattr(fcntl, "F_FULLFSYNC") else os.fdatasync
 
 
 def _write_all(fd: int, data: bytes, offset: int) -> None:
@@ -262,7 +257,7 @@ class _RealFile:
     def sync(self) -> None:
         started = time.perf_counter()
         try:
-            _sync_fd(self._fd)
+            sync_data(self._fd)
         except OSError as error:
             raise _translate("sync", self.path, error) from error
         self._syncs.add(time.perf_counter() - started)
@@ -429,7 +424,7 @@ class RealFileSystem:
         with _translated("sync", path):
             fd = self._opened(os.open, path, os.O_RDONLY | os.O_DIRECTORY)
             try:
-                os.fsync(fd)
+                sync_file(fd)
             finally:
                 os.close(fd)
 

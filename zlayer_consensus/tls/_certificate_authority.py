@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from .._sync import sync_file
 from ..errors import ConfigError
 from ._chains import read_certificates
 from ._files import read_file
@@ -337,7 +338,7 @@ def _replace(path: str, data: bytes, mode: int = 0o644) -> None:
         with open(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(descriptor)
+            sync_file(descriptor)
             os.fchmod(descriptor, mode)
         os.replace(temporary, path)
     except BaseException:

@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 import tempfile
+from pathlib import Path
 from unittest import mock
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -95,14 +96,15 @@ class SyncedFilesTests(SynchronousTestCase):
         sync = os.fsync
 
         def note(fd: int) -> None:
-            synced.append(os.readlink(f"/proc/self/fd/{fd}").removeprefix(f"{directory}/"))
+            [path] = [each for each in Path(directory).rglob("*") if os.path.samestat(each.stat(), os.fstat(fd))]
+            synced.append(str(path.relative_to(directory)))
             sync(fd)
 
         def segments() -> list[str]:
             return sorted(name for name in os.listdir(f"{directory}/wal") if name.endswith(".seg"))
 
         last = 0
-        with mock.patch("zlayer_consensus.storage.files._sync_fd", note), mock.patch("os.fsync", note):
+        with mock.patch.multiple("zlayer_consensus.storage.files", sync_data=note, sync_file=note):
             while len(segments()) < 2:
                 synced.clear()
                 append(log, last + 1, last + 10)

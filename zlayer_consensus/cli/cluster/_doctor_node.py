@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 from twisted.web.client import Agent
 from twisted.web.iweb import IResponse
 
+from ..._sync import sync_data
 from ...daemon.config._advertised import bound_to
 from ...daemon.config._effective import effective_config
 from ...daemon.config._model import NodeConfig
@@ -331,7 +332,7 @@ def _write_time(directory: str) -> float:
             begin = time.monotonic()
             file.write(bytes(4096))
             file.flush()
-            os.fdatasync(file.fileno())
+            sync_data(file.fileno())
             times.append(time.monotonic() - begin)
     return statistics.median(times)
 

@@ -58,10 +58,10 @@ def run(story: Callable[[Any], Awaitable[_T]]) -> _T:
     :param story: gets the reactor. Ctrl-C and SIGTERM cancel it, and it can still close what it has opened.
     :raises KeyboardInterrupt: after a signal.
     """
-    # Not the global reactor, which runs only once in a process.
-    from twisted.internet.pollreactor import PollReactor
+    # Not the global reactor, which runs only once in a process. Not poll, which some Pythons of macOS lack.
+    from twisted.internet.selectreactor import SelectReactor
 
-    reactor = PollReactor()
+    reactor = SelectReactor()
     results: list[Any] = []
     interrupted: list[Deferred[None]] = []
 

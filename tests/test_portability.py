@@ -1,0 +1,75 @@
+"""The product and the Makefile work without what Linux has and macOS lacks. Nothing here runs on macOS itself."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests import ROOT
+from tests.kits.processes import PATIENCE, ProcessesTestCase
+from zlayer_consensus.demo._local_cluster import LocalCluster
+
+WITHOUT_LINUX = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/kits/without_linux"), str(ROOT)])}
+
+
+class ProductTests(ProcessesTestCase):
+    cluster_type = LocalCluster  # a forked node would have imported its modules before anything is hidden
+
+    def python(self, *arguments: str, directory: str | None = None) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, *arguments]
+        return subprocess.run(
+            command, cwd=directory, env=WITHOUT_LINUX, capture_output=True, text=True, timeout=PATIENCE, check=False
+        )
+
+    def test_linux_is_hidden(self) -> None:
+        for program in ("import os; os.fdatasync", "import select; select.epoll", "open('/proc/self/stat')"):
+            self.assertRegex(self.python("-c", program).stderr, "AttributeError|FileNotFoundError")
+
+    async def test_node_and_commands(self) -> None:
+        cluster = self.new_cluster(environment=WITHOUT_LINUX)
+        cluster.start(1)
+        await cluster.wait_ready(timeout=PATIENCE)
+        node = cluster.nodes[1]
+        await cluster.client().put(b"key", b"value")
+        for command, printed in ((["backup", "saved"], "saved"), (["doctor"], "")):
+            done = self.python(
+                "-m", "zlayer_consensus.cli", *command, "--config", "node.toml", directory=node.directory
+            )
+            # The doctor warns of a cluster with one member, with exit code 1.
+            self.assertIn(done.returncode, (0, 1), done.stdout + done.stderr)
+            self.assertNotIn("Traceback", done.stderr)
+            self.assertIn(printed, done.stdout)
+
+        cluster.kill(1)
+        cluster.restart(1)
+        await cluster.wait_ready(timeout=PATIENCE)
+        found = await cluster.client().get(b"key")
+        self.assertEqual(found and found.value, b"value")
+        self.assertNotIn("Traceback", Path(node.log_path).read_text(encoding="utf-8"))
+
+
+class MakefileTests(SynchronousTestCase):
+    def test_needs_only_posix_tools(self) -> None:
+        """Python and its tools are replaced by programs that do nothing, and no other program is on PATH."""
+        place = Path(self.mktemp()).resolve()
+        tools, environment = place / "tools", place / "venv"
+        tools.mkdir(parents=True)
+        (environment / "bin").mkdir(parents=True)
+        for name in ("make", "sed", "expand", "touch", "echo"):
+            (tools / name).symlink_to(shutil.which(name) or self.skipTest(f"needs {name}"))
+        for name in ("python", "ruff", "mypy", "lint-imports", "sphinx-build"):
+            (environment / "bin" / name).write_text("#!/bin/sh\n", encoding="ascii")
+            (environment / "bin" / name).chmod(0o700)
+        command = ["make", f"VENV={environment}", f"PYTHON={environment}/bin/python", "help", "demo", "test"]
+        done = subprocess.run(command, cwd=ROOT, env={"PATH": str(tools)}, capture_output=True, text=True, check=False)
+        self.assertEqual((done.returncode, done.stderr), (0, ""))
+
+    def test_needs_nothing_newer_than_the_make_of_macos(self) -> None:
+        """That is GNU Make 3.81."""
+        newer = r"(?m)--output-sync|--trace|\.ONESHELL|\.SHELLFLAGS|\$\((file|let|intcmp) |^\w+ *(!|::)=|&:"
+        self.assertNotRegex((ROOT / "Makefile").read_text(encoding="utf-8"), newer)
