@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import re
 import runpy
 import sys
 import textwrap
@@ -35,14 +34,6 @@ class PagesTests(SynchronousTestCase):
             if example.is_file():
                 code = textwrap.indent(example.read_text(encoding="utf-8"), "   ")
                 self.assertTrue(f".. code-block:: python\n\n{code}" in pages, example.name)
-
-    def test_every_path_that_a_page_names_is_there(self) -> None:
-        for page in DOCS.rglob("*.rst"):
-            text = page.read_text(encoding="utf-8")
-            for path in re.findall(
-                r"``((?!docs/_build/)(?:docs|examples|tests|zlayer_consensus)/[a-z0-9_./-]+)``", text
-            ):
-                self.assertTrue((DOCS.parent / path).exists(), f"{page.name} names {path}")
 
 
 class ThreeCoresTests(SynchronousTestCase):

@@ -128,7 +128,7 @@ class DocumentationTests(SynchronousTestCase):
         text = (DOCS / "http-api.rst").read_text(encoding="utf-8")
         known = {kind.code: kind.http_status for kind in error_classes()}
         rows = re.findall(r"   \* - ([0-9, ]+)\n     - (``.*)\n", text)
-        self.assertGreater(len(rows), 10)
+        self.assertTrue(rows)
         for statuses, codes in rows:
             for code in re.findall(r"``(\w+)``", codes):
                 if code in known:

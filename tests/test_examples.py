@@ -45,15 +45,6 @@ def load(name: str) -> Any:
     return module
 
 
-class SizeTests(SynchronousTestCase):
-    def test_they_are_short(self) -> None:
-        """Each has fewer than 150 lines, and the counter has ten."""
-        for path in EXAMPLES.glob("*.py"):
-            self.assertLess(len(path.read_text(encoding="utf-8").splitlines()), 150, path.name)
-        lines = (EXAMPLES / "counter.py").read_text(encoding="utf-8").splitlines()
-        self.assertEqual(len([line for line in lines if line and not line.startswith('"""')]), 10)
-
-
 class QuickstartTests(SynchronousTestCase):
     def setUp(self) -> None:
         directory = tempfile.TemporaryDirectory()

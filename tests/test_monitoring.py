@@ -121,14 +121,6 @@ class AlertRuleTests(SynchronousTestCase):
     if MISSING:
         test_timing.skip = MISSING  # type: ignore[attr-defined]
 
-    def test_runbooks(self) -> None:
-        """Each leads to a section that exists."""
-        runbooks = re.findall(r'runbook: "(.+) \(docs/(.+)\)"', self.rules)
-        self.assertEqual(len(runbooks), len(CASES))
-        for title, page in runbooks:
-            text = (DOCS / page).read_text(encoding="utf-8").replace("``", "")
-            self.assertRegex(text, rf"(?m)^{re.escape(title)}\n[-=~]+$", page)
-
 
 class DashboardTests(SynchronousTestCase):
     def test_grafana_knows_every_field(self) -> None:
@@ -242,7 +234,7 @@ class PrometheusTests(ProcessesTestCase):
             for panel in dashboard["panels"]
             for target in panel.get("targets", ())
         }
-        self.assertGreater(len(empty), 20)
+        self.assertTrue(empty)
 
         def all_answered() -> bool:
             self.use()

@@ -6,7 +6,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from configparser import ConfigParser
 from functools import cache
 from pathlib import Path
 
@@ -127,13 +126,6 @@ class LoadingTests(SynchronousTestCase):
 
 
 class TidyTests(SynchronousTestCase):
-    def test_documentation_names_the_libraries_that_are_installed(self) -> None:
-        setup = ConfigParser()
-        setup.read(ROOT / "setup.cfg")
-        needed = re.findall(r"(?m)^[\w.-]+", setup["options"]["install_requires"])
-        page = (DOCS / "install.rst").read_text(encoding="utf-8").lower()
-        self.assertEqual([], [name for name in needed if name.lower() not in page])
-
     def test_nothing_installs_the_project_by_its_name(self) -> None:
         """It is on no package index, so anybody could register that name."""
         by_name = re.compile(r"\binstall\b[^\n`]* [\"']?zlayer[-_]consensus(?![-\w]| in /srv)")

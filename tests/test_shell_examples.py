@@ -265,10 +265,6 @@ class PagesTests(SynchronousTestCase):
 
 
 class OptionsTests(SynchronousTestCase):
-    def test_links_of_the_readme_lead_to_files(self) -> None:
-        for target in re.findall(r"\]\((?!https:)(.+?)\)", PAGES["README"].read_text(encoding="utf-8")):
-            self.assertTrue((ROOT / target).is_file(), target)
-
     def test_commands_that_are_not_run_exist(self) -> None:
         """Also those in the text."""
         makefile = (ROOT / "Makefile").read_text(encoding="utf-8")

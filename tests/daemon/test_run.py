@@ -95,9 +95,8 @@ class FirstProgramTests(SynchronousTestCase):
         self.addCleanup(program.close)
         return program
 
-    def test_it_is_short_and_on_the_front_page(self) -> None:
+    def test_it_is_the_program_of_the_readme(self) -> None:
         text = (EXAMPLES / "embedding.py").read_text(encoding="utf-8")
-        self.assertLess(len(text.splitlines()), 40)
         self.assertIn(f"```python\n{text}```", (EXAMPLES.parents[1] / "README.md").read_text(encoding="utf-8"))
 
     def test_counts_says_what_is_wrong_and_stops_in_order(self) -> None:

@@ -31,8 +31,6 @@ class Hunk:
     path: str
     old: str
     new: str
-    changed: int
-    """How many lines are removed or added, whichever is more."""
 
 
 @dataclass(frozen=True)
@@ -131,8 +129,7 @@ def _hunks(name: str, lines: list[str]) -> list[Hunk]:
 def _hunk(target: str, body: list[str]) -> Hunk:
     old = "".join(line[1:] for line in body if line[0] != "+")
     new = "".join(line[1:] for line in body if line[0] != "-")
-    counts = [sum(line[0] == sign for line in body) for sign in "-+"]
-    return Hunk(target, old, new, max(counts))
+    return Hunk(target, old, new)
 
 
 def load_all(directory: Path = PATCHES) -> dict[str, Mutant]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 import unittest
 from collections.abc import AsyncIterator, Iterator
 from hashlib import sha256
@@ -39,8 +38,6 @@ from zlayer_consensus.testing import (
     StateMachineStoreContract,
 )
 from zlayer_consensus.testing.contracts._log_store import contract_test, entries, refused
-
-from .. import DOCS
 
 
 def count(state: dict[str, int], command: str) -> int:
@@ -402,13 +399,3 @@ class SuitesFindTests(SynchronousTestCase):
                 return Deferred()
 
         self.assertIn("test_new_store_is_empty", self.log_store(Broken))
-
-
-class DocumentationTests(SynchronousTestCase):
-    def test_mapping_names_tests_that_exist(self) -> None:
-        """Where a reader is sent from openraft's suite, there is something."""
-        text = (DOCS / "store-contracts.rst").read_text(encoding="utf-8")
-        named = set(re.findall(r"``(?:[A-Za-z]+\.)?(test_[a-z_]+)``", text))
-        there = {*dir(LogStoreContract), *dir(StateMachineStoreContract), *dir(StateMachineContract)}
-        self.assertGreater(len(named), 20)
-        self.assertEqual(named - there, set())

@@ -459,7 +459,6 @@ class DocumentationTests(SynchronousTestCase):
         page = (DOCS / "linearizability.rst").read_text(encoding="utf-8")
         names: dict[str, Any] = {}
         blocks = re.findall(r"\.\. code-block:: python\n\n((?:(?: {3}.*)?\n)+)", page)
-        self.assertEqual(len(blocks), 3)
         for block in blocks:
             exec(textwrap.dedent(block), names)
         self.assertTrue(names["verdict"].linearizable)

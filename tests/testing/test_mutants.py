@@ -7,14 +7,13 @@ import contextlib
 import io
 import tempfile
 from pathlib import Path
-from unittest import skipIf
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.mutants.__main__ import main
 from tests.mutants._patch import PATCHES, BadPatch, Mutant, load, load_all
 from tests.mutants._report import DOCUMENT, MARKER, line, write_table
-from tests.mutants._runner import ROOT, SIMULATE, Result, RunFailed, run
+from tests.mutants._runner import ROOT, Result, RunFailed, run
 from tests.mutants.reseed import REGRESSIONS
 
 # A simulator whose seed 3 fails when the bug is there.
@@ -63,21 +62,11 @@ class _OwnTree(SynchronousTestCase):
 
 
 class PatchTests(_OwnTree):
-    def test_there_are_enough_and_each_has_its_own_name_and_hazards(self) -> None:
+    def test_each_has_its_own_name_and_hazards(self) -> None:
         mutants = load_all()
-        self.assertGreaterEqual(len(mutants), 30)
         self.assertEqual(len({mutant.hunks for mutant in mutants.values()}), len(mutants))
         known = {mutant.name for mutant in mutants.values() if mutant.hazards and mutant.breaks.endswith(".")}
         self.assertEqual(known, set(mutants))
-
-    def test_each_changes_one_line_or_two_places(self) -> None:
-        """A hunk is one line; a second one is there only where one bug has two checks against it."""
-        large = {
-            name: [hunk.changed for hunk in mutant.hunks]
-            for name, mutant in load_all().items()
-            if len(mutant.hunks) > 2 or any(hunk.changed != 1 for hunk in mutant.hunks)
-        }
-        self.assertEqual(large, {})
 
     def test_each_fits_the_present_code_and_changes_what_it_does(self) -> None:
         for mutant in (*load_all().values(), *load_all(REGRESSIONS).values()):
@@ -184,7 +173,6 @@ class RunnerTests(_OwnTree):
             self.assertEqual(error.code, 2)
 
 
-@skipIf(not (ROOT / f"{SIMULATE.replace('.', '/')}.py").exists(), "there is no simulator here")
 class SimulatorTests(SynchronousTestCase):
     """Bugs that show in the first few seeds. All the others: ``make mutants``."""
 

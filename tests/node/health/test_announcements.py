@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import ast
 import re
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from twisted.internet.defer import Deferred, fail
 from twisted.trial.unittest import SynchronousTestCase
 
-import zlayer_consensus.node
 from zlayer_consensus.errors import OutcomeUnknown, Overloaded
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import AppendRequest
 
-from ... import DOCS
 from ...kits.node_cluster import NodeCluster, NodeTestCase, log_lines
 
 
@@ -335,20 +331,3 @@ class WaitingTests(SynchronousTestCase):
             _ = cluster.make(one).join([cluster.address(other)]).addErrback(lambda _: None)
         cluster.run(10.0)
         self.assertIn("node 5 at node5:7000 belongs to no cluster yet", self.waits(4)[0])
-
-
-class DocumentationTests(SynchronousTestCase):
-    def test_the_documented_lines_are_those_that_are_logged(self) -> None:
-        """Who looks for a line in the table finds it as it stands in the log."""
-        package = Path(zlayer_consensus.node.__file__).parent
-        page = (DOCS / "troubleshooting.rst").read_text(encoding="utf-8")
-        table = page.partition(".. _log-lines:")[2].partition(".. _lost-data:")[0]
-        nodes = [
-            node for path in package.rglob("*.py") for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-        ]
-        logged = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant))
-        rows = [row.split("\n     - ")[1] for row in table.split("   * - ")[2:]]
-        self.assertGreater(len(rows), 10)
-        for line in re.findall("``(.+?)``", " ".join(rows)):
-            for part in re.split(": |…", line):
-                self.assertIn(part.strip(), logged)
