@@ -107,4 +107,5 @@ def is_valid_for(certificate: x509.Certificate, host: str) -> bool:
 
 
 def is_ip_address(host: str) -> bool:
+    """Return whether a host is an IPv4 or IPv6 address, and not a name."""
     return isIPAddress(host) or isIPv6Address(host)

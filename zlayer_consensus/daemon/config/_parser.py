@@ -519,7 +519,7 @@ def _members(cluster: Table, value: object, clients_optional: bool) -> tuple[Con
         key = f"members[{at}]"
         if not isinstance(row, dict):
             cluster.refuse(key, row, 'must be {id = 1, peer = "host:port", client = "host:port"}')
-        table = Table(cluster.sources, f"{cluster._name}.{key}", row)
+        table = Table(cluster.sources, f"{cluster.name}.{key}", row)
         member_id = table.integer("id", 1, (1 << 63) - 1, 0)
         peer = _address(table, "peer", table.text("peer", missing='"host:port"'))
         client = table.text("client", "" if clients_optional else None, missing='"host:port"')

@@ -26,7 +26,7 @@ class Table:
 
     def __init__(self, sources: Sources, name: str, values: Mapping[str, Any]) -> None:
         self.sources = sources
-        self._name = name
+        self.name = name
         self._values = values
         self._known: list[str] = []
 
@@ -38,7 +38,7 @@ class Table:
         """Return the error for one key of this table."""
         if key in _SECRET_FILES and not (isinstance(value, str) and os.path.exists(self.path(value))):
             value = MISSING
-        whole = f"{self._name}.{key}" if self._name else key
+        whole = f"{self.name}.{key}" if self.name else key
         return ConfigFileError(self.sources.of(whole), whole, value, rule)
 
     def missing(self, key: str, rule: str) -> NoReturn:
@@ -55,7 +55,7 @@ class Table:
         value = self.get(key)
         if value is MISSING:
             value = {}
-        name = f"{self._name}.{key}" if self._name else key
+        name = f"{self.name}.{key}" if self.name else key
         if not isinstance(value, dict):
             self.refuse(key, MISSING, f"must be a table, [{name}]")  # the value may be a secret
         return Table(self.sources, name, value)
@@ -111,7 +111,7 @@ class Table:
             if key not in self._known:
                 close = difflib.get_close_matches(key, self._known, 1)
                 hint = f'did you mean "{close[0]}"?' if close else "known are " + ", ".join(self._known)
-                kind = "table" if isinstance(value, dict) and not self._name else "key"
+                kind = "table" if isinstance(value, dict) and not self.name else "key"
                 self.refuse(key, MISSING, f"unknown {kind}; {hint}")  # the value may be a secret
 
 
