@@ -264,7 +264,7 @@ class GivingAMachineTests(SynchronousTestCase):
             for arguments, named, text in (
                 ((Undeclared(),), {}, "Undeclared does not provide IStateMachine"),
                 ((Counter,), {}, "an instance of Counter"),
-                ((Incomplete(),), {}, "Incomplete does not keep IStateMachine"),
+                ((Incomplete(),), {}, "Incomplete does not implement IStateMachine"),
                 ((Counter(), put), {}, "Counter is a state machine"),
                 ((Counter(),), {"state_type": dict}, "state_type"),
                 ((), {"initial_state": {}}, "apply"),

@@ -1,1 +1,1 @@
-"""Values to bytes and back: canonical CBOR, plain Python values, and declared types."""
+"""Serialization of values: canonical CBOR, plain Python values, and declared types."""

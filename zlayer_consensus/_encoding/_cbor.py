@@ -2,7 +2,7 @@
 
 The decoder reads data from disks and peers, which may be damaged or hostile. So it refuses tags, shared references,
 indefinite lengths, duplicate keys, keys that are not text or bytes, trailing bytes, NaN and infinities, undefined and
-simple values, and integers beyond 64 bits (A-18 to A-20).
+simple values, and integers beyond 64 bits.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ __all__ = ["FEW_ITEMS", "MANY_ITEMS", "CborError", "check", "check_count", "dump
 
 MAX_DEPTH = 16
 FEW_ITEMS = 1 << 14
-"""A limit for lists and arguments that peers send inside a message. So many values are decoded in about 10 ms."""
+"""A limit for lists and arguments that peers send inside a message. Decoding this many takes about 10 ms."""
 MANY_ITEMS = 1 << 16
 """A limit for commands, their results, and configurations: enough for tens of thousands of removed members."""
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 64) - 1
@@ -75,16 +75,17 @@ def loads(data: bytes, *, max_depth: int = MAX_DEPTH, max_items: int | None = No
     """Decode exactly one item.
 
     :param max_depth: how deep lists and maps may be nested.
-    :param max_items: how many items there may be in all, keys included. An empty list takes one byte here and 56 in
-        memory, so data from outside needs this limit beside that of its size.
-    :param schema: whether the caller compares keys, types and ranges with a schema. They are not checked here then.
+    :param max_items: maximum total number of items, keys included. An empty list takes one byte here and 56 in memory,
+        so data from outside needs this limit in addition to a size limit.
+    :param schema: true if the caller validates keys, types and ranges against a schema, so that they need no check
+        here.
     :raises CborError: if ``data`` is not exactly one item that the strict rules allow.
     """
     if max_items is not None:
         check_count(data, max_items)
     try:
-        # Only a decoder that reads a file says where the item ends, and that takes three times as long. Here, the
-        # item is followed by one that nobody can guess: with further bytes in the data, another one would follow.
+        # Only the stream decoder reports where an item ends, and it is three times slower. Instead, decode a list of
+        # the item and a random sentinel: if the data has trailing bytes, the second item is not the sentinel.
         value, end = cbor2.loads(
             b"".join((_LIST_OF_2, data, _END)),
             semantic_decoders=_SEMANTIC,
@@ -106,7 +107,7 @@ def loads(data: bytes, *, max_depth: int = MAX_DEPTH, max_items: int | None = No
 
 
 def _steps() -> Iterator[int]:
-    """Yield for each first byte of an item the bytes to the next one, 0 if a string's length follows, or -1."""
+    """For each initial byte, yield the distance to the next item; 0 if a string length follows, -1 if invalid."""
     for first in range(256):
         kind, info = first >> 5, first & 31
         is_string = kind in (2, 3)
@@ -122,7 +123,7 @@ _STEPS = tuple(_steps())
 
 
 def check_count(data: bytes, limit: int) -> None:
-    """Refuse more than ``limit`` items, before the decoder makes objects of them.
+    """Refuse more than ``limit`` items, before the decoder allocates objects for them.
 
     The contents of a list or map follow its head, so one pass over the heads finds them all.
 

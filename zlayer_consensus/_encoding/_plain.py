@@ -1,11 +1,12 @@
-"""Plain Python values to bytes and back, without loss: commands, results and state whose types are not declared.
+"""Lossless encoding of plain Python values, for commands, results and states without a declared type.
 
 CBOR has fewer types than Python. A value of a type that it lacks is written as a map with a single key, a marker of one
-byte; no other map has such a key. Decoding returns the same types. Values for which it could not are refused: instances
-of subclasses, and ``defaultdict``, whose factory cannot be encoded.
+byte; no other map has such a key. Decoding returns the same types. Values whose type would be lost are refused:
+instances of subclasses, and ``defaultdict``, whose factory cannot be encoded.
 
-Declared types are encoded in the same way. So the functions for containers take the conversions of their items as
-arguments. "Wire form" means what is handed to CBOR: None, bool, int, float, str, bytes, and lists and dicts of these.
+Declared types are encoded in the same way. The container functions therefore take the converters for their items as
+arguments. "Wire form" is the value that is passed to the CBOR encoder: None, bool, int, float, str, bytes, and lists
+and dicts of these.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ MAPPINGS = (dict, Counter)
 
 
 class Problem(Exception):
-    """A value cannot be converted. ``path``, its place, grows while the error passes through the containers."""
+    """A value cannot be converted. ``path`` locates it, and is extended by each enclosing container."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -87,7 +88,7 @@ class Problem(Exception):
         return self
 
     def at(self, root: str) -> str:
-        """Return place and reason as text; ``root`` is the name of the whole value."""
+        """Return the path and the reason as text; ``root`` is the name of the whole value."""
         return f"{root}{self.path}: {self.reason}"
 
 
@@ -96,7 +97,7 @@ class TooLarge(Exception):
 
 
 class Walk:
-    """What one conversion to wire form has found so far.
+    """The state of one conversion to wire form.
 
     :param limit: the size above which the conversion ends with :class:`TooLarge`.
     """
@@ -106,11 +107,11 @@ class Walk:
     def __init__(self, limit: float = math.inf) -> None:
         self.limit = limit
         self.size = 0
-        """A measure of the work: the number of items and fields, with a surcharge for long text and bytes."""
+        """A measure of the work: the number of items and fields, plus extra for long text and bytes."""
         self.mutable: list[int] = []
         """The ids of the mutable objects."""
         self.needs_round_trip = False
-        """Whether code of the application takes part, so that only decoding shows whether the value comes back."""
+        """Whether application code is involved, so that only decoding can show whether the value is preserved."""
 
     def add(self, size: int, depth: int = 0) -> None:
         """Count values that are about to be converted, and that are in a container at ``depth``."""
@@ -122,7 +123,7 @@ class Walk:
 
 
 Write = Callable[[Any, int, Walk], Any]
-"""Converts a value, which is inside of so many containers, to wire form. Raises :class:`Problem`."""
+"""Converts a value at the given nesting depth to wire form. Raises :class:`Problem`."""
 Read = Callable[[Any], Any]
 """Converts wire form to a value. Raises :class:`Problem`."""
 
@@ -136,7 +137,7 @@ class PlainCodec:
 
     :param what: ``request``, ``response`` or ``state``, for errors.
     :param keep_order: whether the order of a dict's keys is part of the value.
-    :param max_items: how many values there may be in all, keys included; None for any number.
+    :param max_items: maximum total number of values, keys included; None for no limit.
     """
 
     def __init__(self, what: str, *, keep_order: bool = False, max_items: int | None = None) -> None:
@@ -193,7 +194,7 @@ class PlainCodec:
 
 
 def shown(value: Any) -> str:
-    """Return a value as an error shows it: short, and the same in every process. Objects are shown by their type."""
+    """Format a value for an error message: short, and equal in every process. For objects, only the type is shown."""
     if type(value) not in (type(None), bool, int, float, str, bytes):
         return f"a {type(value).__qualname__}"
     text = repr(value[:_SHOWN] if isinstance(value, str | bytes) else value)
@@ -228,7 +229,7 @@ def wrap(value: Any, depth: int, walk: Walk) -> Any:
 
 
 def dumps(wire: Any) -> bytes:
-    """Encode wire form, with the keys of each map in their order. Members of sets are sorted by this."""
+    """Encode wire form, with the keys of each map in their order. Set members are sorted by this encoding."""
     return _cbor.dumps(wire, canonical=False)
 
 
@@ -272,7 +273,7 @@ def wrap_container(value: Any, depth: int, walk: Walk, write_key: Write, write_i
 
 
 def has_text_keys(mapping: dict[Any, Any]) -> bool:
-    """Return whether a dict can be a map of CBOR."""
+    """Return whether a dict has only text keys, so that it can be encoded as a CBOR map."""
     return _TEXT.issuperset(map(type, mapping))
 
 
@@ -294,7 +295,7 @@ def wrap_items(items: Iterable[Any], depth: int, walk: Walk, write: Write, first
 
 
 def wrap_pairs(pairs: Iterable[Any], depth: int, walk: Walk, write_key: Write, write_item: Write) -> list[Any]:
-    """Convert the items of a mapping that is at ``depth`` to a list of keys and values in turn."""
+    """Convert the items of a mapping that is at ``depth`` to a list of alternating keys and values."""
     flat: list[Any] = []
     key: Any = None
     depth += 1
@@ -317,7 +318,7 @@ def _write_moment(value: dt.datetime | dt.time) -> str:
 
 
 def _count(plain: Any) -> int:
-    """Return how many values there are in all, keys included: as many as the encoded value has items."""
+    """Return the total number of values, keys included. This equals the number of encoded CBOR items."""
     found = [plain]
     for each in found:  # the list grows during the loop
         if type(each) is list:
@@ -368,8 +369,8 @@ def unwrap(wire: Any) -> Any:
 def open_container(wire: Any) -> tuple[Any, Any, Any]:
     """Return the type of a container in wire form, its items, and the maximum length if it is a deque.
 
-    The items are a list, in which a mapping has keys and values in turn, or a dict. If the value is no container, its
-    type is returned with no items.
+    The items are a dict or a list; for a mapping, the list alternates keys and values. For a value that is not a
+    container, the list is empty.
     """
     kind = type(wire)
     if kind is dict and len(wire) == 1:

@@ -1,8 +1,8 @@
 """Shapes: descriptions of declared types as plain data, and the differences between two of them.
 
-A shape has everything that decides how values are encoded, and nothing else. It is the same in every process, and
-equal after it has been through CBOR. It is a list of nodes, of which the first describes the whole type. A node is a
-list that begins with its kind, and refers to other nodes by their position; so classes can be recursive.
+A shape contains everything that decides how values are encoded, and nothing else. It is the same in every process, and
+unchanged by a round trip through CBOR. It is a list of nodes, of which the first describes the whole type. A node is a
+list that begins with its kind, and refers to other nodes by their position, so that classes can be recursive.
 
 ``["any"]``
     Plain values.
@@ -50,8 +50,8 @@ class Change(NamedTuple):
 def changes(old: Shape, new: Shape, path: str) -> list[Change]:
     """Return how the type with the shape ``new`` differs from that with the shape ``old``.
 
-    The order of fields and members, and the name of a class that is not a tag, are no differences. A class that is
-    used in several places is reported at the first.
+    The order of fields and members, and the name of a class that is not a tag, do not count as differences. A class
+    that is used in several places is reported only for the first one.
 
     :param path: the name of the whole value, such as ``request`` or ``state``.
     """
@@ -138,7 +138,7 @@ def _identity(node: list[Any]) -> str:
 
 
 def _text(shape: Shape, position: int) -> str:
-    """Return a type for people to read."""
+    """Return a human-readable name of a type."""
     kind, *rest = shape[position]
     if kind == "union":
         return " | ".join([*sorted(rest[1]), *rest[0]])

@@ -235,8 +235,8 @@ Result = PutResult | DeleteResult | RangeResult | TxnResult | CompactResult
 
 PUT, DELETE, RANGE, TXN, COMPACT = 1, 2, 3, 4, 5
 _OPERATION = struct.Struct("<BxH")
-"""Number of the operation, and length of its key, which follows. Then comes the value, or the end of the range. A
-:class:`Range` has its limit before that."""
+"""The operation's number and the length of its key. They are followed by the key, the limit (only for a
+:class:`Range`), and the value or the end of the range."""
 _NUMBER = struct.Struct("<Q")
 
 
@@ -378,13 +378,14 @@ def _covers(delete: Delete, key: bytes) -> bool:
 
 
 class UnknownCommand(Exception):
-    """The command is from a later version. The node must stop, because skipping the command would fork its state."""
+    """The command is from a later version. The node must stop: if it skipped the command, its state would diverge."""
 
 
 def decode(data: bytes) -> Command:
     """Decode the bytes that :func:`encode` returned. Every replica gets the same result or the same error.
 
-    :raises DomainError: with the reason ``invalid_command`` if the bytes are no command; also as :func:`validate` does.
+    :raises DomainError: with the reason ``invalid_command`` if the bytes are not a command, or for the reasons of
+        :func:`validate`.
     :raises UnknownCommand: if the command is from a later version.
     """
     number = _number_of(data)

@@ -1,7 +1,7 @@
 """The changes made by the latest revisions, with each key's record before and after.
 
 The history answers reads at a past revision, and holds the events for a watch that starts at one. It covers a window:
-the oldest revisions are dropped first, and always whole. The window depends only on counts and sizes, so every replica
+the oldest revisions are dropped first, and never in part. The window depends only on counts and sizes, so every replica
 drops the same events.
 """
 
@@ -85,14 +85,14 @@ class History:
         return event
 
     def trim(self) -> None:
-        """Drop the events outside the window. Only between commands: the events of one command stay together."""
+        """Drop the events outside the window. Call it only between commands, so that no revision is split."""
         dropped: dict[bytes, int] = {}
         while self._events and (len(self._events) > self._changes or self._bytes > self._size):
             self._drop_oldest(dropped)
         self._forget(dropped)
 
     def compact(self, revision: int) -> None:
-        """Forget the events up to a revision. Only between commands."""
+        """Drop the events up to a revision. Call it only between commands."""
         dropped: dict[bytes, int] = {}
         while self._events and self._events[0][0] <= revision:
             self._drop_oldest(dropped)

@@ -68,7 +68,7 @@ class KeyValueMachineBase:
         self.index = 0
         """The log index of the last applied command."""
         self.puts = self.deletes = self.ranges = self.txns = 0
-        """How many operations of each kind were carried out since the start, those in transactions included."""
+        """How many operations of each kind were executed since the start, those in transactions included."""
         self._cleanup_steps: Iterator[None] = iter(())
 
     @property
@@ -89,8 +89,8 @@ class KeyValueMachineBase:
     def check_quota(self, command: bytes, limit: int) -> None:
         """Refuse a command that may put a key, if :attr:`memory_bytes` has reached ``limit``.
 
-        This is for the ``check_command`` of a :class:`~zlayer_consensus.ConsensusNode`. :meth:`apply` knows no quota,
-        because the replicas' settings may differ.
+        This is for the ``check_command`` of a :class:`~zlayer_consensus.ConsensusNode`. :meth:`apply` ignores the
+        quota, because the replicas' settings may differ.
 
         :raises QuotaExceeded: if the command is refused.
         :raises DomainError: if it is found to be invalid.
@@ -109,7 +109,8 @@ class KeyValueMachineBase:
     def state_digest(self) -> bytes:
         """Return a digest of the whole state; see :class:`~zlayer_consensus.storage.IStateDigest`.
 
-        Of the history, it covers only the range of revisions: each change in the history was part of an earlier digest.
+        It covers the history's range of revisions, but not its contents: each change in the history was part of an
+        earlier digest.
         """
         store = self._store
         return store.digest() + _NUMBERS.pack(store.revision, store.compacted, self.index)

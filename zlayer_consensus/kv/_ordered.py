@@ -1,8 +1,9 @@
-"""An ordered map of bytes to bytes that costs the garbage collector nothing.
+"""An ordered map of bytes to bytes that adds no work for the garbage collector.
 
 With a million keys in a ``sortedcontainers.SortedDict``, each full pass of the collector takes 100 ms instead of 20,
-and adding a key takes 15 % longer. So only leaves of a few hundred keys each are in order here. A leaf is a plain dict,
-which the collector does not track as long as it contains only bytes. Its keys are sorted when they are read.
+and adding a key takes 15 % longer. This map instead keeps a sorted list of leaves, each with a few hundred keys. A leaf
+is a plain dict, which the collector does not track as long as it contains only bytes. Its keys are sorted when they are
+read.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class OrderedMap:
         return self._count
 
     def _position(self, key: bytes) -> int:
-        """Return the place of the leaf to which a key belongs."""
+        """Return the position of the leaf to which a key belongs."""
         return bisect_right(self._bounds, key) - 1
 
     def get(self, key: bytes) -> bytes | None:

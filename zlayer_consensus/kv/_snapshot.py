@@ -213,9 +213,9 @@ class SnapshotLoader:
         self._events = 0
 
     def write(self, chunk: bytes) -> None:
-        """Take the next piece.
+        """Process the next chunk.
 
-        :raises ValueError: if it is not what a snapshot has there.
+        :raises ValueError: if the chunk is damaged or out of order.
         """
         if self._end is not None:
             raise ValueError("the snapshot continues after its end")

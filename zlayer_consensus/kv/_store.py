@@ -202,9 +202,10 @@ class Store:
         self._pending = 0
 
     def compact(self, revision: int) -> None:
-        """Delete the history before a revision, the oldest that can be read afterwards. This creates no new revision.
+        """Delete the history before a revision, which becomes the oldest readable one. This creates no new revision.
 
-        :raises DomainError: with the reason ``future_revision``, or ``compacted`` if an older revision than the oldest.
+        :raises DomainError: with the reason ``future_revision``, or ``compacted`` if the revision was already
+            compacted.
         """
         self._check_revision(revision)
         self.history.compact(revision)
@@ -240,7 +241,7 @@ class Store:
     def load(self, key: bytes, record: bytes) -> None:
         """Add a key from a snapshot.
 
-        :raises ValueError: if the snapshot had the key before.
+        :raises ValueError: if the key was already loaded.
         """
         if self.get(key) is not None:
             raise ValueError("the snapshot has a key twice")
@@ -271,7 +272,7 @@ class Store:
     def move(self, key: bytes, old: bytes, new: bytes) -> None:
         """Replace the record ``old`` by ``new``, which differs only in the location of its value.
 
-        The value of ``old`` is dropped. Only between commands.
+        The value of ``old`` is dropped. Call it only between commands.
         """
         if self._records.get(key) == old:
             # A running snapshot must refer to the old location, whose file it holds.

@@ -1,4 +1,4 @@
-"""Finds the intact runs of a damaged log: consecutive segments with only valid records. Reads only."""
+"""Finds the intact runs of a damaged log: consecutive segments with only valid records. Nothing is written."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Traces:
     :param entry_term: the highest term of an entry.
     :param commit_index: the highest commit, reset or purge position.
     :param last_index: the highest index at which the log has ended.
-    :param cluster: the cluster of the last header. In a new cluster, terms of hard states begin anew.
+    :param cluster: the cluster of the last header. In a new cluster, the term of the hard state starts over.
     """
 
     term: int = 0
@@ -165,7 +165,8 @@ class _Finder:
                 run.damage = StorageCorrupt(segment.path, segment.end, "the seal is missing", run.index.last.index + 1)
             return
         if not segment.sealed and self._is_empty(following):
-            # A crash came after the next segment was created and before this one was sealed. Recovery writes the seal.
+            # A crash occurred after the next segment was created and before this one was sealed. Recovery writes the
+            # seal.
             try:
                 check_link(segment, run.index, following.header)
             except StorageCorrupt as damage:

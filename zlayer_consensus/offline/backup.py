@@ -30,7 +30,7 @@ _CLUSTER_BYTES = 16
 
 
 class BackupDamage(ValueError):
-    """A file is a damaged or incomplete backup, or no backup at all; the message says which."""
+    """A file is a damaged or incomplete backup, or not a backup at all; the message says which."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class BackupFile:
     """Reads a backup from a file.
 
     :param file: the file, open for reading, at its beginning. For a single :meth:`verify`, it need not be seekable.
-    :raises BackupDamage: if the header is damaged, or the file is no backup.
+    :raises BackupDamage: if the header is damaged, or the file is not a backup.
     """
 
     def __init__(self, file: BinaryIO) -> None:
@@ -127,7 +127,7 @@ class BackupFile:
             raise BackupDamage("the checksum of the file does not match")
 
     def chunks(self) -> Iterator[tuple[int, int, bytes]]:
-        """Iterate over the parts in pieces: the number of the part, the offset in it, and the data.
+        """Iterate over the parts in chunks: the number of the part, the offset in it, and the data.
 
         :raises BackupDamage: if the file ends too early.
         """

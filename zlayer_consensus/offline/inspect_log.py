@@ -1,7 +1,7 @@
 """Inspects a log directory without opening the log: nothing is locked, and nothing is written.
 
-The code that opens a log (``recovery.examine``, ``scan.replay``) also decides here what an opening would do. In
-addition, this module reads the records after damage, and whole sealed segments.
+The code that opens a log (``recovery.examine``, ``scan.replay``) is also used here, to predict what opening it would
+do. In addition, this module reads the records after damage, and whole sealed segments.
 """
 
 from __future__ import annotations
@@ -130,10 +130,10 @@ def _read_only(operation: str, path: str) -> StorageFailed:
 
 
 def examine_log(files: IFileSystem, directory: str) -> tuple[Identity, Findings]:
-    """Return the identity of the log's owner, and what an opening of the log would find.
+    """Return the identity of the log's owner, and what opening the log would find.
 
-    :raises NoLog: if an opening would create a new log.
-    :raises StorageCorrupt, WrongIdentity: if an opening would refuse the log.
+    :raises NoLog: if opening would create a new log.
+    :raises StorageCorrupt, WrongIdentity: if opening would refuse the log.
     """
     layout = Layout(directory)
     if not files.exists(directory):
@@ -148,7 +148,7 @@ def examine_log(files: IFileSystem, directory: str) -> tuple[Identity, Findings]
 
 
 def start_of(index: LogIndex) -> RecoveredState:
-    """Return the state that an opening of the log would report, without the entries."""
+    """Return the state that opening the log would report, without the entries."""
     return RecoveredState(index.state, index.purged, index.last, index.terms())
 
 
@@ -236,7 +236,7 @@ def _with_seal(files: IFileSystem, segment: SegmentFile, following: SegmentFile 
 
 
 class ScannedRecord(NamedTuple):
-    """A section of a segment: a record, or bytes that are no record.
+    """A section of a segment: a record, or bytes that are not a record.
 
     :param offset, size: position and length of the section.
     :param header: the record's header; None if there is no valid one.
@@ -260,7 +260,7 @@ def scan_records(
 ) -> Iterator[ScannedRecord]:
     """Iterate over the written sections of a segment from ``start`` on, including those after damage.
 
-    Memory use is one piece of the file, or one record if that is larger.
+    Memory use is one chunk of the file, or one record if that is larger.
 
     :param start: the offset of a record. The chain of the first record is checked only at the front of the segment.
     :param again: called with the offset of a damaged section. If it returns true, the file is read again from there.

@@ -38,9 +38,9 @@ class SnapshotFile:
 
 
 def list_snapshots(files: IFileSystem, directory: str) -> tuple[list[SnapshotFile], list[str]]:
-    """Return the snapshots with verified manifests, oldest first, and the leftovers that an opening would delete.
+    """Return the snapshots with verified manifests, oldest first, and the leftovers that opening would delete.
 
-    Items with other names than those of snapshots come first.
+    Items whose names are not snapshot names come first.
     """
     store = SnapshotDirectory(files, directory)
     names = files.list(store.root) if files.exists(store.root) else []
@@ -70,9 +70,9 @@ def list_snapshots(files: IFileSystem, directory: str) -> tuple[list[SnapshotFil
 
 
 def older_generations(files: IFileSystem, directory: str, position: LogId) -> Iterator[SnapshotFile]:
-    """Iterate over the older, superseded takes of a snapshot at a position that are still readable, latest first.
+    """Iterate over the superseded generations of a snapshot that are still readable, newest first.
 
-    They contain the same state as the current take. If that is gone, one of them becomes the current one.
+    They contain the same state as the current generation. If that is removed, one of them becomes the current one.
     """
     store = SnapshotDirectory(files, directory)
     for path in store.older_generations(files.list(store.root), position):

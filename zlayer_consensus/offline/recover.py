@@ -1,4 +1,4 @@
-"""Recovery from the loss of a majority: the plan of a new cluster from the survivors, and applying it to a directory.
+"""Recovery from the loss of a majority: plans a new cluster from the survivors, and applies the plan to a directory.
 
 docs/disaster.rst explains why no entry that a survivor knows as committed is lost, and why only the base can become the
 first leader of the new cluster.
@@ -27,7 +27,7 @@ __all__ = ["RecoveryPlan", "join_new_cluster", "plan_recovery"]
 
 _FORMAT = 1
 _FEW_TERMS = 1 << 32
-"""With fewer terms left than this, the terms of a cluster count as used up."""
+"""With fewer terms left than this, a cluster's terms count as exhausted."""
 _SEGMENT_BYTES = 256 << 10
 _RECORD_BYTES = 64 << 10
 
@@ -40,9 +40,9 @@ class RecoveryPlan:
     :param survivors: the surveys of its members.
     :param base: the id of the survivor whose log the new cluster continues.
     :param lost: the ids of the old cluster's members that can never return.
-    :param term: the term in which every survivor begins, without a vote. It is higher than that of any entry.
-    :param entries: the entries to append to the base's log: an audit entry and the configuration. None if the healthy
-        survivors are a majority, and the cluster only needs new terms: then its logs and its configuration stay.
+    :param term: the term in which every survivor starts, without a vote. It is higher than that of any entry.
+    :param entries: the entries to append to the base's log: an audit entry and the configuration. Empty if the healthy
+        survivors are a majority and the cluster has only run out of terms; its logs and configuration are then kept.
     """
 
     new_cluster: bytes
@@ -139,8 +139,8 @@ def plan_recovery(
     is not sufficient: it may be that of a leader without a majority, whose log lacks entries that were committed in an
     earlier term (§5.4.2, figure 8).
 
-    If the healthy survivors are a majority, nothing is lost, and a new cluster is only made when the terms of the old
-    one are used up. It continues with the same logs and the same configuration.
+    If the healthy survivors are a majority, nothing is lost, and a new cluster is only created if the old one has run
+    out of terms. It continues with the same logs and the same configuration.
 
     :param lost: the lost members. Every member that is not a survivor must be named.
     :param new_cluster: the id of the new cluster, 16 random bytes.
@@ -253,9 +253,9 @@ def _check_marks(survivors: Sequence[Survey], repaired: bool) -> None:
 
 
 def _has_healthy_majority(survivors: Sequence[Survey], base: Survey) -> bool:
-    """Return whether the healthy survivors are a majority, and only lack terms.
+    """Return whether the healthy survivors are a majority, and the cluster has only run out of terms.
 
-    :raises CannotRecover: if they do not even lack terms.
+    :raises CannotRecover: if they are a majority and there are terms left, so that no recovery is needed.
     """
     able = {each.node_id for each in survivors if not each.identity.repair}
     if not has_quorum(base.membership, able):
@@ -385,5 +385,5 @@ def _is_done(
 
 
 def _reset_of(start: RecoveredState, manifest: Manifest | None) -> LogId | None:
-    """Return the position to reset the log to, if a crash has prevented the reset to a received snapshot (S-17)."""
+    """Return the position to reset the log to, if a crash has prevented the reset to a received snapshot."""
     return manifest.point.last if manifest is not None and log_needs_reset(start, manifest) else None

@@ -1,8 +1,8 @@
-"""Carries out a repair. It can be interrupted at any point and repeated.
+"""Executes a repair. It can be interrupted at any point and repeated.
 
-The order of the steps ensures this. The mark is durable before anything else changes. Everything to be cut off is
-linked into the quarantine before its original name is removed. And the new segments are complete in a directory of
-their own before they replace the old ones.
+The order of the steps ensures this. The repair mark in the identity is durable before anything else changes. Everything
+to be cut off is linked into the quarantine before its original name is removed. The new segments are complete in a
+directory of their own before they replace the old ones.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class RepairOutcome:
 
 @contextmanager
 def locked(files: IFileSystem, directory: str, snapshots: str) -> Iterator[None]:
-    """Hold the locks of a data directory, which also a running node holds.
+    """Hold the locks of a data directory, which a running node also holds.
 
     :param snapshots: the directory of the state machine; it can be the same.
     :raises StorageLocked: if the node is running, or another tool is using the directory.
@@ -65,13 +65,13 @@ def locked(files: IFileSystem, directory: str, snapshots: str) -> Iterator[None]
 
 
 def interrupted(files: IFileSystem, directory: str) -> bool:
-    """Return whether a repair was interrupted after its last decision; see :func:`finish_interrupted`."""
+    """Return whether a repair was interrupted while swapping in the new log; see :func:`finish_interrupted`."""
     layout = Layout(directory)
     return files.exists(layout.replaced) or (files.exists(layout.repaired) and not files.exists(layout.wal))
 
 
 def finish_interrupted(files: IFileSystem, directory: str) -> None:
-    """Finish an interrupted repair, if it was past its last decision. The caller must hold the lock."""
+    """Finish an interrupted repair, if the new log was already complete. The caller must hold the lock."""
     layout = Layout(directory)
     if files.exists(layout.repaired) and not files.exists(layout.wal):
         _put_in_place(files, layout)
@@ -88,7 +88,7 @@ def execute(
     random_bytes: Callable[[int], bytes],
     advance: Callable[[int], object] = lambda _: None,
 ) -> RepairOutcome:
-    """Carry out a plan. The caller must hold the locks of the log and the snapshots.
+    """Execute a plan. The caller must hold the locks of the log and the snapshots.
 
     :param random_bytes: generates the repair id, and the salt of a segment.
     :param advance: called with the number of bytes of rewritten entries; see :attr:`RepairPlan.run`.
@@ -158,7 +158,7 @@ class _Repair:
     def _unsealed(self) -> Segment | None:
         """Return the segment before the cut one, if a crash has prevented its seal.
 
-        Recovery writes a missing seal only in the last segment but one. After the repair, another segment follows the
+        Recovery writes a missing seal only in the second newest segment. After the repair, another segment follows the
         cut one, so the repair has to write the seal.
         """
         run = self._plan.run

@@ -1,4 +1,4 @@
-"""Plans a repair: what is intact in a damaged data directory, and what to keep of it. Reads only."""
+"""Plans a repair: finds what is intact in a damaged data directory, and decides what to keep. Nothing is written."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ class RepairPlan:
     :param identity: the identity of the directory's owner.
     :param identity_damaged: whether the identity file is damaged, so that the identity was read from the segments.
     :param snapshot: the newest intact snapshot.
-    :param run: the segments to keep; or, for a resumed run, those whose entries are rewritten to a new log after the
-        snapshot; None if the new log starts empty after the snapshot.
+    :param run: the segments to keep. For a resumed run, their entries are instead copied to a new log after the
+        snapshot. None if the new log starts empty after the snapshot.
     :param last: the position of the log's end after the repair.
     :param state: term, vote and commit index after the repair, if the log has to be rewritten.
     :param purge: the position up to which the log is purged because of damage before it; None if it is not.
@@ -293,7 +293,7 @@ class _Planner:
         """Return the damage that makes it necessary to rewrite the log.
 
         Damage before a gap in the sequence is ignored if all entries there were purged. The segments are left from an
-        interrupted purge, and the next opening deletes them unread. All segments after the gap matter.
+        interrupted purge, and are deleted unread when the log is next opened. All segments after the gap matter.
         """
         since = 0
         if chosen is not None and purge is None:
@@ -310,7 +310,7 @@ class _Planner:
         return found
 
     def _needs_reset(self, run: Run, snapshot: SnapshotFile | None) -> bool:
-        """Return whether a crash has prevented the reset to a received snapshot. The next opening does it (S-17)."""
+        """Return whether a crash has prevented the reset to a received snapshot. Opening the log completes it."""
         index = run.index
         if snapshot is None or index.purged.index < index.needed:
             return False

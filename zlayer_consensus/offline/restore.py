@@ -95,7 +95,7 @@ def restore_backup(
             files.rename(_temporary(each.directory), each.directory)
             files.sync_dir(each.directory.rpartition("/")[0] or ("/" if each.directory.startswith("/") else "."))
     except BaseException:
-        # A node would start with a single one, and wait for the others for ever.
+        # If only some directories were left, their nodes would start and wait for the others forever.
         for each in members:
             with suppress(StorageError):
                 if each.directory in renamed and not files.exists(_temporary(each.directory)):

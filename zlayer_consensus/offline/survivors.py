@@ -1,4 +1,4 @@
-"""Surveys a member's data for a recovery from the loss of a majority. Reads only."""
+"""Surveys a member's data for a recovery from the loss of a majority. Nothing is written."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _Counter = Callable[[int], None]
 
 @dataclass(frozen=True)
 class Survey:
-    """The data of one survivor.
+    """A summary of one survivor's data.
 
     :param identity: the identity of the member.
     :param last: the position of the last entry.
@@ -39,8 +39,8 @@ class Survey:
     :param elapsed_ms: the cluster time of the last entry.
     :param membership: the configuration in effect.
     :param ids: the ids of all current and former members in any configuration of the log or snapshot.
-    :param cut: if the log was repaired and is still incomplete: the index of the last entry that was cut off, and the
-        highest of the cut-off indexes known as committed, both according to the quarantine; otherwise zeros.
+    :param cut: the last index that a repair cut off, and the highest cut-off index known as committed, both read from
+        the quarantine. Zeros unless the log was repaired and is still incomplete.
     """
 
     identity: Identity

@@ -1,4 +1,4 @@
-"""A state machine built from an initial state and a function, and the check of machines that a store is given."""
+"""A state machine built from an initial state and a function, and validation of the machine given to a store."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ class FunctionStateMachine:
         instance of an attrs class or a dataclass, or plain (see :func:`~zlayer_consensus.declare_raft_types`).
     :param apply: ``apply(state, command)`` or ``apply(state, command, context)`` with an
         :class:`~zlayer_consensus.storage.ApplyContext`; changes ``state`` in place and returns the command's result.
-        It must be deterministic: the same state and command must have the same effect on every replica (H-80).
+        It must be deterministic: the same state and command must have the same effect on every replica.
     :param state_type: the state's type for conversion, for example ``dict[str, Job]``.
     :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception then becomes
         a :class:`~zlayer_consensus.errors.DomainError`, with its type as reason and its text as message. By default,
         an exception stops the node.
     :param next_timer: ``next_timer(state)`` returns the cluster time of the earliest timer in ms, or None. With it, the
-        machine provides :class:`~zlayer_consensus.storage.IStateTimers`, which has the rules.
+        machine provides :class:`~zlayer_consensus.storage.IStateTimers`, which documents the rules.
     :param on_timer: ``on_timer(state, context)`` executes the timers that are due. Give both functions, or neither.
     :raises TypeError: if an argument is unsuitable.
     :raises ConversionError: if the initial state does not match its type.
@@ -75,7 +75,7 @@ class FunctionStateMachine:
         """The shape that the cluster has recorded, which every snapshot must fit; None for this machine's own."""
         self._initial = b"".join(self._codec.chunks(initial_state))
         self.state: Any = copy.deepcopy(initial_state)
-        """The current state. Read it only; restoring a snapshot replaces the object."""
+        """The current state. Do not modify it. Restoring a snapshot replaces the object."""
 
     def _add_timers(self, next_timer: Any, on_timer: Any) -> None:
         _check_timer_function("next_timer", next_timer, "state")
@@ -96,13 +96,13 @@ class FunctionStateMachine:
         return FunctionStateMachine(*self._arguments, **self._named)
 
     def encode_initial_state(self) -> bytes:
-        """Return the initial state in the form that :meth:`start_from` takes, whatever has been applied since."""
+        """Return the initial state encoded for :meth:`start_from`, regardless of the commands applied since."""
         return self._initial
 
     def start_from(self, data: bytes) -> None:
         """Replace the state with an encoded initial state, which an older version of the type may have written.
 
-        :raises ConversionError: if ``data`` is not a state of this type. The state is unchanged then.
+        :raises ConversionError: if ``data`` is not a state of this type. The state is then unchanged.
         """
         reader = self._codec.reader()
         reader.feed(data)
@@ -230,7 +230,7 @@ def _verified(machine: Any) -> IStateMachine:
     try:
         verifyObject(contract, machine)
     except Invalid as error:
-        raise TypeError(f"{type(machine).__qualname__} does not keep {contract.__name__}: {error}") from error
+        raise TypeError(f"{type(machine).__qualname__} does not implement {contract.__name__}: {error}") from error
     if IStateTimers.providedBy(machine):
         _check_timer_function("next_timer", getattr(machine, "next_timer", None))
         _check_timer_function("on_timer", getattr(machine, "on_timer", None), "context")

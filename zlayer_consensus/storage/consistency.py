@@ -15,8 +15,8 @@ def check_node(identity: Identity, node_id: int, name: str, path: str = "the log
     """Check that a data directory belongs to the configured node.
 
     Once the directory belongs to a cluster, its node id takes precedence over a configured one. But a configured name
-    must match, because people identify machines and disks by it. Only a default name, which is derived from an id,
-    never conflicts with a real one: a member may get its name later.
+    must match, because people identify machines and disks by it. The exception is a default name, which is derived from
+    the id. It never conflicts with an explicit name, because a member may be named later.
 
     :param name: the configured name; empty if there is none.
     :raises WrongIdentity: if the directory belongs to another node.
@@ -31,12 +31,12 @@ def check_node(identity: Identity, node_id: int, name: str, path: str = "the log
 def log_needs_reset(start: RecoveredState, manifest: Manifest | None, log: str = "the log") -> bool:
     """Return whether the log has to be reset to the snapshot.
 
-    This is necessary after a crash between receiving a snapshot and resetting the log (S-17).
+    This is necessary after a crash between receiving a snapshot and resetting the log.
 
     :param start: the recovered log; only ``purged``, ``last`` and ``terms`` are used.
     :param manifest: the newest snapshot, or None if there is none.
     :param log: the path of the log, for errors.
-    :raises StorageCorrupt: if log and snapshot do not fit together, because data between them is lost (J-81).
+    :raises StorageCorrupt: if log and snapshot do not fit together, because data between them is lost.
     """
     if manifest is None:
         if start.purged.index:
@@ -45,7 +45,7 @@ def log_needs_reset(start: RecoveredState, manifest: Manifest | None, log: str =
         return False
     last = manifest.point.last
     if start.purged.index > last.index:
-        reason = f"it begins after {start.purged}, but the newest snapshot ends at {last} (J-81)"
+        reason = f"it begins after {start.purged}, but the newest snapshot ends at {last}"
         raise StorageCorrupt(log, 0, reason, last.index + 1, start.purged.index)
     if start.last.index < last.index:
         problem = f"it ends at {start.last}, before the node's own snapshot at {last}"
@@ -59,7 +59,7 @@ def log_needs_reset(start: RecoveredState, manifest: Manifest | None, log: str =
 
 
 def check_owner(identity: Identity, manifest: Manifest | None) -> None:
-    """Check that a snapshot and the log belong to the same member of the same cluster (S-09).
+    """Check that a snapshot and the log belong to the same member of the same cluster.
 
     The snapshot must list this member with its incarnation. A snapshot without the member is accepted: it may have been
     taken before the member was added.

@@ -96,7 +96,7 @@ class IFileSystem(Interface):
     def mkdir(path: str) -> None:
         """Create a directory that only its owner can use, unless it exists. Durable after ``sync_dir`` of the parent.
 
-        :raises StorageFailed: if the path is not a directory, belongs to another user, or is writable by all (S-20).
+        :raises StorageFailed: if the path is not a directory, belongs to another user, or is writable by all.
         """
 
     def create(path: str) -> IFile:
@@ -117,8 +117,8 @@ class IFileSystem(Interface):
     def list(path: str) -> list[str]:
         """Return the names in a directory, sorted.
 
-        :raises StorageFailed: if the path is a file or a symbolic link. So whoever deletes what is listed here stays
-            below the directory.
+        :raises StorageFailed: if the path is a file or a symbolic link. A recursive deletion therefore cannot follow a
+            link out of the directory.
         """
 
     def rename(old: str, new: str) -> None:
@@ -131,7 +131,7 @@ class IFileSystem(Interface):
         """
 
     def remove(path: str) -> None:
-        """Delete an empty directory, or one name of a file. The file itself goes with its last name."""
+        """Delete an empty directory, or one name of a file. A file's data is freed with its last name."""
 
     def free(path: str) -> int:
         """Return the approximate free space for new files in a directory, in bytes."""
@@ -140,12 +140,13 @@ class IFileSystem(Interface):
         """Return the size of the file system that holds a directory, in bytes."""
 
     def sync_dir(path: str) -> None:
-        """Make earlier creations, renames and deletions in a directory durable (J-96)."""
+        """Make earlier creations, renames and deletions in a directory durable."""
 
     def lock(path: str) -> IFileLock:
         """Lock a file exclusively, and write this process's id into it. Creates the file if needed.
 
-        :raises StorageLocked: if another process, or another caller in this one, holds the lock. Names the holder.
+        :raises StorageLocked: if another process, or another caller in this one, holds the lock. The error names the
+            holder.
         """
 
 
@@ -155,7 +156,7 @@ def _translate(operation: str, path: str, error: OSError) -> StorageFailed:
 
 
 class _translated:
-    """Raises an ``OSError`` as a storage error. Too slow for the calls that every write to the log makes."""
+    """Converts an ``OSError`` to a storage error. Writes and syncs avoid it, because it is too slow for them."""
 
     __slots__ = ("_operation", "_path")
 
@@ -292,8 +293,9 @@ class _RealLock:
 class RealFileSystem:
     """The operating system's file system. Files get mode 0600, directories 0700.
 
-    :param waits: called when the process has run out of file descriptors. If it returns True, the operation blocks,
-        retries, and asks again; if False, the operation fails. The default is to fail.
+    :param waits: called when the process has run out of file descriptors. If it returns True, the operation sleeps and
+        retries, and calls it again after each failure. If it returns False, the operation fails. The default is to
+        fail.
     """
 
     _log = Logger()

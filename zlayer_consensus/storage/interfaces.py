@@ -40,7 +40,7 @@ class Identity:
     """The node that owns a data directory.
 
     :param node_id: the node's id.
-    :param incarnation: 16 random bytes, drawn when the directory is created (in memory stores, at every start).
+    :param incarnation: 16 random bytes, generated when the directory is created (in memory stores, at every start).
     :param cluster_id: 16 bytes, or empty until the node belongs to a cluster.
     :param origin: the encoded initial member list that the node bootstrapped with; empty if it joined later.
     :param repair: 16 random bytes after a repair, while the log may lack acknowledged entries and the node does not
@@ -66,7 +66,7 @@ class Manifest:
 
     :param point: position, configuration and log time.
     :param parts: ``(size in bytes, SHA-256 digest)`` of each part, in order.
-    :param installed: whether the snapshot came from a leader. The log may then end before the snapshot (S-17).
+    :param installed: whether the snapshot came from a leader. The log may then end before the snapshot.
     :param files: the number of parts that are files.
     """
 
@@ -112,7 +112,7 @@ class ScrubStep:
     :param size: bytes that were read.
     :param path: the file that was read; empty if there was none.
     :param done: whether this step completed the pass. The next step starts a new one.
-    :param damage: damage that the node can live with, such as in an old snapshot.
+    :param damage: damage that does not stop the node, for example in an old snapshot.
     """
 
     size: int = 0
@@ -122,13 +122,13 @@ class ScrubStep:
 
 
 class ApplyContext(NamedTuple):
-    """Log position and time of a command, equal on every replica. ``apply`` must not read any other clock (H-80).
+    """Log position and time of a command, equal on every replica. ``apply`` must not read any other clock.
 
     :param index: the entry's log index.
-    :param time_ms: the leader's wall clock in ms since 1970, for people to read. It may jump, also backwards.
+    :param time_ms: the leader's wall clock in ms since 1970, for display only. It may jump, also backwards.
     :param elapsed_ms: the cluster time in ms; use it for expiry. It never goes back. Between two entries it advances by
         no more than the real time between them (plus 1 ms), and by less across an election or an outage.
-    :param version: the version of the application at which the cluster worked at this entry. A later version of
+    :param version: the version of the application that the cluster was using at this entry. A later version of
         ``apply`` must behave like the earlier one as long as this is lower than its own; see :doc:`/upgrades`.
     """
 
@@ -144,17 +144,20 @@ class ILogStore(Interface):
     Call ``open`` once and first, ``close`` last. If any method fails, except with
     :class:`~zlayer_consensus.errors.LogCompacted`, every later call fails with the same error, because the state on
     disk is unknown; the node stops. This includes :class:`~zlayer_consensus.errors.StorageFull`, which is raised only
-    when the reserve is used up, too. Before that the store is ``full``, so that the node can write less in time.
+    when the reserve is used up as well. Before that, the store reports ``full``, so that the node can reduce its writes
+    in time.
     """
 
-    location: str = Attribute("Where the log is, for people: the absolute path of its directory, or ``memory``.")
+    location: str = Attribute("The log's location, for messages: its absolute path, or ``memory``.")
     identity: Identity = Attribute("The :class:`Identity`; known once ``open`` has fired.")
     run_id: RunId = Attribute(
-        "The life that ``open`` has begun. It is durable when ``open`` fires, even on a full disk."
+        "The id of the run that ``open`` started. It is durable when ``open`` fires, even on a full disk."
     )
-    known_run_ids: Mapping[bytes, RunId] = Attribute("What ``save_run_ids`` saved last before ``open``, or less.")
+    known_run_ids: Mapping[bytes, RunId] = Attribute(
+        "The run ids that ``save_run_ids`` last saved before ``open``. Some may be missing."
+    )
     full: bool = Attribute(
-        "Whether the disk is full: a write found no space, or less is free than ``space`` was told to keep (S-10). The "
+        "Whether the disk is full: a write found no space, or free space is below the ``keep`` of ``space``. The "
         "store then writes to its reserve. Changes during ``open``, a write or ``space``."
     )
     needs_purge: bool = Attribute(
@@ -179,20 +182,20 @@ class ILogStore(Interface):
         """Clear ``identity.repair`` durably. Does nothing if it is empty."""
 
     def save_run_ids(known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
-        """Save the newest known life of each node, by incarnation. Durable before any write that is started later."""
+        """Save the newest known run id of each node, by incarnation. They are durable before any later write is."""
 
     def write(write: LogWrite) -> Deferred[None]:
         """Start a write. Fires when this write and all earlier ones are durable.
 
         Calls may overlap; they take effect and fire in call order. Waiting writes may share one sync. After a crash, a
-        write that had not fired may be there in part: a prefix of its entries.
+        write that had not fired may be partially present: a prefix of its entries.
 
         :raises StorageFull: if neither the disk nor the reserve has space.
         :raises StorageFailed: if the disk failed.
         """
 
     def space(keep: int) -> Deferred[DiskSpace]:
-        """Return the free disk space, and update ``full``. If there is enough, the reserve is filled up again.
+        """Return the free disk space, and update ``full``. If there is enough, the reserve is refilled.
 
         :param keep: bytes that must stay free, for snapshots.
         """
@@ -211,7 +214,7 @@ class ILogStore(Interface):
         """
 
     def scrub(max_bytes: int) -> Deferred[ScrubStep]:
-        """Verify the next piece of the log that will not be written to again. One step at a time.
+        """Verify the next chunk of the part of the log that no longer changes. Only one step may run at a time.
 
         A pass goes from the oldest to the newest data, and skips what is purged meanwhile. A step queues with the
         writes, and reads about ``max_bytes``, or one record if that is larger.
@@ -224,9 +227,9 @@ class ILogStore(Interface):
 
 
 class IStateMachine(Interface):
-    """An application: deterministic, without I/O, on the reactor's thread.
+    """The application's state machine. It must be deterministic and do no I/O; it runs on the reactor's thread.
 
-    It may declare more about itself by attributes, which are False where they are missing:
+    It may have these optional attributes, which default to False:
 
     ``exceptions_are_results``
         ``apply`` changes nothing when it raises. The node turns such an exception into a
@@ -237,33 +240,34 @@ class IStateMachine(Interface):
     """
 
     def apply(command: Any, context: ApplyContext) -> Any:
-        """Carry out one committed command and return its result. The machine may keep the command.
+        """Execute one committed command and return its result. The machine may keep the command.
 
         Called once per entry, in log order. Callers get copies of the result. A
         :class:`~zlayer_consensus.errors.DomainError` is a result, too, and must leave the same state on every replica.
-        Any other exception stops the node before the applied index moves (H-81), unless ``exceptions_are_results`` is
-        true. ``MemoryError``, ``RecursionError``, ``OSError`` and storage errors always stop the node.
+        Any other exception stops the node before ``last_applied`` advances, unless ``exceptions_are_results`` is true.
+        ``MemoryError``, ``RecursionError``, ``OSError`` and storage errors always stop the node.
         """
 
     def snapshot(version: int) -> Iterator[Any]:
         """Return an iterator over the state as of this call, in chunks of at most a few hundred KiB (``bytes``).
 
-        The node drains it in slices while ``apply`` goes on; later changes must not show in it. If the next chunk is
-        not there yet, because a thread makes it, the iterator may yield a Deferred instead: the node asks again when it
-        has fired. If the snapshot is abandoned, the node calls the iterator's ``close``, if it has one.
+        The node consumes it in slices while ``apply`` continues; later changes must not appear in it. If the next chunk
+        is not ready, for example because a thread produces it, the iterator may yield a Deferred instead. The node
+        continues to iterate when that has fired. If the snapshot is abandoned, the node calls the iterator's ``close``,
+        if it has one.
 
-        :param version: the version of the application at which the cluster works. That version must be able to restore
+        :param version: the version of the application that the cluster is using. That version must be able to restore
             the snapshot: it may be sent to a member that is not upgraded yet, or read after a rollback.
         """
 
     def restore(chunks: AsyncIterator[bytes]) -> Awaitable[None]:
         """Replace the whole state by that of a snapshot. Usually a coroutine: ``async def restore(self, chunks)``.
 
-        The old state stays readable until the last chunk was read, unless ``restores_in_place`` is true; then the new
-        one takes its place in one step. Nothing is applied meanwhile. Handling one chunk should take a few ms at most.
+        Unless ``restores_in_place`` is true, the old state stays readable until the last chunk was read, and the new
+        one then replaces it in one step. Nothing is applied meanwhile. Handling one chunk should take a few ms at most.
 
-        Every exception means that the snapshot cannot be used, and stops the node. ``chunks`` raises one itself if the
-        snapshot is damaged; let it pass.
+        Any exception means that the snapshot cannot be used, and stops the node. ``chunks`` itself raises if the
+        snapshot is damaged; do not catch that exception.
 
         :param chunks: what the iterator of ``snapshot`` yielded, chunk by chunk. Read it to its end.
         """
@@ -273,12 +277,11 @@ class IStateMachineFiles(IStateMachine):
     """A state machine that keeps part of its state in files, so that the state may be larger than memory.
 
     The files are not what makes the state durable: after a restart, the node restores the newest snapshot, files
-    included, and applies the log behind it. A snapshot refers to the machine's files without copying them: the store
-    gives each a second name (a hard link). So a file in a snapshot must be complete and synced, and must never be
-    modified again. The machine may remove it once the store has its own name for it. Damage to a file damages every
-    snapshot that refers to it.
+    included, and applies the log after it. A snapshot refers to the machine's files without copying them: the store
+    creates a hard link to each. So a file in a snapshot must be complete and synced, and must never be modified again.
+    The machine may remove it once the store has linked it. Damage to a file damages every snapshot that refers to it.
 
-    The machine's store opens and closes it. That must be a :class:`FileStateMachine`, or another store that takes
+    The machine's store opens and closes it. The store must be a :class:`FileStateMachine`, or another one that supports
     files. ``apply`` still runs on the reactor's thread and must not wait for a disk: see ``prepare``.
     """
 
@@ -288,29 +291,30 @@ class IStateMachineFiles(IStateMachine):
     )
 
     full: bool = Attribute(
-        "Whether a write waits for disk space (S-10). The node checks once a second, and treats its disk as full then."
+        "Whether a write waits for disk space. The node checks once a second, and if so treats its disk as full."
     )
 
     def open() -> Deferred[None]:
-        """Begin in the initial state: create the directory, and delete the files that an earlier process left.
+        """Start in the initial state: create the directory, and delete the files that an earlier process left.
 
-        The store calls this once, before all else, and holds its lock by then.
+        The store calls this once, before any other method, and after it has taken its lock.
 
-        :raises StorageError: if that fails. ``open`` may be called again then.
+        :raises StorageError: if that fails. ``open`` may then be called again.
         """
 
     def failed() -> Deferred[ConsensusError]:
-        """Return a new Deferred that fires with the error when a write, sync or read fails. The node stops then."""
+        """Return a new Deferred that fires with the error when a write, sync or read fails. The node then stops."""
 
     def prepare(command: Any) -> Deferred[None] | None:
-        """Return None if ``apply`` can carry out the command without waiting for a disk.
+        """Return None if ``apply`` can execute the command without waiting for a disk.
 
-        Otherwise fetch what the command needs, and return a Deferred; when it fires, the node asks again. Until then
-        nothing is applied, so the state changes only if a snapshot is restored. Keep what was fetched until the command
-        is applied. Use this as well to slow the node down while the disk cannot keep up, so that memory stays bounded.
+        Otherwise fetch what the command needs, and return a Deferred; when it fires, the node calls ``prepare`` again.
+        Until then nothing is applied, so the state changes only if a snapshot is restored. Keep what was fetched until
+        the command is applied. Use this as well to slow the node down while the disk cannot keep up, so that memory
+        stays bounded.
 
         Preparing has no visible effect, and does not fail for a command that ``apply`` will refuse. ``apply`` must also
-        work without it; it may block then.
+        work without ``prepare``, in which case it may block.
         """
 
     def snapshot(version: int) -> Iterator[bytes]:
@@ -321,10 +325,10 @@ class IStateMachineFiles(IStateMachine):
         """
 
     def sealed() -> Deferred[Sequence[StateFile]]:
-        """Return the files of the snapshot that was just begun, once all of them are complete and synced.
+        """Return the files of the snapshot that was just started, once all of them are complete and synced.
 
-        Called right after ``snapshot``, in the same step. Number and order of the files are fixed by this call, so the
-        chunks may refer to a file by its position; ``restore`` gets them in the same order.
+        Called right after ``snapshot``, in the same step. The number and order of the files are fixed by this call, so
+        the chunks may refer to a file by its position; ``restore`` gets them in the same order.
 
         :raises StorageError: as a failure, if a file cannot be completed.
         """
@@ -333,33 +337,34 @@ class IStateMachineFiles(IStateMachine):
         """See :meth:`IStateMachine.restore`.
 
         :param files: the snapshot's files. Link those that you need into ``directory`` before you return: their paths
-            may be gone later. Never modify them. They were not read: damage shows when they are used. Empty for the
-            snapshot of a machine without files.
+            may be gone later. Never modify them. Their contents were not verified, so check them when you read them.
+            Empty for the snapshot of a machine without files.
         """
 
     def close() -> Deferred[None]:
-        """Release everything; operations under way may finish. Idempotent. The next ``open`` deletes the files."""
+        """Release everything; running operations may finish. Idempotent. The next ``open`` deletes the files."""
 
 
 class IStateDigest(Interface):
-    """Lets nodes detect replicas whose states differ (J-92). Optional, provided in addition to :class:`IStateMachine`.
+    """Lets nodes detect replicas whose states differ. Optional, provided in addition to :class:`IStateMachine`.
 
-    Nodes compare their digests of the same log index. A node that a majority contradicts stops. A state with a function
-    has another digest by default; see :ref:`replicas-that-differ`.
+    Nodes compare their digests of the same log index. A node stops if its digest differs from that of a majority. A
+    :class:`FunctionStateMachine` has a built-in digest instead; see :ref:`replicas-that-differ`.
     """
 
     digest_kind: str = Attribute(
         "Names the digest's algorithm and input, in 1 to 64 printable characters. Only digests of the same kind are "
-        "compared. Change it whenever a new version of the application computes another digest for the same state."
+        "compared. Change it whenever a new version of the application computes a different digest for the same state."
     )
 
     def state_digest() -> bytes:
         """Return 1 to 64 bytes that are equal for equal states, and differ for different ones, as a hash does.
 
-        Equal are the states after the same entries, whether they were applied or restored from a snapshot.
+        States count as equal if they result from the same entries, whether these were applied or restored from a
+        snapshot.
 
         Called after every 64th entry. It should take microseconds, so update the digest in ``apply``. If it raises, or
-        returns anything else, this node stops comparing, and goes on otherwise.
+        returns anything else, this node stops comparing digests, but keeps running.
         """
 
 
@@ -368,7 +373,7 @@ class IStateTimers(Interface):
 
     Optional, provided in addition to :class:`IStateMachine`. Timers are part of the state: the machine keeps its own
     deadlines, and includes them in its snapshots. The leader appends a timer entry when the earliest one is due. Timers
-    are never early, and may be late, so ``apply`` can meet a deadline that has passed.
+    are never early, and may be late, so ``apply`` may see a deadline that has already passed.
     """
 
     def next_timer() -> int | None:
@@ -381,9 +386,9 @@ class IStateTimers(Interface):
     def on_timer(context: ApplyContext) -> Any:
         """Execute the timers that are due by ``context.elapsed_ms``, and remove or postpone them.
 
-        Called at most once per timer entry, and only if ``next_timer`` is due by that entry. The rules of ``apply``
-        hold, except that nobody can be refused: every exception stops the node. A machine with files is not asked to
-        ``prepare`` first.
+        Called at most once per timer entry, and only if ``next_timer`` is due by that entry. The same rules apply as
+        for ``apply``, except that there is no caller to refuse: every exception stops the node. A machine with files is
+        not asked to ``prepare`` first.
 
         It may do only a part of a large job. As long as ``next_timer`` is still due, further entries follow, at least
         10 ms apart.
@@ -396,18 +401,18 @@ class ISnapshotWriter(Interface):
     """Writes a snapshot of the local state machine."""
 
     def write(chunk: bytes) -> Deferred[None]:
-        """Append one chunk; its boundaries are kept. Fires when the next chunk may come."""
+        """Append one chunk; its boundaries are kept. Fires when the next chunk may be written."""
 
     def publish(files: Sequence[StateFile] = ()) -> Deferred[Manifest]:
         """Make the snapshot durable and the newest one, and delete older ones beyond the number kept.
 
         If another snapshot of the same position was published meanwhile, this one is dropped, and the other one's
-        manifest is returned (J-87). A snapshot that was taken again replaces the earlier one instead.
+        manifest is returned. A snapshot that was taken again replaces the earlier one instead.
 
         :param files: what :meth:`IStateMachineFiles.sealed` returned. The store links them as further parts, and copies
             nothing. They must keep their paths until this fires.
         :raises ValueError: if a newer snapshot was published meanwhile. After any failure, call ``abort``.
-        :raises StorageCorrupt: if a file is missing, or has another size.
+        :raises StorageCorrupt: if a file is missing, or has the wrong size.
         :raises StorageFull: if there is no space. Earlier snapshots are untouched.
         """
 
@@ -450,8 +455,8 @@ class ISnapshotReceiver(Interface):
     def write(part: int, offset: int, data: bytes) -> Deferred[None]:
         """Append raw bytes at ``position``.
 
-        :raises ValueError: if the bytes belong elsewhere, are too many, or complete a part with the wrong digest. In
-            the last case the part starts over. Nothing else has changed.
+        :raises ValueError: if the bytes are not at ``position``, exceed the part, or complete a part with the wrong
+            digest. In the last case the part starts over. Nothing else has changed.
         """
 
     def publish() -> Deferred[Manifest]:
@@ -466,7 +471,7 @@ class ISnapshotReceiver(Interface):
 
 
 class IStateMachineStore(Interface):
-    """Keeps an application's snapshots. After a restart, the state is the newest snapshot plus the log behind it."""
+    """Keeps an application's snapshots. After a restart, the state is the newest snapshot plus the log after it."""
 
     machine: IStateMachine = Attribute("The application.")
     reserved_bytes: int = Attribute("Bytes of disk space that are reserved for snapshots.")
@@ -475,8 +480,8 @@ class IStateMachineStore(Interface):
         """Find the newest snapshot, and delete unfinished ones. The state itself is not read yet.
 
         Received parts of an unfinished transfer may stay, so that :meth:`receiver` can continue it. A machine that
-        provides :class:`IStateMachineFiles` is opened as well. (A store that takes no files refuses such a machine in
-        its constructor.)
+        provides :class:`IStateMachineFiles` is opened as well. A store that does not support files refuses such a
+        machine in its constructor.
 
         :raises StorageCorrupt: if the newest snapshot's manifest is damaged, or does not fit its files.
         :raises ConfigError: if the machine's files cannot be linked into a snapshot.
@@ -495,32 +500,32 @@ class IStateMachineStore(Interface):
         """Free disk space: delete all snapshots except the newest and those being read."""
 
     def reserve_space(size: int, keep: int) -> Deferred[None]:
-        """Reserve up to ``size`` bytes of disk space for the next snapshot, so that no other program takes it (S-10).
+        """Reserve up to ``size`` bytes of disk space for the next snapshot, so that no other program takes it.
 
         :param keep: the next snapshot uses the reserved space once fewer than ``keep`` bytes are free.
         """
 
     def writer(point: SnapshotPoint) -> ISnapshotWriter:
-        """Begin a snapshot of the state as of ``point``. One writer at a time.
+        """Start a snapshot of the state as of ``point``. Only one writer may exist at a time.
 
         If the newest snapshot has the same position and the machine has files, the snapshot is taken again and replaces
-        it. This frees the space of files that only the earlier one refers to, once nobody reads that one.
+        it. This frees the space of files that only the earlier one refers to, once it has no readers.
 
-        :raises ValueError: if there is a newer snapshot, or one of the same index and another term (J-86).
+        :raises ValueError: if there is a newer snapshot, or one of the same index and another term.
         :raises RuntimeError: if the previous writer was neither published nor aborted.
         """
 
     def receiver(manifest: Manifest) -> ISnapshotReceiver:
-        """Begin to receive a snapshot, or continue the current transfer if it has the same manifest.
+        """Start receiving a snapshot, or continue the current transfer if it has the same manifest.
 
         A transfer can thus continue after a lost connection and, if the store keeps received parts, after a restart.
-        A current transfer with another manifest is cancelled (H-64), and its receiver refuses further writes.
+        A current transfer with another manifest is cancelled, and its receiver refuses further writes.
 
-        :raises ValueError: if there is a newer snapshot, or one of the same index and another term (J-86).
+        :raises ValueError: if there is a newer snapshot, or one of the same index and another term.
         """
 
     def scrub(max_bytes: int) -> Deferred[ScrubStep]:
-        """Verify the next piece of the published snapshots, about ``max_bytes``. One step at a time.
+        """Verify about ``max_bytes`` more of the published snapshots. Only one step may run at a time.
 
         A pass goes from the oldest to the newest snapshot, and skips those that are deleted meanwhile. Damage in an
         older snapshot is reported in the step, and the pass continues with the next one, because the node never loads

@@ -227,7 +227,7 @@ class RecoveryTests(DamageTestCase):
     def test_truncation_below_the_commit_is_refused_at_replay(self) -> None:
         """H-25."""
         error = self.refuse(self.craft(encode_operation(Truncate(49)), 50, 49, 0))
-        self.assertIn("H-25", error.reason)
+        self.assertIn("would remove committed entries", error.reason)
 
     def test_a_gap_is_refused_at_replay(self) -> None:
         """H-35, S-08: an entry that does not follow, one of an older term, and a record that miscounts (J-100)."""

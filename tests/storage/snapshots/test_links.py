@@ -227,7 +227,7 @@ class LinkTests(LinkCase):
         class Half(Filed):
             sealed = None  # type: ignore[assignment]
 
-        with self.assertRaisesRegex(TypeError, "does not keep IStateMachineFiles"):
+        with self.assertRaisesRegex(TypeError, "does not implement IStateMachineFiles"):
             FileStateMachine("/data", Half(SimulatedFileSystem()), executor=InlineExecutor())
 
 

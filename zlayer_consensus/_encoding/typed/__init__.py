@@ -1,4 +1,4 @@
-"""Application values to bytes and back, without loss.
+"""Lossless encoding of application values.
 
 One replica encodes a value, and others decode it. So a codec returns exactly what was encoded, down to the type of
 every container, or refuses to encode it: an entry that cannot be decoded would stop every node that applies it, and a
@@ -23,7 +23,7 @@ __all__ = ["Codec", "Configure", "StateCodec", "codec_for", "is_class_type"]
 
 _RAW: Shape = [["raw"]]
 _ITEMS_PER_VALUE = 16
-"""A value that a walk has counted takes fewer items of CBOR than this, unless it is the value of an enum's member."""
+"""Upper bound for the CBOR items per value that a walk counts. It does not hold for the values of enum members."""
 
 
 class Codec(Protocol):
@@ -53,7 +53,7 @@ class Codec(Protocol):
         """
 
     def find_incompatibility(self, value: Any, old_shape: Shape) -> str:
-        """Return the path of what code with ``old_shape`` could not decode in ``value``; empty if it can decode it.
+        """Return the path of the part of ``value`` that code with ``old_shape`` cannot decode; empty if there is none.
 
         A path such as ``request.cost`` names a field. ``request (Reset)`` names a member of a union, enum or literal.
 
@@ -162,7 +162,7 @@ class TypedCodec:
         return data
 
     def _check_round_trip(self, value: Any, data: bytes) -> Any:
-        """Return what ``data`` decodes to, which must not differ from ``value``."""
+        """Decode ``data``, check that the result equals ``value``, and return it."""
         after = self.decode(data)
         try:
             for _ in compare(value, after):

@@ -1,4 +1,4 @@
-"""Compares a value with what it has come back as, where code of the application takes part in the conversion."""
+"""Compares a value with its decoded copy. This is needed where application code takes part in the conversion."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ _INEXACT = frozenset(SCALARS) - _EXACT
 
 
 def contents(value: Any) -> Iterator[tuple[Any, Any]]:
-    """Return the items of a sequence or a mapping, or the fields of an instance, each after its index, key or name."""
+    """Iterate over the ``(index, item)``, ``(key, value)`` or ``(field name, value)`` pairs of a value."""
     kind = type(value)
     if (names := _fields(kind)) is not None:
         return ((name, getattr(value, name, None)) for name in names)

@@ -1,4 +1,4 @@
-"""Makes the form of a declared type from its annotations, and refuses types that cannot be converted."""
+"""Builds the form of a declared type from its annotations, and refuses types that cannot be converted."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class _Declared(NamedTuple):
 
 
 class _Builder:
-    """Makes forms. The application's hooks come first; their converter knows all other types by their forms."""
+    """Builds forms. The application's hooks take precedence; for all other types, their converter uses the forms."""
 
     def __init__(self, configure: Configure | None) -> None:
         self._records: dict[Any, Record] = {}
@@ -85,7 +85,7 @@ class _Builder:
             configure(converter)
 
     def form(self, kind: Any, path: str, *, tagged: bool = False, hooks: bool = True) -> Form:
-        """Return the form of a type whose place is ``path``; with ``hooks`` false, the form that it has without any."""
+        """Return the form of the type at ``path``. If ``hooks`` is false, a hook for this type is ignored."""
         try:
             custom = self._custom(kind) if hooks else None
             if tagged and is_class_type(_class_of(kind)):
@@ -187,7 +187,7 @@ class _Builder:
 
 
 class _OwnHook:
-    """The hook, for both directions, of a type for which the application has none: it uses the type's form.
+    """The default hook for both directions, used where the application has none. It delegates to the type's form.
 
     :param kind: the type, or None to use the one that cattrs passes, or else that of the value.
     """
@@ -214,7 +214,7 @@ def _default(record: Record, field: Field, declared: _Declared, path: str) -> De
     form = field.form.other if isinstance(field.form, Optional) else field.form
     value = declared.default
     try:
-        # Other factories are not even called: they may count, or read a clock.
+        # Other factories are never called, because they may have side effects or read a clock.
         if declared.factory is not _MISSING and (form is ANY or isinstance(form, Container)):
             made = declared.factory()
             value = made if type(made) in CONTAINERS and not made else _MISSING
@@ -230,7 +230,7 @@ def _default(record: Record, field: Field, declared: _Declared, path: str) -> De
     if walk.mutable:
         rule = "all instances would share it; use a factory"
         raise _UndeclarableError(f"{path}.{field.name}: the default can be changed, and {rule}")
-    # What the application's code converts may have been changed since, and must be compared each time.
+    # A default that application code converts may be mutable, so it must be compared each time.
     return Default(
         _MISSING if walk.needs_round_trip else value,
         wire,
@@ -250,7 +250,7 @@ def _class_of(kind: Any) -> Any:
 
 
 def _unalias(kind: Any) -> Any:
-    """Return the type for which an annotation is another name, or the annotation itself."""
+    """Resolve one level of alias, such as ``Annotated`` or ``NewType``. Other annotations are returned unchanged."""
     if kind is None:
         return type(None)
     if kind is typing.Final or isinstance(kind, typing.TypeVar):
@@ -368,7 +368,7 @@ def _only_stores(kind: Any) -> bool:
     if _is_named_tuple(kind):
         return bool(kind.__bases__ == (tuple,))
     code = getattr(vars(kind).get("__init__"), "__code__", None)
-    # Neither library says whether it wrote __init__. If these signs change, values are checked needlessly.
+    # Neither library tells whether it generated __init__. If this heuristic breaks, values only get extra checks.
     if code is None or not (code.co_qualname.startswith("__create_fn__") or code.co_filename.startswith("<attrs gen")):
         return False
     fields = _declared_fields(kind)

@@ -1,7 +1,8 @@
-"""Forms: the conversions of one declared type to wire form and back, made once for each type.
+"""Forms: objects that convert one declared type to wire form and back. Each is built once per type.
 
-A form checks exact types while it converts, in both directions. So what it has written can be read, and comes back as
-it was. Where code of the application takes part, it cannot know that, and says so in the :class:`~.Walk`.
+A form checks exact types while it converts, in both directions. This guarantees that a written value is read back
+unchanged. If application code is involved, there is no such guarantee, and the form sets ``needs_round_trip`` in the
+:class:`~.Walk`.
 """
 
 from __future__ import annotations
@@ -80,12 +81,12 @@ class Form:
     read: Read
 
     def describe(self, position: _Position) -> list[Any]:
-        """Return this form's node of a shape; ``position`` returns where the node of another form is."""
+        """Return this form's node of a shape; ``position`` returns the node index of another form."""
         raise NotImplementedError
 
 
 def type_name(kind: type) -> str:
-    """Return the name of a class as shapes and errors have it."""
+    """Return the name of a class as it appears in shapes and errors."""
     return "None" if kind is type(None) else kind.__qualname__
 
 
@@ -294,7 +295,7 @@ class Container(Form):
 
 
 class FixedTuple(Form):
-    """A tuple whose items have a type each."""
+    """A tuple of fixed length, with a separate type for each item."""
 
     def __init__(self, items: Sequence[Form]) -> None:
         self.items = items
@@ -366,7 +367,7 @@ class Record(Form):
         self.define(())
 
     def define(self, fields: Iterable[Field]) -> None:
-        """Set the fields. This is a step of its own, because they may refer to this form."""
+        """Set the fields. This is separate from the constructor, because they may refer to this form."""
         # Sorted, so that the order in which they are declared does not change the encoding.
         self.fields = {field.name: field for field in sorted(fields, key=lambda field: field.name)}
         self._writers = [
@@ -378,7 +379,7 @@ class Record(Form):
         self._needed = [field for field in self.fields.values() if not (field.default and field.default.implied)]
 
     def may_change(self, value: Any) -> bool:
-        """Return whether an instance may come back changed: by its constructor, or without some attribute."""
+        """Return whether an instance may be changed by decoding: by its constructor, or by losing an attribute."""
         return self.needs_round_trip or (self._has_dict and not self._names.issuperset(value.__dict__))
 
     def write(self, value: Any, depth: int, walk: Walk) -> Any:
@@ -398,7 +399,7 @@ class Record(Form):
                 item = getattr(value, name)
                 if item is not default:
                     wire = write(item, depth, walk)
-                    # Equal is not enough: 0, 0.0, -0.0 and False are.
+                    # Equality is not enough: 0, 0.0, -0.0 and False all compare equal.
                     if wire != default_wire or repr(wire) != default_text:
                         fields[name] = wire
         except Problem as problem:
@@ -434,7 +435,7 @@ class Record(Form):
         return self.fields[name]
 
     def build(self, arguments: dict[str, Any]) -> Any:
-        """Return an instance; ``arguments`` has the values of the fields that were written, and is changed."""
+        """Return an instance; ``arguments`` has the decoded fields, and is modified in place."""
         for name, argument, form, default in self._needed:
             if argument not in arguments:
                 if default is None:
@@ -516,7 +517,7 @@ def shape_of(form: Form) -> Shape:
 
 
 class _Instance:
-    """Stands for an instance of a class of which only the shape is known."""
+    """A placeholder for an instance of a class of which only the shape is known."""
 
     def __init__(self, /, **fields: Any) -> None:
         pass

@@ -1,11 +1,11 @@
 """Encodes and decodes a value of any size in steps of a few milliseconds.
 
-The value is written as a sequence of records. A small value is a single run. A large container or instance is opened,
-its items follow in runs, and it is closed; an item that is large itself is opened in turn.
-``docs/internals/snapshot-format.rst`` has the format.
+The value is written as a sequence of records. A run is a record with one or more complete items; a small value is a
+single run. A large container or instance is opened, its items follow in runs, and it is closed; an item that is large
+itself is opened in turn. ``docs/internals/snapshot-format.rst`` has the format.
 
-Where the records begin depends on the declared types. So each record comes with its part of the value's encoding as a
-single CBOR item, which does not: that is what a digest covers.
+The record boundaries depend on the declared types, so a digest cannot use them. Each step therefore also yields its
+part of the value's encoding as a single CBOR item, which does not depend on them. The digest covers that encoding.
 
 Keys, members of sets, text and bytes are never divided.
 """
@@ -52,14 +52,14 @@ _HEAD = struct.Struct("<cQ")
 """A record's kind, and the length of its body."""
 _ARRAY, _MAP = 0x80, 0xA0
 _LARGE = object()
-"""Stands for the wire form of a value that has to be divided."""
+"""A placeholder for the wire form of a value that has to be divided."""
 
 
 class Step(NamedTuple):
     """The output of one step. Both parts are empty if it has none.
 
     :param record: a record of the stream.
-    :param encoding: the same part of the value, as it would be encoded in one piece.
+    :param encoding: the same part of the value, as it would be encoded without slicing.
     """
 
     record: bytes = b""
@@ -131,7 +131,7 @@ class Writer:
 
     Its methods raise :class:`~.Problem`, and :class:`Shared`.
 
-    :param checks: whether to make sure that the value would come back as it is. A digest can do without.
+    :param checks: whether to make sure that the value would be decoded unchanged. A digest does not need this.
     """
 
     def __init__(self, *, checks: bool) -> None:
@@ -156,7 +156,7 @@ class Writer:
         return wire
 
     def _check(self, walk: Walk, both: Callable[[], tuple[Any, Any]]) -> Iterator[Step]:
-        """Check what a walk has converted; ``both`` returns that, and what it comes back as."""
+        """Check what a walk has converted; ``both`` returns the original and its decoded copy."""
         if not self._checks:
             return
         self._note(walk.mutable)
@@ -217,7 +217,7 @@ class Writer:
                 yield from self.steps(item_form, item, depth + 1)
 
     def _items(self, form: Container, value: Any, depth: int) -> Iterator[Step]:
-        """Encode the items of a container in runs, whose length follows the size of the items."""
+        """Encode the items of a container in runs, whose length adapts to the size of the items."""
         is_mapping, is_set = form.kind in MAPPINGS, form.kind in (set, frozenset)
         rest = iter(value.items() if is_mapping else value)
         ahead: list[Any] = []
@@ -293,7 +293,7 @@ def _run_of_encoded(items: list[bytes]) -> Step:
 
 
 def _check_round_trip(form: Record, value: Any, fields: Iterator[Step]) -> Iterator[Step]:
-    """Pass on the steps that encode the fields of an instance; build another one from them, and compare the two."""
+    """Yield the steps that encode an instance's fields, decode a copy from them, and compare it with the original."""
     loader = Loader(form)
     loader.feed(_record(_OPEN, dumps([{}])))
     for step in fields:
@@ -391,7 +391,7 @@ class _Open:
         self.slot: Any = None
         """Its key or argument in the value that contains it."""
         self.step = ""
-        """The same as a step of a path."""
+        """The same, formatted as a component of a path."""
 
     def next_item(self, *key: Any) -> tuple[Form, Any, str]:
         """Return form, slot and step of the next item; ``key`` is the wire form of its key or name, if it has one."""
@@ -432,7 +432,7 @@ class _Open:
 
     def _update(self, more: dict[Any, Any]) -> None:
         expected = len(self.items) + len(more)
-        dict.update(self.items, more)  # that of a Counter would add
+        dict.update(self.items, more)  # Counter.update would add the counts
         if len(self.items) != expected:
             raise Problem("a key is in the map twice")
 

@@ -39,7 +39,7 @@ class StateCodec:
         """Yield the chunks of a snapshot, and empty ones for steps that have no output.
 
         :param old_shape: the shape of an older type, which must be able to read the snapshot.
-        :raises ConversionError: if the state would not come back as it is, or does not fit ``old_shape``.
+        :raises ConversionError: if the state would not be restored unchanged, or does not fit ``old_shape``.
         """
         yield _MAGIC
         old = None if old_shape in (None, self.shape) else Loader(form_of_shape(old_shape or []))
@@ -62,7 +62,7 @@ class StateCodec:
             raise ConversionError("state", self._name, f"{path_of_problem(problem, 'state')} {text}") from None
 
     def _refuse_shared(self, state: Any, identity: int) -> Iterator[bytes]:
-        """Find the places of an object that is in the state twice, and raise.
+        """Raise an error that names both paths of an object that is in the state twice.
 
         A snapshot would restore two objects. A command that changes one of them would then have another effect on nodes
         that have loaded the snapshot than on the others.
@@ -80,7 +80,7 @@ class StateCodec:
         raise ConversionError("state", self._name, problem + "of these places, and its key in the other") from None
 
     def digest(self, state: Any) -> Iterator[bytes]:
-        """Yield nothing but empty bytes, one for each step, and then the digest of the state.
+        """Yield empty bytes for each step, and finally the digest of the state.
 
         Equal states have equal digests, also if one has a newer type whose new fields have their defaults.
 
@@ -129,7 +129,7 @@ def _converting(name: str) -> Iterator[None]:
 
 
 def _paths(value: Any, identity: int, path: str, visited: set[int]) -> Iterator[str]:
-    """Yield for each item in ``value``, whose place is ``path``: its place if it has that ``id``, else nothing."""
+    """For ``value`` and each nested item, yield its path if it has that ``id``, otherwise an empty string."""
     yield path if id(value) == identity else ""
     if type(value) in SCALARS or id(value) in visited:
         return

@@ -18,7 +18,7 @@ from ._log import ValueFile, ValueLog
 __all__ = ["Compactor"]
 
 _CHECK_SECONDS: Final = 1.0
-"""Delay between the first garbage and the search for files to compact."""
+"""Delay from the first value that becomes garbage to the search for files to compact."""
 _SLICE_BYTES: Final = 256 << 10
 _SLICE_RECORDS: Final = 256
 """Maximum number of records to move without yielding to the reactor, which takes 1 to 2 ms."""
@@ -109,7 +109,7 @@ class Compactor:
         """Return the next file to rewrite."""
         files = self._complete_files()
         sparse = [file for file in files if _is_sparse(file)]
-        # The rate does not fall before the backlog is done; otherwise, the rest would take as long again.
+        # Keep the rate until the backlog is cleared. If it fell with the backlog, the rest would never get shorter.
         self._rate = max(self._rate, sum(file.size for file in sparse) / _BACKLOG_SECONDS)
         if sparse:
             return min(sparse, key=lambda file: (file.live / file.size, file.number))

@@ -3,7 +3,7 @@
 A file begins with its magic number, followed by records up to its end. A record consists of a CRC-32 over the rest of
 it (u32), length of the key (u32), length of the value (u32), the revision that set the value (u64), all little-endian,
 the key, and the value. A revision changes each key at most once, so key and revision identify a value. A value in the
-wrong place is therefore detected (S-05).
+wrong place is therefore detected.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ Job = Append | Seal | Remove
 
 
 class Done(NamedTuple):
-    """The result of a run of jobs.
+    """The result of a batch of jobs.
 
     :param sealed: the sealed files, in order.
     :param left: the errors of files that could not be deleted.
@@ -225,7 +225,7 @@ class ValueLocation(NamedTuple):
 def read_value(files: IFileSystem, location: ValueLocation) -> bytes:
     """Read a value and verify it.
 
-    :raises StorageCorrupt: if the value is missing or damaged (S-02).
+    :raises StorageCorrupt: if the value is missing or damaged.
     :raises StorageFailed: if the disk fails.
     """
     path, offset, key = location.path, location.offset, location.key

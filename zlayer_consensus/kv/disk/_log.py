@@ -28,7 +28,7 @@ _SIZE_AT: Final = RECORD_HEAD.size + 8
 _RECORD: Final = RECORD_HEAD.size + _LOCATOR.size
 _REVISION: Final = struct.Struct("<8xQ")
 _NOWHERE: Final = (1 << 32) - 1
-"""The file number in the locators of a trial, whose values are not stored."""
+"""The file number in the locators of a dry run (see ``ValueLog.trial``), whose values are not stored."""
 
 
 def revision_of(record: bytes) -> int:
@@ -117,7 +117,7 @@ class ValueLog:
         """Convert a record of a snapshot, in which the file number is an index into the snapshot's files.
 
         :param files: the snapshot's files, as linked by :meth:`adopt`.
-        :raises ValueError: if the record is damaged, or refers to a place outside these files.
+        :raises ValueError: if the record is damaged, or refers to a location outside these files.
         """
         if len(record) != _RECORD:
             raise ValueError(f"the record of the key {key!r} in the snapshot is damaged")
@@ -132,12 +132,12 @@ class ValueLog:
 
     @staticmethod
     def is_kept(record: bytes) -> bool:
-        """Return whether a record's value is stored. The values of a trial are not."""
+        """Return whether a record's value is stored. The values of a dry run are not."""
         number: int = _NUMBER.unpack_from(record, RECORD_HEAD.size)[0]
         return number != _NOWHERE
 
     def find(self, records: Iterable[bytes], file: ValueFile, offset: int) -> bytes | None:
-        """Return the record whose value is at the given place, or None."""
+        """Return the record whose value is at the given location, or None."""
         location = _LOCATOR.pack(file.number, offset, 0)[:8]
         for record in records:
             if record[RECORD_HEAD.size : _SIZE_AT] == location:

@@ -130,9 +130,9 @@ class FileKeyValueMachine(KeyValueMachineBase):
         self._fetched: dict[bytes, bytes] = {}
         """The values that :meth:`prepare` has fetched, by record."""
         self._prefixes: dict[bytes, bytes] = {}
-        """The beginnings of values, as far as the command compares them, by record."""
+        """The prefixes of values that the command compares, by record."""
         self._missing: list[_Pair] | None = None
-        """During a trial: the keys and records whose values have to be read from disk."""
+        """During a dry run: the keys and records whose values have to be read from disk."""
         self._closed = False
 
     def _thread(self, reactor: Any, name: str) -> IExecutor:
@@ -203,7 +203,7 @@ class FileKeyValueMachine(KeyValueMachineBase):
         return self._log.load(pairs, keep).addCallback(fetched)
 
     def _room(self) -> Deferred[None] | None:
-        """Return None if there is buffer space, else a Deferred after which to ask again."""
+        """Return None if there is buffer space, else a Deferred. Call this again when it has fired."""
         problem = self._storage.problem
         if problem is not None:
             return fail(problem)

@@ -17,7 +17,7 @@ from ._write_behind import WriteBehind
 __all__ = ["ValueStorage"]
 
 _READ_BATCH_SIZE: Final = 64
-"""Maximum number of requests in a batch of reads. All of them are answered when the last one is done."""
+"""Maximum number of requests in a batch of reads. They all complete when the last one is done."""
 
 
 class ValueStorage:
@@ -171,4 +171,4 @@ class ValueStorage:
 
 
 def _nothing() -> None:
-    """Do nothing. As the last call of an executor, it ends after all others."""
+    """Do nothing. Used to wait for all earlier calls of an executor."""

@@ -26,7 +26,7 @@ class WriteBehind:
     """A queue in front of a :class:`FileWriter`: while one batch of jobs runs, the next one is collected.
 
     The queue has no limit of its own; callers use :meth:`below` before they add to it. While the disk is full, the jobs
-    that need space wait, and are retried every second (S-10).
+    that need space wait, and are retried every second.
 
     :param clock: provides ``IReactorTime``.
     :param failed: called once, with the first failure. Nothing is written afterwards.

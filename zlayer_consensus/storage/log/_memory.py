@@ -1,4 +1,4 @@
-"""The log store in memory. It keeps the same rules as the one on files, but nothing survives the process."""
+"""The log store in memory. It enforces the same rules as the file store, but nothing survives the process."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class MemLogStore:
     the loss of the disk, create a new store.
 
     :param node_id: the id of the log's owner.
-    :param random_bytes: generates the incarnation and the ids of lives.
+    :param random_bytes: generates the incarnation and the run ids.
     """
 
     location = "memory"

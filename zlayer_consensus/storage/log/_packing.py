@@ -32,7 +32,7 @@ class RecordBuilder:
         self._batch: list[Entry] = []
 
     def add(self, operation: Reset | Truncate | SetState | Purge) -> None:
-        """Add any operation but a batch."""
+        """Add any operation except a batch."""
         if self._batch:
             self.end_batch()
         buffer = encode_operation(operation)
@@ -52,7 +52,7 @@ class RecordBuilder:
     def end_batch(self) -> None:
         """Encode the entries added since the last operation. A batch for each write would cost four times as much.
 
-        :raises ValueError: if they contradict themselves.
+        :raises ValueError: if they are inconsistent.
         """
         batch, buffers = encode_batch(self._batch)
         self.operations.append(batch)
@@ -73,11 +73,11 @@ def pack_writes(items: Iterable[LogWrite | Purge], index: LogIndex, limit: int) 
     """Pack writes into as few records as possible, in order.
 
     A write that needs several records starts with its term and vote. Otherwise a crash between the records could leave
-    entries of a term that the hard state does not know.
+    entries with a higher term than the hard state.
 
     :param limit: maximum payload of a record in bytes. A single larger entry gets a record of its own.
 
-    :raises ValueError: if entries contradict themselves.
+    :raises ValueError: if the entries are inconsistent.
     """
     record = RecordBuilder(index.last.index)
     commit = index.state.commit

@@ -1,4 +1,4 @@
-"""Verifies sealed segments in the background, piece by piece, while the log is written to.
+"""Verifies sealed segments in the background, in small steps, while the log is written to.
 
 Opening a log reads only the header and seal of a sealed segment. Without a scrub, damage in it would be found when its
 entries are needed, or never. A scrub checks every record, with the code that opens an unsealed segment.
@@ -34,7 +34,7 @@ class LogScrub:
         """The last segment of this pass. Segments sealed later wait for the next pass, so that this one ends."""
 
     def step(self, segments: Sequence[Segment], max_bytes: int) -> ScrubStep:
-        """Verify the next piece of a log's sealed segments, which are all but the newest.
+        """Verify the next chunk of a log's sealed segments, which are all but the newest.
 
         :raises StorageCorrupt: if the segment is damaged or missing.
         """

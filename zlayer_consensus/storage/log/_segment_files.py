@@ -1,4 +1,4 @@
-"""Creates segment files: one is prepared ahead of time, and a reserve serves when the disk is full."""
+"""Creates segment files: one is prepared ahead of time, and a reserve is used when the disk is full."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ _SPARE_STEP = 512 << 10
 _SEGMENT_SHARE, _RESERVE_SHARE = 16, 32
 """A segment takes at most 1/16 of the file system, and the reserve at most 1/32."""
 _MIN_SIZE_LIMIT = 1 << 20
-"""The size that both may have on a file system of any size."""
+"""Lower bound for both limits, however small the file system is."""
 _PAGE = 4096
 
 
 class SegmentFiles:
     """Creates the files of new segments.
 
-    The reserve is a file that becomes a segment when there is no space for a new one (S-10). The log can use it without
+    The reserve is a file that becomes a segment when there is no space for a new one. The log can use it without
     allocating space, and no other program can take it. On a full disk, a purged segment becomes the next reserve, so
     that the log keeps its space.
 
@@ -68,7 +68,7 @@ class SegmentFiles:
         size = fs.size(self._reserve)
         header = header._replace(size=size)
         file = fs.open(self._reserve)
-        # The reserve can be a purged segment, or have rotted. Anything but zeros after the records counts as damage.
+        # The reserve can be a purged segment, or be damaged. Anything but zeros after the records counts as damage.
         for at in range(0, size, _SPARE_STEP):
             chunk = fs.read(self._reserve, at, _SPARE_STEP)
             if chunk.count(0) != len(chunk):
@@ -116,7 +116,7 @@ class SegmentFiles:
         return Segment(path, header)
 
     def wants_spare(self, active: Segment) -> bool:
-        """Return whether the preparation of the next segment lags behind the filling of this one, from half full on."""
+        """Return whether to prepare more of the next segment. This starts when the active one is half full."""
         past_half = active.end * 2 - active.header.size
         filled = self._spare[1] if self._spare is not None else 0
         return past_half > 0 and filled < min(past_half + _SPARE_STEP, self.segment_bytes) and not self.full

@@ -1,4 +1,4 @@
-"""The log store on files: life cycle and group commit. docs/internals/storage-format.rst describes the files."""
+"""The file-backed log store: lifecycle and group commit. docs/internals/storage-format.rst describes the files."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _MAX_RECORD_BYTES = 4 << 20
 _FULL_IDLE_FACTOR = 100
 """Factor for the idle time on a full disk, because an empty record takes a page of the remaining space."""
 _SLOW_SECONDS = 1.0
-"""Slower writes are logged as a warning (S-21)."""
+"""Slower writes are logged as a warning."""
 
 
 @implementer(ILogStore)
@@ -49,12 +49,13 @@ class FileLogStore:
     :param executor: runs the blocking calls, strictly in order. The caller has to stop it. By default, the store has a
         thread of its own.
     :param file_system: the file system to use; by default, the real one.
-    :param random_bytes: generates the incarnation of a new log, the id of each life, and the salts of segments.
+    :param random_bytes: generates the incarnation of a new log, the run ids, and the salts of segments.
     :param segment_bytes: the size of a segment file. Purging frees only whole segments.
-    :param reserve_bytes: the size of the file that is reserved for a full disk (S-10). It may grow.
+    :param reserve_bytes: the size of the file that is reserved for a full disk. It may grow.
     :param tail_bytes: approximate size of the newest entries that ``open`` returns.
-    :param idle_seconds: after this time without a write, the store writes an empty record. It proves to a later opening
-        that damage before it is not an unfinished write. On a full disk, the time is 100 times as long.
+    :param idle_seconds: after this time without a write, the store writes an empty record. When the log is next opened,
+        this record proves that any damage before it is not an unfinished write. On a full disk, the time is 100 times
+        as long.
     """
 
     log = Logger()
@@ -122,7 +123,7 @@ class FileLogStore:
         self._idle_call: Any = None
 
     def _waits(self) -> bool:
-        """Return whether to wait for free file descriptors. If ``open`` runs out of them, the limit is too low."""
+        """Return whether to wait for free file descriptors. A lack of them in ``open`` means the limit is too low."""
         return self._recovered and not self._closing
 
     # ILogStore
@@ -278,7 +279,7 @@ class FileLogStore:
         return done
 
     def _write_group(self) -> None:
-        """Start to write all that is pending."""
+        """Start writing all pending items."""
         group, self._pending = self._pending, []
         self._writing = True
         if self._reactor is not None:

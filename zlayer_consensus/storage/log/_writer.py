@@ -29,7 +29,7 @@ _R = TypeVar("_R")
 
 
 def _final(method: Callable[Concatenate[LogWriter, _P], _R]) -> Callable[Concatenate[LogWriter, _P], _R]:
-    """Refuse every call after a failure (S-12). Calls may already be queued when the failure becomes known."""
+    """Refuse every call after a failure. Calls may already be queued when the failure becomes known."""
 
     @functools.wraps(method)
     def call(self: LogWriter, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
@@ -50,7 +50,7 @@ _FRESH = Summary(NO_LOG, NO_LOG, HardState(), 0)
 
 
 class LogWriter:
-    """Segments, records and the files around them.
+    """Writes records to segments, and manages the other files of the log directory.
 
     If any method except ``read`` fails, every later call except ``close`` raises the same error, because the state on
     disk is unknown. Nothing is truncated or retried.
@@ -95,7 +95,7 @@ class LogWriter:
     # Opening and closing
 
     def open(self) -> tuple[Identity, RecoveredState]:
-        """Recover the log, or create one in an empty directory. For tools: this starts no new life of the node."""
+        """Recover the log, or create one in an empty directory. For offline tools: it does not start a new run."""
         try:
             return self._open()
         except BaseException:
@@ -103,7 +103,7 @@ class LogWriter:
             raise
 
     def open_for_node(self) -> tuple[Identity, RecoveredState, RunIdRecord]:
-        """Recover or create the log, and start a new life of the node; see ``ILogStore.open``."""
+        """Recover or create the log, and start a new run of the node; see ``ILogStore.open``."""
         identity, start = self.open()
         try:
             if identity.former and self._index.active.header.cluster_id != identity.cluster_id:
@@ -172,7 +172,7 @@ class LogWriter:
 
     @_final
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> None:
-        """Save the lives of other nodes; see ``ILogStore.save_run_ids``."""
+        """Save the run ids of other nodes; see ``ILogStore.save_run_ids``."""
         assert self._run_ids is not None
         self._run_ids.save_run_ids(known_run_ids)
 
@@ -210,7 +210,7 @@ class LogWriter:
         Node id and incarnation stay the same. ``former`` must list the clusters of the existing segments. The log
         continues in a segment with the new cluster's id, so that the identity can also be restored from the segments.
 
-        :param state: the state with which the log begins in the new cluster. Its term may be lower than the present
+        :param state: the state with which the log begins in the new cluster. Its term may be lower than the current
             one, because no message of the old cluster counts any more.
         """
         if identity != self._identity:
@@ -256,7 +256,7 @@ class LogWriter:
                 self._append(record)
         except ValueError as error:
             raise InvariantBroken(str(error)) from error
-        if self._files.full:  # else no purge is needed
+        if self._files.full:  # otherwise, no purge is needed
             self._update_needs_purge()
         return self._files.wants_spare(self._index.active) or self._index.has_purged
 
@@ -288,7 +288,7 @@ class LogWriter:
 
     @_final
     def mark(self) -> None:
-        """Write an empty record, unless the last one is empty. It proves that damage before it is no torn write."""
+        """Write an empty record, unless the last one is empty. It proves that earlier damage is not a torn write."""
         if self._closed:
             return
         active = self._index.active
@@ -372,11 +372,11 @@ class LogWriter:
         return read_entries(self._file_system, self._index, first, min(last, end), max_bytes)
 
     def scrub(self, max_bytes: int) -> ScrubStep:
-        """Verify the next piece of the sealed segments; see ``ILogStore.scrub``."""
+        """Verify the next chunk of the sealed segments; see ``ILogStore.scrub``."""
         return self._scrub.step(self._index.segments, max_bytes)
 
     def drop_purged(self) -> None:
-        """Delete the files of segments whose entries are all purged, oldest first (S-26)."""
+        """Delete the files of segments whose entries are all purged, oldest first."""
         taken = self._index.take_purged()
         for segment in taken:
             self._files.remove(segment)

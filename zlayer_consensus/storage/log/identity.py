@@ -1,4 +1,4 @@
-"""The file that names a data directory's node. It is the last step of creating a log, and proves that there was one."""
+"""The file that identifies a data directory's node. It is written last, so it proves that a log was created."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def read_identity(file_system: IFileSystem, directory: str) -> Identity | None:
     """Read the file; return None if it does not exist.
 
     :raises StorageCorrupt: if the file is damaged.
-    :raises WrongIdentity: if the file has a later format (S-25).
+    :raises WrongIdentity: if the file has a later format.
     """
     path = f"{directory}/{IDENTITY_NAME}"
     if not file_system.exists(path):

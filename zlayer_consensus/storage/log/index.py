@@ -1,4 +1,4 @@
-"""The log's state without its entries, and the rules that every change must keep.
+"""The log's state without its entries, and the rules that every change must obey.
 
 Writing and recovery use the same code, so that nothing is written that could not be recovered.
 """
@@ -32,7 +32,7 @@ class Summary(NamedTuple):
 
 
 class LogIndex:
-    """Locates entries, and knows term, vote, commit index and purge position. Grows with segments, not with entries."""
+    """Locates entries, and tracks term, vote, commit index and purge position. Its size grows only with segments."""
 
     def __init__(self, summary: Summary) -> None:
         self.segments: list[Segment] = []
@@ -82,7 +82,7 @@ class LogIndex:
 
     def _truncate(self, last: int) -> None:
         if last < self.committed:
-            raise BrokenRule(f"truncation after {last} would remove committed entries up to {self.committed} (H-25)")
+            raise BrokenRule(f"truncation after {last} would remove committed entries up to {self.committed}")
         if last >= self.last.index:
             return
         term = self.term_at(last)

@@ -223,7 +223,7 @@ def check_record(header: RecordHeader, record: bytes, salt: int, chain: int | No
 
 
 def encode_batch(entries: Sequence[Entry]) -> tuple[Batch, list[bytes]]:
-    """Encode entries to append. Return their description, and the pieces to join.
+    """Encode entries to append. Return their description, and the buffers to concatenate.
 
     :raises ValueError: if the indexes have a gap, the terms decrease, or an entry's bytes belong to another entry.
     """
@@ -254,7 +254,7 @@ def encode_batch(entries: Sequence[Entry]) -> tuple[Batch, list[bytes]]:
 
 
 def encode_operation(operation: Reset | Truncate | SetState | Purge) -> bytes:
-    """Encode any operation but a batch."""
+    """Encode any operation except a batch."""
     match operation:
         case SetState(state):
             return _TAG.pack(_SET_STATE, 0) + _STATE.pack(*state)

@@ -82,10 +82,10 @@ def recover(file_system: IFileSystem, layout: Layout, identity: Identity) -> tup
 class Findings:
     """The state of a log directory as ``open`` finds it, before any change.
 
-    :param index: the state with which an opening would continue.
+    :param index: the state with which the opened log would continue.
     :param tail: the end of the newest segment.
     :param unsealed: the second newest segment and its end, if it still needs its seal; otherwise None.
-    :param leftovers: files that an opening would delete.
+    :param leftovers: files that opening the log would delete.
     """
 
     index: LogIndex
@@ -300,7 +300,7 @@ class _Recovery:
     def _set_aside(self, segment: Segment, end: int) -> bool:
         """Overwrite an unfinished record with zeros. Return whether there was space to copy it to the quarantine first.
 
-        The copy is only for later analysis, so a full disk must not prevent the start because of it (S-10).
+        The copy is only for later analysis, so a full disk must not prevent the start because of it.
         """
         data = self._file_system.read(segment.path, segment.end, end - segment.end)
         copied = True
@@ -332,9 +332,9 @@ class _Recovery:
 
 
 def leads_to(ended: Summary, segment: SegmentHeader, following: SegmentHeader) -> bool:
-    """Return whether a segment that has ended with this state is continued by the next one.
+    """Return whether the next segment continues a segment that ended with the given state.
 
-    Where a recovery from the loss of a majority has moved the log to a new cluster, term and vote begin anew.
+    If a recovery from the loss of a majority has moved the log to a new cluster, term and vote start over.
     """
     header = summary_of(following)
     if segment.cluster_id != following.cluster_id:

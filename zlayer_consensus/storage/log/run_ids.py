@@ -1,7 +1,7 @@
-"""The file that counts the lives (starts) of a data directory, and keeps the newest known lives of other nodes.
+"""The file with a data directory's start count and run ids, and the newest known run ids of other nodes.
 
-It has two slots, written in turn, in space that was allocated when the directory was created. So an interrupted write
-leaves the other slot intact, and a node can start on a full disk.
+It has two slots, written alternately, in space that was allocated when the directory was created. So an interrupted
+write leaves the other slot intact, and a node can start on a full disk.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _SLOT_BYTES = 8 << 10
 """The size of each of the two slots in bytes."""
 _REPAIRED_COUNT_BASE = 1 << 31
 _MAX_KNOWN_NODES = 80
-"""Maximum number of other nodes whose lives are kept, limited by the size of a slot."""
+"""Maximum number of other nodes whose run ids are kept, limited by the size of a slot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +44,9 @@ class RunIdRecord:
     """The file's content.
 
     :param number: the number of writes to the file so far.
-    :param run_id: the newest life of the directory.
-    :param known_run_ids: the newest known life of each other node, by incarnation.
-    :param both_readable: whether both slots are readable. If not, the unreadable one may have held a later life.
+    :param run_id: the id of the directory's newest run.
+    :param known_run_ids: the newest known run id of each other node, by incarnation.
+    :param both_readable: whether both slots are readable. If not, the unreadable one may have held a later run.
     """
 
     number: int = 0
@@ -55,9 +55,9 @@ class RunIdRecord:
     both_readable: bool = True
 
     def next_run_id(self, random_bytes: Callable[[int], bytes]) -> RunIdRecord:
-        """Return the file's content for the next life.
+        """Return the file's content for the next run.
 
-        If one slot is unreadable, the count skips the life that it may have held, whose id is unknown.
+        If one slot is unreadable, the count skips the run that it may have held, whose id is unknown.
         """
         run_id = self.run_id.next(random_bytes(NONCE_BYTES), skipped=0 if self.both_readable else 1)
         return replace(self, number=self.number + 1, run_id=run_id, both_readable=True)
@@ -66,7 +66,7 @@ class RunIdRecord:
 def make_run_ids(file_system: IFileSystem, directory: str, count: int = 0) -> None:
     """Create or replace the file durably, with all space allocated that it will ever need.
 
-    :param count: the number of lives so far.
+    :param count: the number of starts so far.
     """
     path = f"{directory}/{RUN_IDS_NAME}"
     temporary = f"{path}.tmp"
@@ -91,18 +91,18 @@ def read_run_ids(file_system: IFileSystem, directory: str) -> RunIdRecord:
     """
     path = f"{directory}/{RUN_IDS_NAME}"
     if not file_system.exists(path):
-        raise StorageCorrupt(path, 0, "the file that counts the lives of this data directory is missing")
+        raise StorageCorrupt(path, 0, "the file with the run ids of this data directory is missing")
     data = file_system.read(path, 0, 2 * _SLOT_BYTES)
     found = [record for at in (0, _SLOT_BYTES) if (record := _decode(data[at : at + _SLOT_BYTES])) is not None]
     if not found:
-        raise StorageCorrupt(path, 0, "both copies of the count of lives are damaged")
+        raise StorageCorrupt(path, 0, "both copies of the run ids are damaged")
     return replace(max(found, key=lambda record: record.number), both_readable=len(found) == 2)
 
 
 def repair_run_ids(file_system: IFileSystem, directory: str, random_bytes: Callable[[int], bytes]) -> None:
     """Replace an unreadable file, with a count that is higher than any number of starts.
 
-    The number of lives is lost, and other nodes refuse a life that is not later than the ones they know.
+    The start count is lost, and other nodes refuse a run that is not later than the ones they know.
     """
     try:
         read_run_ids(file_system, directory)
@@ -115,7 +115,7 @@ def repair_run_ids(file_system: IFileSystem, directory: str, random_bytes: Calla
 
 
 def forget_run_ids(file_system: IFileSystem, directory: str) -> None:
-    """Delete the lives of other nodes: the directory moves to another cluster, where they mean nothing."""
+    """Delete the run ids of other nodes: the directory moves to another cluster, where they mean nothing."""
     file = RunIdFile(file_system, directory)
     try:
         file.save_run_ids({})
@@ -135,11 +135,11 @@ class RunIdFile:
         self._file = file_system.open(f"{directory}/{RUN_IDS_NAME}")
 
     def start_run(self, random_bytes: Callable[[int], bytes]) -> None:
-        """Start a new life durably."""
+        """Durably record the start of a new run."""
         self._replace(self.record.next_run_id(random_bytes))
 
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> None:
-        """Save the lives of other nodes durably. If there is no room for all, the last ones are kept."""
+        """Save the run ids of other nodes durably. If there is no room for all, the last ones are kept."""
         kept = dict(list(known_run_ids.items())[-_MAX_KNOWN_NODES:])
         self._replace(replace(self.record, number=self.record.number + 1, known_run_ids=kept))
 

@@ -1,4 +1,4 @@
-"""Reads segments: from the front, to check them and find their end, and by index."""
+"""Reads segments, either sequentially to check them and find their end, or by entry index."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Tail:
 
 
 class Window:
-    """Reads a file in large pieces from front to back.
+    """Reads a file in large chunks from front to back.
 
     :param size: the size of the file.
     :param chunk_bytes: number of bytes to read at a time.
@@ -70,7 +70,7 @@ class Window:
         return self._data[at : at + size]
 
     def renew(self, offset: int) -> bool:
-        """Read the current piece again from ``offset`` on; return whether the contents have changed."""
+        """Read the current chunk again from ``offset`` on; return whether the contents have changed."""
         before = self._data[offset - self._start :]
         self._start, self._data = offset, self._file_system.read(self._path, offset, len(before))
         return self._data != before
@@ -81,7 +81,7 @@ class Window:
         zeros = bytes(self._chunk_bytes)
         for at in range(offset, self._size, self._chunk_bytes):
             chunk = self._file_system.read(self._path, at, min(self._chunk_bytes, self._size - at))
-            # Most pieces are all zeros, and comparing them is much faster than stripping.
+            # Most chunks are all zeros, and comparing them is much faster than stripping.
             if chunk != (zeros if len(chunk) == self._chunk_bytes else zeros[: len(chunk)]):
                 end = at + -(-len(chunk.rstrip(b"\0")) // SECTOR) * SECTOR
         return end
@@ -249,7 +249,7 @@ def read_entries(file_system: IFileSystem, index: LogIndex, first: int, last: in
 
 
 def walk_entries(file_system: IFileSystem, index: LogIndex, first: int, last: int) -> Iterator[Entry]:
-    """Iterate over entries ``first`` to ``last``, which must be in the log. One piece of a file is in memory at a time.
+    """Iterate over entries ``first`` to ``last``, which must be in the log. One chunk of a file is in memory at a time.
 
     :raises StorageCorrupt: if a record is damaged.
     """

@@ -53,7 +53,7 @@ class BadSegment(ValueError):
 
 
 class NewerFormat(BadSegment):
-    """The file was written by a later version of this software (S-25)."""
+    """The file was written by a later version of this software."""
 
     def __init__(self, version: int) -> None:
         super().__init__(f"format version {version} is newer than {FORMAT_VERSION}")
@@ -70,7 +70,7 @@ class SegmentHeader(NamedTuple):
     :param chain: the chain value of the last record before this seal.
     :param last: the position of the log's last entry.
     :param purged: the position up to which the log was purged.
-    :param state: term, vote and commit index. Thanks to this copy, older segments can be deleted (J-02).
+    :param state: term, vote and commit index. This copy allows older segments to be deleted.
     :param committed: entries up to this index must not be truncated.
     """
 
@@ -91,7 +91,7 @@ class SegmentHeader(NamedTuple):
 class Seal(NamedTuple):
     """The last record of a full segment. It summarizes the segment, so that ``open`` need not read the rest.
 
-    :param next_seq: the sequence number of the next segment, which must exist (S-07).
+    :param next_seq: the sequence number of the next segment, which must exist.
     :param floor: this segment removed all entries of earlier segments after this index.
     :param first: the index of the segment's first entry that is still in the log; ``last + 1`` if there is none.
     :param last: the index of the segment's last entry.
@@ -172,7 +172,7 @@ def encode_seal(seal: Seal) -> bytes:
 def decode_seal(payload: bytes) -> Seal:
     """Decode a SEAL record's verified payload.
 
-    :raises BadSegment: if the seal is inconsistent (J-100).
+    :raises BadSegment: if the seal is inconsistent.
     """
     if len(payload) < _SEAL.size:
         raise BadSegment("the seal is too short")
@@ -196,8 +196,8 @@ def seal_bound(points: int, terms: int, configs: int) -> int:
 class Segment:
     """The state of one segment in memory: a few KiB, regardless of the number of entries.
 
-    The segment has the log's entries ``first`` to ``last``. To find an entry, read from the last point with an index
-    that is not higher. All entries up to the next point follow there without a gap.
+    The segment has the log's entries ``first`` to ``last``. To find an entry, start at the last point of the sparse
+    index that is not after it. All entries up to the next point follow there without a gap.
     """
 
     def __init__(self, path: str, header: SegmentHeader) -> None:
@@ -218,7 +218,7 @@ class Segment:
         self._point_due = SEGMENT_HEADER
 
     def cut(self, last: int) -> None:
-        """Remove the entries after ``last``, starting from the end (J-63)."""
+        """Remove the entries after ``last``, starting from the end."""
         if self.last > last:
             self.last = max(last, self.first - 1)
         while self.terms and self.terms[-1][0] > last:

@@ -31,22 +31,23 @@ _S = TypeVar("_S")
 
 @implementer(IStateMachineStore)
 class FileStateMachine(SnapshotStore):
-    """Keeps snapshots of an application in files: ``<directory>/snap/<index>-<term>/``.
+    """A snapshot store, despite its name: it wraps the application's state machine, and keeps its snapshots in files.
 
-    The application is given in one of two forms::
+    Each snapshot is a directory ``<directory>/snap/<index>-<term>/``. The application is given in one of two forms::
 
         FileStateMachine(directory, machine, reactor=reactor)
         FileStateMachine(directory, initial_state, apply, reactor=reactor)
 
-    If the newest snapshot is damaged, the store refuses to open, and never falls back to an older one (J-89): it cannot
-    know whether the log still reaches back to that one. An operator can move the damaged directory away to let the node
-    try. The node refuses to start if the log has a gap (S-16).
+    If the newest snapshot is damaged, the store refuses to open, and never falls back to an older one: it cannot know
+    whether the log still reaches back to that one. An operator can move the damaged directory away to let the node try.
+    The node refuses to start if the log has a gap.
 
     Only snapshots are written to disk, so applying a command costs no disk access here. After a restart, the state is
-    rebuilt from the newest snapshot and the log after it (H-68, J-91). A machine that provides
-    :class:`IStateMachineFiles` has files of its own, and a snapshot has hard links to the files that it refers to.
+    rebuilt from the newest snapshot and the log after it. A machine that provides :class:`IStateMachineFiles` has files
+    of its own, and a snapshot has hard links to the files that it refers to.
 
-    :param directory: the directory. It is created if it is missing, but its parent must exist. It can be the log's.
+    :param directory: the directory. It is created if it is missing, but its parent must exist. It can be the same as
+        the log's directory.
     :param machine: an object that provides :class:`IStateMachine`.
     :param initial_state: the initial state of every replica; see :class:`FunctionStateMachine`.
     :param apply: ``apply(state, command)`` or ``apply(state, command, context)``; changes ``state`` in place.
@@ -60,8 +61,8 @@ class FileStateMachine(SnapshotStore):
     :param file_system: the file system to use; by default, the real one.
     :param keep: number of snapshots to keep. Snapshots with open readers are kept in addition.
     :param part_bytes: maximum size of a part.
-    :param buffer_bytes: size of the buffer for writing, and of the pieces for reading.
-    :param reserve: whether to reserve disk space for the next snapshot, so that no other program can take it (S-10).
+    :param buffer_bytes: size of the buffer for writing, and of the chunks for reading.
+    :param reserve: whether to reserve disk space for the next snapshot, so that no other program can take it.
     :raises TypeError: if the arguments match neither form.
     :raises ConfigError: if a setting is invalid.
     """

@@ -27,11 +27,11 @@ _S = TypeVar("_S")
 
 @implementer(IStateMachineStore)
 class MemStateMachine(SnapshotStore):
-    """Keeps snapshots of an application in memory, for tests, and for data that may be lost with the process.
+    """A snapshot store, despite its name: it wraps the application's state machine, and keeps its snapshots in memory.
 
-    The application is given in one of two forms: ``MemStateMachine(machine)``, or
-    ``MemStateMachine(initial_state, apply)``. Every call completes at once. To simulate a restart of the process, use
-    :meth:`reopened`.
+    Use it for tests, and for data that may be lost with the process. The application is given in one of two forms:
+    ``MemStateMachine(machine)``, or ``MemStateMachine(initial_state, apply)``. Every call completes at once. To
+    simulate a restart of the process, use :meth:`reopened`.
 
     :param machine: an object that provides :class:`IStateMachine`.
     :param initial_state: the initial state of every replica; see :class:`FunctionStateMachine`.

@@ -2,8 +2,8 @@
 
 The directory of a transfer contains the received parts, and the manifest that the leader announced. A part gets its
 final name when it is complete, verified and synced, so such a part is as safe as a published one. The part in progress
-has a temporary name. After a restart, its bytes are written once more, because the last sync may have failed, and the
-page cache then hides this (S-12). They are verified when the part is complete.
+has a temporary name. After a restart, its bytes are written again, because the last sync may have failed, and the page
+cache then hides this. They are verified when the part is complete.
 """
 
 from __future__ import annotations

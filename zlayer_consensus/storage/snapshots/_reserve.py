@@ -1,4 +1,4 @@
-"""Reserves disk space for the next snapshot, so that no other program takes it (S-10). Everything here blocks."""
+"""Reserves disk space for the next snapshot, so that no other program takes it. Everything here blocks."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ class SnapshotReserve:
         self._path = path
         self._wanted = self._keep = 0
         self._left = 0
-        """The minimum of free space since the last :meth:`hold`."""
+        """The lowest free space since the last :meth:`hold`."""
 
     def open(self) -> None:
         """Find the reserve of an earlier process."""
         self.size = self._files.size(self._path) if self._files.exists(self._path) else 0
 
     def hold(self, size: int, keep: int) -> None:
-        """Reserve up to ``size`` bytes, as far as free space exceeds ``keep`` or has grown since the last call.
+        """Reserve up to ``size`` bytes, using free space above ``keep``, or space that was freed since the last call.
 
         The first reservation may take half of the free space. A large reservation needs several calls.
 

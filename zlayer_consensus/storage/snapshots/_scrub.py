@@ -1,4 +1,4 @@
-"""Verifies published snapshots in the background, piece by piece. Everything here blocks."""
+"""Verifies published snapshots in the background, in small steps. Everything here blocks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class ScrubProgress(NamedTuple):
 
     :param size: number of bytes read.
     :param path: the file that was read.
-    :param last: whether this was the last piece of the snapshot.
+    :param last: whether this was the last step for the snapshot.
     :param missing: whether the snapshot was deleted.
     """
 
@@ -39,7 +39,7 @@ class SnapshotScrub:
         self._steps: Iterator[tuple[str, int]] = iter(())
 
     def step(self, position: LogId, directory: str, known: Manifest | None, max_bytes: int) -> ScrubProgress:
-        """Verify the next piece of a snapshot.
+        """Verify the next chunk of a snapshot.
 
         :param directory: the directory of the snapshot.
         :param known: the manifest of the snapshot, if it is known.

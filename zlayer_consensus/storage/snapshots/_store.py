@@ -70,11 +70,11 @@ class SnapshotStore:
         self._to_scrub: list[LogId] = []
         """The snapshots that the current scrub has yet to verify, oldest first."""
         self._reservation_failure_logged = False
-        """Whether it was logged that no space can be reserved."""
+        """The warning that no space can be reserved is logged only once."""
         self._superseded: list[tuple[LogId, str]] = []
-        """Superseded takes of snapshots with their paths, to be deleted when they have no readers."""
+        """Superseded generations of snapshots with their paths, to be deleted when they have no readers."""
 
-    # The storage of the data. All methods except `_..._parts`, `_switch` and `_scrub_step` block.
+    # Implemented by subclasses. All except `_..._parts`, `_switch` and `_scrub_step` block.
 
     def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
         """Return the newest snapshot, all positions, oldest first, and an interrupted transfer, if there is one."""
@@ -98,14 +98,14 @@ class SnapshotStore:
         raise NotImplementedError
 
     def _switch(self, position: LogId) -> str:
-        """Make the newest take of a snapshot the current one. Return the path of the previous take."""
+        """Make the newest generation of a snapshot the current one. Return the path of the previous one."""
         raise NotImplementedError
 
     def _remove_superseded(self, path: str) -> None:
         raise NotImplementedError
 
     def _scrub_step(self, position: LogId, known: Manifest | None) -> Callable[[int], ScrubProgress]:
-        """Return a function that verifies the next piece of a snapshot, given the maximum number of bytes."""
+        """Return a function that verifies the next chunk of a snapshot, given the maximum number of bytes."""
         raise NotImplementedError
 
     def _reserve_space(self, size: int, keep: int) -> None:
@@ -192,9 +192,9 @@ class SnapshotStore:
         return self._writer
 
     def receiver(self, manifest: Manifest) -> ISnapshotReceiver:
-        """See :meth:`IStateMachineStore.receiver`. A transfer of another snapshot is aborted (H-64).
+        """See :meth:`IStateMachineStore.receiver`. A transfer of another snapshot is aborted.
 
-        :raises ValueError: if there is a newer snapshot, or one with the same index and another term (J-86).
+        :raises ValueError: if there is a newer snapshot, or one with the same index and another term.
         """
         self._check_open()
         self._check_newer(manifest.point)

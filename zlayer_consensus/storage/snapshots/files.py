@@ -5,8 +5,8 @@
 problem with it is damage, not an unfinished write. ``snap/reserve`` reserves disk space for the next snapshot.
 
 A snapshot can be taken again at the same position. The state is the same, but the machine has replaced some of its
-files since, and only the old take still holds them. The second take is ``<index>-<term>+1``, the next one ``+2``, and
-so on. The highest number is the current take.
+files since, and only the old snapshot still holds them. Each repetition is a new generation: ``<index>-<term>+1``, then
+``+2``, and so on. The highest number is the current generation.
 
 Parts that are files of the state machine are hard links, not copies. So damage to such a file affects every snapshot
 that refers to it.
@@ -55,16 +55,16 @@ class SnapshotDirectory:
         self._lock: IFileLock | None = None
         self._numbers = itertools.count()
         self._generations: dict[LogId, int] = {}
-        """The current take of each published snapshot."""
+        """The current generation of each published snapshot."""
 
     def open(self, keep: int) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
         """Lock the directory, and delete leftovers and snapshots beyond ``keep``.
 
-        The result is durable: the directory is synced first, as a crash may have followed a rename (S-15).
+        The result is durable: the directory is synced first, as a crash may have followed a rename.
 
         :return: the newest snapshot, all positions in order, and an interrupted transfer that can continue.
 
-        :raises StorageCorrupt: if the newest snapshot is damaged. Nothing was changed (J-89, J-90).
+        :raises StorageCorrupt: if the newest snapshot is damaged. Nothing was changed.
         """
         files = self.files
         files.mkdir(self._path)
@@ -136,7 +136,7 @@ class SnapshotDirectory:
         return sorted(generations, key=lambda position: (position.index, position.term))
 
     def superseded(self, names: list[str]) -> list[str]:
-        """Return the paths of superseded takes among these names. Call :meth:`positions` first."""
+        """Return the paths of superseded generations among these names. Call :meth:`positions` first."""
         return [
             posixpath.join(self.root, name)
             for name, position, generation in self._published(names)
@@ -144,7 +144,7 @@ class SnapshotDirectory:
         ]
 
     def older_generations(self, names: list[str], position: LogId) -> list[str]:
-        """Return the paths of a snapshot's takes among these names, latest first, without the current one."""
+        """Return the paths of a snapshot's generations among these names, newest first, without the current one."""
         generations = []
         for name in names:
             match = _NAME.fullmatch(name)
@@ -153,7 +153,7 @@ class SnapshotDirectory:
         return [self._generation_path(position, generation) for generation in sorted(generations, reverse=True)[1:]]
 
     def _published(self, names: list[str]) -> Iterator[tuple[str, LogId, int]]:
-        """Iterate over the names of published snapshots, with position and take."""
+        """Iterate over the names of published snapshots, with position and generation."""
         for name in names:
             if name in (_LOCK, _RESERVE) or name.endswith(_TMP):
                 continue
@@ -165,7 +165,7 @@ class SnapshotDirectory:
             yield name, LogId(term, index), generation
 
     def path_of(self, position: LogId) -> str:
-        """Return the directory of a published snapshot's current take."""
+        """Return the directory of a published snapshot's current generation."""
         return self._generation_path(position, self._generations.get(position, 0))
 
     def _generation_path(self, position: LogId, generation: int) -> str:
@@ -173,9 +173,9 @@ class SnapshotDirectory:
         return posixpath.join(self.root, f"{name}+{generation}" if generation else name)
 
     def switch(self, position: LogId) -> str:
-        """Make the newest take of a snapshot the current one; return the directory of the previous take.
+        """Make the newest generation of a snapshot the current one; return the directory of the previous one.
 
-        The previous take is not deleted, so its readers can continue. This does not block.
+        The previous generation is not deleted, so its readers can continue. This does not block.
         """
         former = self.path_of(position)
         self._generations[position] = self._generations.get(position, 0) + 1
@@ -188,7 +188,7 @@ class SnapshotDirectory:
     def load(self, position: LogId, path: str = "") -> Manifest:
         """Read the manifest of a published snapshot, and check that its parts exist with the right size.
 
-        :param path: the directory of the snapshot; by default, that of the current take.
+        :param path: the directory of the snapshot; by default, that of the current generation.
         :raises StorageCorrupt: if the manifest is damaged, or a part is missing or has the wrong size.
         """
         directory, last = path or self.path_of(position), position.index
@@ -214,15 +214,16 @@ class SnapshotDirectory:
     def publish(self, tmp: str, manifest: Manifest, again: bool = False) -> Manifest:
         """Publish an unfinished snapshot, whose parts are synced. It is durable on return.
 
-        If there is a snapshot at the same position, that one is kept and returned: both have the same state (J-87).
+        If there is a snapshot at the same position, that one is kept and returned: both have the same state.
 
-        :param again: publish it as a new take instead, unless both are identical. The caller then calls :meth:`switch`.
+        :param again: publish it as a new generation instead, unless both are identical. The caller then calls
+            :meth:`switch`.
         """
         position = manifest.point.last
         target = self.path_of(position)
         if self.files.exists(target):
             former = self.load(position)
-            # If the old take came from a leader, the log may still end before it.
+            # If the old generation came from a leader, the log may still end before it.
             manifest = replace(manifest, installed=former.installed) if again else former
             if manifest == former:
                 self.discard(tmp)
@@ -253,7 +254,7 @@ class SnapshotDirectory:
         self._generations.pop(position, None)
 
     def remove_path(self, directory: str) -> None:
-        """Delete a take of a snapshot by its path; see :meth:`remove`."""
+        """Delete a generation of a snapshot by its path; see :meth:`remove`."""
         gone = f"{directory}.old{_TMP}"
         if self.files.exists(directory):
             self.discard(gone)
@@ -403,7 +404,8 @@ class PartsReceiver:
     def _write_again(self, path: str, size: int) -> None:
         """Write the data of an earlier process again.
 
-        If a sync has failed then, the data may exist only in the page cache, and the next sync would not report this.
+        If that process's sync failed, the data may exist only in the page cache, and the next sync would not report
+        this.
         """
         assert self._file is not None
         block = self._directory.block_bytes

@@ -45,7 +45,7 @@ MAX_FILE_BYTES = 64 << 20
 MAX_PARTS = 1 << 13
 """Maximum number of parts in a snapshot. A node decodes the list of all parts in one step."""
 _MAX_ITEMS = 1 << 16
-"""Maximum number of values in a manifest, most of which the parts and the configuration need."""
+"""Maximum number of values in a manifest, most of which belong to the parts and the configuration."""
 MAX_MANIFEST_FILE = 16 << 20
 """Maximum size of a manifest file."""
 _MAX_TIME = (1 << 63) - 1
@@ -81,7 +81,7 @@ def _crc(length: int, chunk: bytes) -> int:
 
 
 class FrameReader:
-    """Decodes a part into chunks, from pieces of any size.
+    """Decodes a part into chunks, from input blocks of any size.
 
     :param size: the part's size.
     """

@@ -45,7 +45,7 @@ def verify_part(files: IFileSystem, path: str, manifest: Manifest, part: int, bl
 
 
 def verify_steps(files: IFileSystem, path: str, manifest: Manifest, part: int, chunk_bytes: int) -> Iterator[int]:
-    """Verify a part in pieces of ``chunk_bytes`` bytes; yield the size of each."""
+    """Verify a part in blocks of ``chunk_bytes`` bytes; yield the size of each."""
     (size, digest), last = manifest.parts[part], manifest.point.last.index
     check_size(files, path, size, last)
     sha = hashlib.sha256()
