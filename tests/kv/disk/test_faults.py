@@ -211,6 +211,15 @@ class PrepareTests(Case):
         self.assertEqual(self.reads(Txn((), (Range(b"a"), Range(b"b")), (Range(b"c"),))), 2)
         self.assertEqual(self.reads(Range(b"zz")), 0)
 
+    def test_prepare_does_not_count_operations(self) -> None:
+        """The metrics count each operation once, although ``prepare`` runs the command to find its reads."""
+        machine = self.machine
+        puts, deletes, ranges, txns = machine.puts, machine.deletes, machine.ranges, machine.txns
+        self.assertEqual(self.reads(Txn((), (Put(b"x", b""), Delete(b"b"), Range(b"a")))), 1)
+        self.assertEqual(
+            (machine.puts, machine.deletes, machine.ranges, machine.txns), (puts + 1, deletes + 1, ranges + 1, txns + 1)
+        )
+
     def test_equality_is_a_matter_of_hashes(self) -> None:
         """A compare-and-swap by value, the most common one, reads nothing."""
         for comparison in (Comparison.EQUAL, Comparison.NOT_EQUAL):

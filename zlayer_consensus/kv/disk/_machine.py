@@ -234,12 +234,14 @@ class FileKeyValueMachine(KeyValueMachineBase):
         missing: list[_Pair] = []
         self._missing = missing
         self._log.trial = True
+        counts = self.puts, self.deletes, self.ranges, self.txns
         try:
             self._execute(command)
         except DomainError:
             return []
         finally:
             self._store.rollback()
+            self.puts, self.deletes, self.ranges, self.txns = counts
             self._log.trial = False
             self._missing = None
         return missing
