@@ -107,7 +107,9 @@ class LoadingTests(SynchronousTestCase):
             "program(['get', '--help'], standalone_mode=False)\n"
             "print(*sorted({name.split('.')[1] for name in sys.modules if name.startswith('zlayer_consensus.')}))\n"
         )
-        self.assertEqual(printed.splitlines()[-1], "_sync admission cli client errors tls web")
+        loaded = set(printed.splitlines()[-1].split())
+        self.assertIn("client", loaded)
+        self.assertEqual({name for name in loaded if name[0] != "_"} - {"cli", "client", "errors", "tls", "web"}, set())
 
     def test_no_command_loads_what_only_a_running_node_needs(self) -> None:
         """Not even those that read a configuration file, a log or a backup."""
