@@ -29,6 +29,9 @@ autodoc_member_order = "bysource"
 # The signature line of a class with fifteen fields is unreadable with types; they stand with each parameter.
 autodoc_typehints = "description"
 autodoc_typehints_description_target = "documented_params"
+# Show defaults as they are written, and the parameters of a long signature on separate lines.
+autodoc_preserve_defaults = True
+python_maximum_signature_line_length = 100
 
 # Each description of an attribute is also a reference to its name, which others may have, too.
 suppress_warnings = ["ref.python"]
@@ -38,6 +41,8 @@ default_role = "code"
 
 html_theme = "furo"
 html_title = f"zlayer-consensus {release}"
+html_static_path = ["_static"]
+html_css_files = ["custom.css"]
 html_copy_source = False
 html_show_sphinx = False
 
@@ -160,5 +165,7 @@ class AutoInterface(SphinxDirective):
 
 
 def setup(app: Sphinx) -> None:
+    # An interface is not a class, so autodoc shows its repr wherever it is an annotation, and has no hook for that.
+    InterfaceClass.__repr__ = lambda interface: interface.__name__
     app.add_directive("autointerface", AutoInterface)
     app.add_directive("public", Public)
