@@ -18,7 +18,7 @@ from twisted.logger import Logger
 
 import zlayer_consensus as zc
 
-LEASE = 15  # seconds for which a machine may run its containers without an answer of the cluster
+LEASE = 15  # seconds for which a machine may run its containers without hearing from the cluster
 GUARD = """
 import os, select, subprocess, sys, time
 until = float(sys.argv[1])

@@ -1,4 +1,4 @@
-"""A guest book whose principals stay signed in when a machine dies: a Twisted web application with a node in it.
+"""A guest book whose visitors stay signed in when a machine dies: a Twisted web application with a node in it.
 
 Start it three times, with the arguments 1, 2 and 3.
 """
@@ -20,7 +20,7 @@ MEMBERS = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}") for n in (1, 2, 3)]
 
 
 def change(sessions, command, context):
-    """Carry out ``[action, key, data]``; return the data of the session, or None if there is none."""
+    """Execute ``[action, key, data]``; return the data of the session, or None if there is none."""
     action, key, data = command
     while sessions and next(iter(sessions.values()))["until"] <= context.elapsed_ms:
         del sessions[next(iter(sessions))]
@@ -36,7 +36,7 @@ def change(sessions, command, context):
 
 
 class Sessions:
-    """The principals' sessions, the same at every web server."""
+    """The visitors' sessions, the same at every web server."""
 
     def __init__(self, node, reactor):
         self.node = node
@@ -49,14 +49,14 @@ class Sessions:
         request.addCookie("session", cookie, path="/", httpOnly=True, sameSite="lax")
 
     async def get(self, request, **changes):
-        """Change the principal's session, and return it. This also keeps it from expiring."""
+        """Change the visitor's session, and return it. This also keeps it from expiring."""
         return await self.change("use", request.getCookie(b"session") or b"", changes)
 
     async def end(self, request):
         await self.change("end", request.getCookie(b"session") or b"", {})
 
     async def change(self, action, cookie, data):
-        """Propose a change until there is an answer. It may be done twice, because that makes no difference."""
+        """Propose a change until it succeeds. Changes are idempotent, so applying one twice does no harm."""
         command = [action, hashlib.sha256(cookie).digest(), data]  # the log and the backups hold no valid cookie
         for _ in range(40):
             try:

@@ -44,7 +44,7 @@ def refusing(refusals=REFUSALS):
 
 @implementer(zc.IStateMachine)
 class Database:
-    """A database in a temporary file, so that threads can read it while it changes. What makes it last is the log."""
+    """A database in a temporary file, so that threads can read it while it changes. The log makes it durable."""
 
     def __init__(self, in_thread=deferToThread):
         self.in_thread = in_thread

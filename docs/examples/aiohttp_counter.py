@@ -27,7 +27,7 @@ async def add(request):
 
 def stopped(error):
     if error is not None:
-        signal.raise_signal(signal.SIGTERM)  # aiohttp then stops in order
+        signal.raise_signal(signal.SIGTERM)  # aiohttp then shuts down gracefully
 
 
 def make_app(number, members, directory):

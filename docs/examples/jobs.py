@@ -40,7 +40,7 @@ class Finish:
 
 
 def work(queue, command, context):
-    """Carry out a command; return the job as it is then."""
+    """Execute a command; return the job as it is then."""
     if isinstance(command, Add):
         job = queue.jobs[context.index] = Job(context.index, command.text)
     elif command.id not in queue.jobs:

@@ -1,4 +1,4 @@
-"""Locks that end by themselves: an application that needs the time."""
+"""Locks that expire: an application that needs the time."""
 
 from zlayer_consensus import Application
 

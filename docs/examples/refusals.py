@@ -7,7 +7,7 @@ from zlayer_consensus import DomainError, declare_raft_types
 
 @dataclass(frozen=True)
 class Transfer:
-    """A command. What is not of this form is refused where it is proposed."""
+    """A command. Anything of another type is refused when it is proposed."""
 
     source: str
     target: str

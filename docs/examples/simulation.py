@@ -1,4 +1,4 @@
-"""Puts a state machine under the simulator: seats that are sold, each of them once."""
+"""Simulates a state machine that sells each seat only once."""
 
 import json
 
@@ -31,7 +31,7 @@ class Seats:
 
 
 def buy(random, client):
-    """What the clients propose: any seat, and a customer whom nobody else has."""
+    """What the clients propose: any seat, and a unique customer."""
     return [f"seat {random.randint(1, 200)}", f"{client}/{random.getrandbits(32)}"]
 
 

@@ -20,7 +20,7 @@ inputs = deque()  # (node, method of its core, arguments): what will happen next
 
 
 def execute(node, effects):
-    """Do what a core wants done. Whatever follows from that becomes an input of its own."""
+    """Execute the effects of a core, and queue their results as new inputs."""
     core = cores[node]
     if effects.fatal:
         raise effects.fatal

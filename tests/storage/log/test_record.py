@@ -145,7 +145,7 @@ class RecordTests(SynchronousTestCase):
         self.assertEqual(crc32(record[:48], 0xC0FFEE), int.from_bytes(record[48:52], "little"))
         self.assertFalse(any(record[52:64]))
         page = (DOCS / "internals" / "storage-format.rst").read_text()
-        example = page.split("\nAn example\n", 1)[1].split("\n\nWhat an opening", 1)[0]
+        example = page.split("\nAn example\n", 1)[1].split("\n\nOpening a log", 1)[0]
         shown = "".join(re.findall(r"^ +((?:(?:[0-9a-f]{2})+ ?)+)", example, re.MULTILINE))
         self.assertEqual(record, bytes.fromhex(shown).ljust(SECTOR, b"\0"))
 
