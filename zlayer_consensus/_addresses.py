@@ -13,10 +13,10 @@ _WILDCARDS = frozenset({"0.0.0.0", "[::]", "[0:0:0:0:0:0:0:0]"})
 
 
 def address_rule(value: str) -> str | None:
-    """Return the rule that an address for others to connect to breaks, or None if it is valid."""
+    """Validate an advertised address: return the rule that it breaks, or None if it is valid."""
     match = _ADDRESS.fullmatch(value)
     if match is None or not 0 < int(match[3]) < 65536 or len(value) > 255:
-        return 'must be "host:port" without a scheme; an IPv6 address stands in brackets'
+        return 'must be "host:port" without a scheme; put an IPv6 address in brackets'
     if match[1] in _WILDCARDS:
         return "is an address to listen on; others need one that they can connect to"
     return None

@@ -1,4 +1,4 @@
-"""A Twisted reactor as a guest in an asyncio event loop that another framework runs."""
+"""A Twisted reactor on an asyncio event loop that another framework runs."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ class _GuestReactor(AsyncioSelectorReactor):
 async def asyncio_reactor() -> AsyncIterator[Any]:
     """Provide a running Twisted reactor on the current asyncio event loop: ``async with asyncio_reactor() as reactor``.
 
-    At the end of the block, the reactor runs its shutdown triggers and waits for them. The event loop goes on. The
-    reactor installs no signal handlers, so it cannot ``spawnProcess``.
+    At the end of the block, the reactor runs its shutdown triggers and waits for them. The event loop keeps running.
+    The reactor installs no signal handlers, so it cannot ``spawnProcess``.
 
     It is not the global ``twisted.internet.reactor``. So the order of imports does not matter, and each event loop can
     have its own. Pass it to everything that needs a reactor.
@@ -41,6 +41,6 @@ async def asyncio_reactor() -> AsyncIterator[Any]:
         with suppress(ReactorNotRunning):  # the block has stopped it
             reactor.stop()
         await stopped.wait()
-        # Twisted leaves this pipe to the end of the process.
+        # Twisted would leave this pipe open until the process exits.
         reactor.removeReader(reactor.waker)
         reactor.waker.connectionLost(Failure(ConnectionDone()))

@@ -1,4 +1,4 @@
-"""Counts how long things take, cheaply enough for every request and every write."""
+"""A histogram of durations, cheap enough to update for every request and every write."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Final
 __all__ = ["BOUNDS", "Histogram"]
 
 BOUNDS: Final = tuple(0.00025 * 2**n for n in range(16))
-"""The longest duration in each bucket but the last, in seconds: 0.25 ms to 8 s."""
+"""The upper bound of each bucket but the last, in seconds: 0.25 ms to 8 s."""
 
 
 class Histogram:
     """The number of durations in each bucket, and their sum in seconds.
 
-    Anybody may read the attributes. Only one thread should add: otherwise a duration may be lost now and then.
+    Any thread may read the attributes. Only one thread should add: otherwise a duration may be lost now and then.
     """
 
     __slots__ = ("counts", "total")

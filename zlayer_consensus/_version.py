@@ -1,6 +1,6 @@
 """The version of zlayer-consensus. ``setup.cfg`` reads it here.
 
-Nodes show it, too. To look it up in the metadata of the installation would take them half a megabyte of memory.
+Nodes report it too. Reading it from the package metadata instead would cost them half a megabyte of memory.
 """
 
 from typing import Final

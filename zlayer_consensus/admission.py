@@ -1,7 +1,7 @@
-"""What the callers of a node may take from it: time on the event loop, places for requests, and memory.
+"""Admission control: limits on the event loop time, request slots and memory that a node's clients may use.
 
-Nothing here knows a protocol. Each listener asks the same object before it parses a request, while it answers one, and
-whenever it keeps bytes for a connection.
+This module is independent of protocols. A listener consults it before it parses a request, while it handles one, and
+whenever it buffers bytes for a connection.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from twisted.logger import Logger, LogLevel
 __all__ = ["TURN_SECONDS", "Admission", "Holder", "Kind", "RefusalLog", "Turns"]
 
 TURN_SECONDS: Final = 0.01
-"""How long all divisible work together may hold the event loop in one turn."""
+"""The total time for which deferrable work may occupy the event loop in one turn."""
 
-_LINE_EVERY: Final = 10.0
-_LEAST_OFTEN: Final = 600.0
+_MIN_LOG_INTERVAL: Final = 10.0
+_MAX_LOG_INTERVAL: Final = 600.0
 
 
 class Kind(Enum):
-    """What a request is for. Each kind has its own places, so that none can lock out the others."""
+    """What a request is for. Each kind has its own slots, so that none can lock out the others."""
 
     PROBE = "probe"
     """Answered at once, from what the node knows: health, readiness, status."""
     ADMINISTRATION = "administration"
-    """What an operator does, above all when the node is overloaded."""
+    """Operators' requests, which must get through even when the node is overloaded."""
     DATA = "data"
     """Reads and writes of clients, and everything else."""
 
@@ -36,7 +36,7 @@ class Kind(Enum):
 
 
 class _Queue:
-    """Work that waits. Each caller has one piece done before any has the next, so a thousand requests of one client do
+    """Queued work, served round-robin by caller, so that a thousand requests of one client do
     not delay the only request of another."""
 
     def __init__(self) -> None:
@@ -57,10 +57,10 @@ class _Queue:
 
 
 class Turns:
-    """Divides work that others cause among the turns of the event loop.
+    """Spreads work for clients and peers over the turns of the event loop.
 
-    All such work shares one budget of time in each turn. What does not fit waits for a later turn, so that timers,
-    heartbeats and votes are at most one budget and one piece of work away. At least one piece is done in each turn.
+    All such work shares one budget of time in each turn. What does not fit waits for a later turn, so timers,
+    heartbeats and votes are delayed by at most the budget plus one work item. At least one item runs in each turn.
 
     :param clock: monotonic time, ``seconds()`` and ``callLater``.
     :param seconds: the budget of a turn.
@@ -76,7 +76,7 @@ class Turns:
 
     @property
     def over(self) -> bool:
-        """Whether the budget of this turn is used up. The first question in a turn starts the clock."""
+        """Whether the budget of this turn is used up. The first access in a turn starts the clock."""
         now = self._clock.seconds()
         if self._end is None:
             self._end = now + self._seconds
@@ -85,23 +85,23 @@ class Turns:
         return bool(now >= self._end)
 
     def may_start(self, urgent: bool = False) -> bool:
-        """Return whether a piece of work may begin now. If not, pass it to :meth:`later`.
+        """Return whether a work item may start now. If not, pass it to :meth:`later`.
 
-        Work that is not urgent may not overtake any that waits.
+        Work that is not urgent may not overtake queued work.
         """
         return not (self._urgent.size or (self._waiting.size and not urgent) or self.over)
 
     def later(self, work: Callable[[], object], urgent: bool = False, caller: str = "") -> None:
         """Call ``work`` in a later turn. It must not raise.
 
-        :param caller: who has caused it. Callers take turns; the work of each is done in order.
+        :param caller: the client that the work is for. Callers take turns; the work of each is done in order.
         """
         (self._urgent if urgent else self._waiting).add(work, caller)
         if self._end is None:
             _ = self.over  # starts the clock, and so schedules the next turn
 
     def _next(self) -> None:
-        """Begin a new turn with the work that waits, urgent and other work by turns."""
+        """Start a new turn, and run queued work, alternating between urgent and other work."""
         self._end = None
         here, there = self._urgent, self._waiting
         # Work that is added meanwhile belongs to the next turn, also if the clock stands still.
@@ -113,33 +113,33 @@ class Turns:
 
 
 class Holder(Protocol):
-    """A connection for which bytes are kept."""
+    """A connection that has buffered data."""
 
     def forfeit(self) -> None:
-        """Give up what is kept for this connection, since others need the memory."""
+        """Drop this connection's buffered data, because others need the memory."""
 
 
 class Admission:
     """Admits the requests of one listener.
 
     :param turns: divides the time of the event loop. Share it with everything else that does work for clients.
-    :param slots: how many requests of each kind may wait or be carried out at a time. Other kinds have no limit.
-    :param memory: how many bytes may be kept for all connections together: requests that are not complete or have not
-        begun, and answers that nobody reads.
+    :param slots: how many requests of each kind may wait or be executed at a time. Other kinds have no limit.
+    :param memory: how many bytes may be buffered for all connections together: incomplete or queued requests, and
+        responses that the client has not read.
     """
 
     def __init__(self, turns: Turns, slots: dict[Kind, int], memory: int) -> None:
         self.turns = turns
         self.memory = memory
         self.kept = 0
-        """The bytes that are kept at present."""
+        """The number of bytes currently buffered."""
         self.refused = 0
-        """How many requests were refused because there was no place for them, or no memory."""
+        """How many requests were refused for lack of a slot or of memory."""
         self._slots = dict(slots)
         self._holders: dict[Holder, int] = {}
 
     def enter(self, kind: Kind) -> bool:
-        """Take a place for a request, and return whether there was one. Give it back with :meth:`leave`."""
+        """Acquire a slot for a request, and return whether there was one. Release it with :meth:`leave`."""
         free = self._slots.get(kind, 1)
         if free <= 0:
             self.refused += 1
@@ -149,15 +149,15 @@ class Admission:
         return True
 
     def leave(self, kind: Kind) -> None:
-        """Give back a place."""
+        """Release a slot."""
         if kind in self._slots:
             self._slots[kind] += 1
 
     def keep(self, holder: Holder, size: int) -> None:
-        """Set how many bytes are kept for a connection.
+        """Set how many bytes are buffered for a connection.
 
-        If that is too much in total, those connections have to give theirs up that have kept some for the longest time:
-        an honest client needs the memory for moments.
+        If the total exceeds the limit, the connections that have been buffering longest lose their data. A well-behaved
+        client needs the memory only briefly.
         """
         before = self._holders.get(holder, 0)
         if size == before:
@@ -187,31 +187,32 @@ class RefusalLog:
         self._log = log
         self._seconds = seconds
         self._next = self._again = seconds()
-        self._unsaid = 0
+        self._suppressed = 0
         self._reason = ""
-        self._pause = _LINE_EVERY
+        self._pause = _MIN_LOG_INTERVAL
 
     def log(self, text: str, level: Any = LogLevel.warn, **fields: Any) -> None:
         """Log a refusal, or count it.
 
         :param text: a format string for ``fields``. The number of refusals without a line is added to it.
-        :param fields: a function is called for its value, if the line may be written. ``reason`` says why.
+        :param fields: the values. Callables are evaluated only if the line may be logged. ``reason`` identifies
+            repeats.
         """
         now = self._seconds()
         if now < self._next:
-            self._unsaid += 1
+            self._suppressed += 1
             return
-        self._next = now + _LINE_EVERY
+        self._next = now + _MIN_LOG_INTERVAL
         values = {name: value() if callable(value) else value for name, value in fields.items()}
         reason = values.get("reason", text)
         if reason != self._reason:
-            self._reason, self._pause = reason, _LINE_EVERY
+            self._reason, self._pause = reason, _MIN_LOG_INTERVAL
         elif now < self._again:
-            self._unsaid += 1
+            self._suppressed += 1
             return
         else:
-            self._pause = min(2 * self._pause, _LEAST_OFTEN)
-        if self._unsaid:
-            text += " ({unsaid} more since the last such line)"
-        self._log.emit(level, text, unsaid=self._unsaid, **values)
-        self._again, self._unsaid = now + self._pause, 0
+            self._pause = min(2 * self._pause, _MAX_LOG_INTERVAL)
+        if self._suppressed:
+            text += " ({suppressed} more since the last such line)"
+        self._log.emit(level, text, suppressed=self._suppressed, **values)
+        self._again, self._suppressed = now + self._pause, 0

@@ -41,7 +41,7 @@ class Application(Generic[Request, Response, State]):
     :param next_timer: ``next_timer(state)`` returns the cluster time in ms at which ``on_timer`` is to be called, or
         None. A class implements :class:`~zlayer_consensus.storage.IStateTimers` instead. See :doc:`/reacting`.
     :param on_timer: ``on_timer(state, context)`` executes the timers that are due.
-    :param version: the version of the application, from 1 on. Increase it whenever you change the declared types or
+    :param version: the version of the application, starting at 1. Increase it whenever you change the declared types or
         what ``apply`` does. See :doc:`/upgrades`.
     :param command_version: ``command_version(command)`` returns the first version that knows a command, or raises an
         exception if this one does not. A command is refused until the cluster works at that version. Only needed for
@@ -149,7 +149,7 @@ class Application(Generic[Request, Response, State]):
         return as_state_machine(self._make())
 
     def make_node(self, **arguments: Any) -> ConsensusNode[Request, Response, State]:
-        """Return a node with this application's types, version and work for the leader. It is not started.
+        """Return a node with this application's types, version and ``while_leader`` function. It is not started.
 
         Running ``main`` and serving ``resource`` is up to the caller.
 

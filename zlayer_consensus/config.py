@@ -48,12 +48,12 @@ _GIB = 1 << 30
 
 @attrs.frozen(kw_only=True)
 class ConsensusConfig:
-    """The settings of one Raft member. Times end in their unit; sizes are bytes.
+    """The settings of one Raft member. Times are in seconds unless their name ends in ``_ms``; sizes are in bytes.
 
-    :param cluster_name: the cluster's name, for people. The cluster id is derived from it, among other things.
+    :param cluster_name: the cluster's human-readable name. The cluster id is derived from it, among other things.
     :param profile: ``lan``, or ``wan``, which multiplies every timeout by 4.
-    :param election_timeout_min_ms: shortest election timeout. For as long after a heartbeat, a follower refuses to vote
-        for others.
+    :param election_timeout_min_ms: shortest election timeout. For this long after a heartbeat, a follower refuses to
+        vote for others.
     :param election_timeout_max_ms: longest election timeout. Each timeout is drawn at random between the two.
     :param heartbeat_interval_ms: time between two heartbeats of the leader.
     :param enable_prevote: hold a pre-vote before each election, which does not raise the term (dissertation §9.6).
@@ -63,37 +63,38 @@ class ConsensusConfig:
     :param snapshot_bytes_since_last: take a snapshot after this many bytes of log.
     :param max_in_snapshot_log_to_keep: entries that stay in the log although a snapshot covers them, so that slow
         followers need no snapshot.
-    :param max_pinned_log_bytes: most bytes of log that are kept for peers to which a snapshot is being sent.
-    :param max_payload_entries: most entries in one append message.
-    :param max_payload_bytes: most bytes of entries in one append message. A larger entry is sent alone.
-    :param max_inflight_appends: most append messages in flight to one peer.
-    :param max_inflight_bytes: most bytes of entries in flight to one peer.
+    :param max_pinned_log_bytes: maximum bytes of log that are kept for peers to which a snapshot is being sent.
+    :param max_payload_entries: maximum number of entries in one append message.
+    :param max_payload_bytes: maximum bytes of entries in one append message. A larger entry is sent alone.
+    :param max_inflight_appends: maximum number of append messages in flight to one peer.
+    :param max_inflight_bytes: maximum bytes of entries in flight to one peer.
     :param replication_lag_threshold: a learner that lacks at most this many entries counts as caught up.
     :param rpc_timeout: seconds after which an append or a snapshot chunk fails if none of its bytes have arrived in
-        that time, and the most that connecting may take. Votes and heartbeats get half the shortest election timeout.
+        that time, and the timeout for connecting. Votes and heartbeats get half the shortest election timeout.
     :param snapshot_timeout: seconds without progress after which a snapshot transfer fails.
     :param snapshot_chunk_bytes: bytes of a snapshot in one message.
     :param proposal_timeout: seconds after which a proposal fails with an unknown outcome, unless the caller sets a
         timeout.
-    :param max_proposal_bytes: most bytes of an encoded request.
-    :param max_pending_proposals: most proposals that may wait at this node; more are refused with ``Overloaded``.
-    :param max_pending_bytes: most bytes of waiting proposals; more are refused with ``Overloaded``.
-    :param max_pending_reads: most reads that may wait at this node; more are refused with ``Overloaded``.
+    :param max_proposal_bytes: maximum bytes of an encoded request.
+    :param max_pending_proposals: maximum number of proposals that may wait at this node; more are refused with
+        ``Overloaded``.
+    :param max_pending_bytes: maximum bytes of waiting proposals; more are refused with ``Overloaded``.
+    :param max_pending_reads: maximum number of reads that may wait at this node; more are refused with ``Overloaded``.
     :param forward_proposals: whether a follower forwards proposals to the leader, or refuses them with the leader's
         address.
     :param session_ttl_ms: idle time after which a session expires. Time in which no client can write does not count.
-    :param max_sessions: most sessions; a new one replaces the least recently used.
+    :param max_sessions: maximum number of sessions; a new one replaces the least recently used.
     :param session_window: replies kept per session, for retries of concurrent commands.
     :param replace_lost: whether this node, while it leads, replaces a member that comes back with an empty data
         directory. The member gets a new id. See :meth:`ConsensusNode.replace_member
         <zlayer_consensus.node.ConsensusNode.replace_member>`.
-    :param hold_feature_levels: report the cluster's present feature levels, whatever this node understands. The new
-        commands of an upgrade are then not used, so the upgrade can be undone.
+    :param hold_feature_levels: report the cluster's current feature levels, even if this node supports higher ones. The
+        new commands of an upgrade are then not used, so the upgrade can be undone.
     :param session_reply_bytes: size of the replies kept for all sessions together. Beyond it, the largest replies are
         dropped. A retry of such a command is not applied again, but gets ``ResultUnavailable``.
-    :param low_space_bytes: free space below which the disk counts as full, beside room for the next snapshot and the
-        next log segment. Set it to at least twice ``max_pending_bytes``: proposals that were accepted before are still
-        written. It is capped at an eighth of the file system, as ``snapshot_bytes_since_last`` is;
+    :param low_space_bytes: free space below which the disk counts as full, in addition to room for the next snapshot
+        and the next log segment. Set it to at least twice ``max_pending_bytes``: proposals that were accepted before
+        are still written. It is capped at an eighth of the file system, as ``snapshot_bytes_since_last`` is;
         ``max_pending_bytes`` is capped at a sixteenth.
     :param log_cache_bytes: memory for recent entries, including Python objects. Older entries are read from the store.
     :param scrub_bytes_per_second: how fast log and snapshots are verified in the background; 0 turns it off.

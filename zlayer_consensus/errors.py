@@ -20,12 +20,12 @@ from typing import Any, ClassVar
 
 
 class ExitCode(IntEnum):
-    """What the node and every command exit with. After a signal, the signal itself ends the node."""
+    """The exit codes of the node and of all commands. A node that is stopped by a signal exits with that signal."""
 
     meaning: str
 
     def __new__(cls, value: int, meaning: str) -> ExitCode:
-        """Make a member of a number and its meaning."""
+        """Create a member from a number and its meaning."""
         code = int.__new__(cls, value)
         code._value_ = value
         code.meaning = meaning
@@ -55,7 +55,7 @@ class ExitCode(IntEnum):
 
 
 def exit_code_for(error: BaseException) -> ExitCode:
-    """Return the exit code of a process that an error ends. An unexpected error is a defect."""
+    """Return the exit code for a process that stops because of ``error``. An unexpected error is a defect."""
     if isinstance(error, ConsensusError):
         return error.exit_code
     return ExitCode.DISK_FAILED if isinstance(error, OSError) else ExitCode.BROKEN_INVARIANT
@@ -64,7 +64,7 @@ def exit_code_for(error: BaseException) -> ExitCode:
 class ConsensusError(Exception):
     """Base class of every error that this package raises on purpose.
 
-    The text of an error is one sentence for people. Its attributes are the parameters of its constructor.
+    The text of an error is one human-readable sentence. Its attributes are the parameters of its constructor.
     """
 
     code: ClassVar[str]
@@ -77,10 +77,10 @@ class ConsensusError(Exception):
     about earlier attempts at the same operation."""
     travels: ClassVar[bool]
     """Whether a follower that forwards an operation gets this error from the leader as it is. It gets any other error
-    as :class:`OutcomeUnknown`. An error that answers a client's operation must travel, so that the client gets the same
-    error at every node; the simulator fails otherwise. The attributes must be plain values."""
+    as :class:`OutcomeUnknown`. It must be true for any error that a client's operation can fail with, so that the
+    client gets the same error at every node; the simulator fails otherwise. The attributes must be plain values."""
     exit_code: ClassVar[ExitCode]
-    """The exit code of a node or a command that this error ends."""
+    """The exit code of a node or a command that stops because of this error."""
 
     peer_status: ClassVar[int | None] = None
     """The HTTP status with which a node refuses a request of another node, before it has done anything. None if the
@@ -102,12 +102,12 @@ class ConsensusError(Exception):
 
 
 def error_classes() -> list[type[ConsensusError]]:
-    """Return every class of this module, except the base class of all."""
+    """Return all error classes of this module, except :class:`ConsensusError`."""
     classes = [each for each in globals().values() if isinstance(each, type) and issubclass(each, ConsensusError)]
     return [each for each in classes if each is not ConsensusError]
 
 
-# Errors that answer an operation
+# Errors of an operation
 
 
 class NotLeader(ConsensusError):
@@ -175,7 +175,7 @@ class Overloaded(ConsensusError):
 class OutOfSpace(ConsensusError):
     """The disks of ``nodes`` are full. Only reads, and commands that free space, are accepted.
 
-    A command that frees space is proposed with ``frees_space=True`` (S-10). Writes resume by themselves once there is
+    A command that frees space is proposed with ``frees_space=True``. Writes resume automatically once there is
     space again.
 
     :param missing: bytes that the leader's own disk needs; 0 if it has enough.
@@ -290,10 +290,7 @@ _NOT_NOW = "the command was not executed now, and whether an earlier attempt exe
 
 
 class SessionExpired(ConsensusError):
-    """The session is unknown or has expired, and the replies to earlier attempts with it. Read before you write again.
-
-    See H-83.
-    """
+    """The session is unknown or has expired, and its replies are gone. Read before you write again."""
 
     code = "session_expired"
     http_status = 409
@@ -307,10 +304,7 @@ class SessionExpired(ConsensusError):
 
 
 class SessionSequenceStale(ConsensusError):
-    """The sequence is older than the session's window. An earlier attempt may have succeeded; its reply is not kept.
-
-    See H-84.
-    """
+    """The sequence is older than the session's window. An earlier attempt may have succeeded; its reply is not kept."""
 
     code = "session_sequence_stale"
     http_status = 409
@@ -326,7 +320,7 @@ class SessionSequenceStale(ConsensusError):
 
 
 class SessionSequenceReused(ConsensusError):
-    """The session has used the sequence for another command (H-85)."""
+    """The session has used the sequence for another command."""
 
     code = "session_sequence_reused"
     http_status = 409
@@ -346,8 +340,8 @@ class DomainError(ConsensusError):
     Applications raise it, or a subclass, from ``apply``. The refusal is deterministic and replicated, like any other
     result. The proposer gets a :class:`DomainError` with the same attributes. Over HTTP, ``code`` is the reason.
 
-    :param reason: a word for programs.
-    :param message: a sentence for people.
+    :param reason: a machine-readable code.
+    :param message: a human-readable explanation.
     :param details: plain values; see :func:`~zlayer_consensus.declare_raft_types`.
     """
 
@@ -368,7 +362,7 @@ class ResultUnavailable(ConsensusError):
     """The command was executed, but its result cannot be returned. Do not propose it again.
 
     :param index: the index of the command's entry.
-    :param problem: where in the result something does not convert, and its type.
+    :param problem: the path and the type of the value that cannot be converted.
     """
 
     code = "result_unavailable"
@@ -406,9 +400,9 @@ class ConversionError(ConsensusError, ValueError):
 
 
 class SnapshotFailed(ConsensusError):
-    """The application could not save its state as of entry ``index``. The node goes on with its log.
+    """The application could not save its state as of entry ``index``. The node keeps running, and keeps its log.
 
-    :param problem: where in the state something does not convert, or what the application raised.
+    :param problem: the path of the value that cannot be converted, or what the application raised.
     """
 
     code = "snapshot_failed"
@@ -522,7 +516,7 @@ class TypesChanged(ConsensusError):
 
 
 class CommandTooNew(ConsensusError):
-    """The command waits for an upgrade: not all members are known to understand it yet.
+    """The command requires an upgrade: not all members are known to understand it yet.
 
     :param reason: what is missing.
     """
@@ -585,7 +579,7 @@ class BootstrapMismatch(ConsensusError):
 
 
 class ApplyFailed(ConsensusError):
-    """The application raised an unexpected exception for a committed command (H-81).
+    """The application raised an unexpected exception for a committed command.
 
     The node stops. Its applied index has not moved, so it applies the same entry again after a restart.
 
@@ -611,7 +605,7 @@ class ApplyFailed(ConsensusError):
 
 
 class MainFailed(ConsensusError):
-    """The application's ``main`` raised an exception. The node stops, because nobody would do that work.
+    """The application's ``main`` raised an exception. The node stops rather than run without it.
 
     :param problem: what ``main`` raised.
     """
@@ -642,7 +636,7 @@ class InvariantBroken(ConsensusError):
 
 
 class StateDiverged(InvariantBroken):
-    """After the same entry, a majority of the voters has another state than this node (J-92).
+    """After the same entry, this node's state differs from that of a majority of the voters.
 
     :param index: the index of that entry.
     :param own, agreed: the digests of this node's state and of the majority's, in hexadecimal.
@@ -796,9 +790,9 @@ class NoLog(ConsensusError):
 class RequestRefused(ConsensusError):
     """A node refused a client's request, which has changed nothing.
 
-    :param reason: the code in the answer, such as ``forbidden`` or ``compacted``; see :doc:`http-api`.
-    :param message: the node's explanation, a sentence for people.
-    :param details: further values in the answer, such as ``field`` or ``limit``.
+    :param reason: the code in the response, such as ``forbidden`` or ``compacted``; see :doc:`http-api`.
+    :param message: the node's human-readable explanation.
+    :param details: further values in the response, such as ``field`` or ``limit``.
     """
 
     code = "request_refused"
@@ -830,7 +824,7 @@ class InternalError(ConsensusError):
 class ClusterUnreachable(ConsensusError):
     """None of the members that a client knows can be reached. The request has changed nothing.
 
-    :param reasons: why, by address.
+    :param reasons: the reason for each address.
     """
 
     code = "cluster_unreachable"
@@ -845,7 +839,7 @@ class ClusterUnreachable(ConsensusError):
 
 
 class WrongCluster(ConsensusError):
-    """The node belongs to another cluster than the one that the client uses. The request has changed nothing.
+    """The node does not belong to the client's cluster. The request has changed nothing.
 
     :param cluster_id: the id of the client's cluster, in hexadecimal digits.
     """
@@ -913,7 +907,7 @@ class PeerRefused(ConsensusError):
 
 
 class ClusterMismatch(PeerRefused):
-    """The request is for another cluster (H-30)."""
+    """The request is for another cluster."""
 
     code = "cluster_mismatch"
     exit_code = ExitCode.DATA_DIRECTORY
@@ -925,7 +919,7 @@ class ClusterMismatch(PeerRefused):
 
 
 class TargetMismatch(PeerRefused):
-    """The request is for another node id (H-31, J-12)."""
+    """The request is for another node id."""
 
     code = "target_mismatch"
 
@@ -936,7 +930,7 @@ class TargetMismatch(PeerRefused):
 
 
 class IncarnationMismatch(PeerRefused):
-    """The data directory of a node is not the one that the cluster knows (H-29, J-11)."""
+    """The data directory of a node is not the one that the cluster knows."""
 
     code = "incarnation_mismatch"
     exit_code = ExitCode.DATA_DIRECTORY
@@ -954,8 +948,8 @@ class IncarnationMismatch(PeerRefused):
 class DirectoryOutdated(PeerRefused):
     """The data directory of a node is a copy or an old backup: another member knows of a later start of the node.
 
-    :param count, nonce: number and random id of this start; the id has 16 hexadecimal digits.
-    :param known_count, known_id: those of the start that the other member knows.
+    :param count, nonce: the start count and the random id of this run; the id has 16 hexadecimal digits.
+    :param known_count, known_id: those of the run that the other member knows.
     """
 
     code = "directory_outdated"
@@ -973,7 +967,7 @@ class DirectoryOutdated(PeerRefused):
 
 
 class SenderUnconfirmed(PeerRefused):
-    """A member has started again, and has not answered at its address yet. The sender should repeat the request.
+    """A member has restarted, and has not responded at its address yet. The sender should repeat the request.
 
     :param reason: why there was no answer.
     """
@@ -990,10 +984,10 @@ class SenderUnconfirmed(PeerRefused):
 
 
 class WrongCertificate(PeerRefused):
-    """A node speaks for a member, but has the certificate of another one.
+    """A node claims to be one member, but presents the certificate of another.
 
     :param node_id, name: the member, as the configuration has it; the name is empty if it does not have this member.
-    :param certified: the name in the certificate; empty if it is no member's.
+    :param certified: the name in the certificate; empty if it is not a member certificate.
     """
 
     code = "wrong_certificate"

@@ -26,7 +26,7 @@ class RaftTypes(Generic[Request, Response]):
 
     A request is encoded once, by the node to which it is proposed. The same bytes go to every log, and each node
     decodes them once, when it applies the entry. A request that cannot be decoded there would stop every node. So
-    encoding checks the exact type of every value, and refuses a request that would not come back as it is. If the
+    encoding checks the exact type of every value, and refuses a request that would not survive a round trip. If the
     application's code takes part (hooks, ``__post_init__``, validators, converters), the request is also decoded and
     compared, which takes about three times as long.
     """

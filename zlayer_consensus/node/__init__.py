@@ -1,4 +1,4 @@
-"""The node: joins the algorithm, the stores and the network on a reactor."""
+"""The node: connects the algorithm, the stores and the network on a reactor."""
 
 from lazy_loader import attach_stub
 

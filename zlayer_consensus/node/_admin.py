@@ -1,4 +1,4 @@
-"""Membership changes and leadership transfers. The leader carries them out, also for callers at other nodes."""
+"""Membership changes and leadership transfers. The leader executes them; other nodes forward them."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class _Budget:
 
 
 class Admin(Part):
-    """Carries out administrative operations. The core refuses changes that must not overlap."""
+    """Executes administrative operations. The core refuses changes that must not overlap."""
 
     def __init__(
         self,
@@ -100,17 +100,17 @@ class Admin(Part):
         """Held while the leader corrects an address in the log."""
         self._replacing = False
         """Whether the leader is trying to replace a member that has lost its data."""
-        self._patience = LogLimit(0.0, 0.0)
-        """For log lines about members that cannot be replaced."""
+        self._log_limit = LogLimit(0.0, 0.0)
+        """Rate-limits log messages about members that cannot be replaced."""
 
     def default_timeout(self, name: str) -> float:
-        """Return an operation's default time-out in seconds."""
+        """Return an operation's default timeout in seconds."""
         config = self._config
         waits = config.effective_snapshot_timeout if name in _CATCHES_UP else 0.0
         return config.effective_proposal_timeout + waits
 
     async def run(self, name: str, arguments: dict[str, Any], timeout: float | None, forward: bool) -> Any:
-        """Carry out an operation, here or at the leader; return its result as plain data."""
+        """Execute an operation, here or at the leader; return its result as plain data."""
         check_timeout(timeout)
         self._lifecycle.check_running()
         seconds = self.default_timeout(name) if timeout is None else timeout
@@ -125,7 +125,7 @@ class Admin(Part):
         await self.run("correct_address", {"node_id": node_id, "peer_address": peer_address}, None, True)
 
     async def forwarded(self, name: str, arguments: Any, seconds: float) -> Any:
-        """Carry out an operation that another node has forwarded.
+        """Execute an operation that another node has forwarded.
 
         :raises InvalidMessage: if there is no such operation, or its arguments are wrong.
         """
@@ -169,7 +169,7 @@ class Admin(Part):
             raise self._book.not_leader()
 
     async def _change(self, change: MembershipChange, budget: _Budget) -> None:
-        """Make a requested change, after any address correction that the leader is making by itself."""
+        """Make a requested change, after any address correction that is in progress."""
         late = MembershipRefused("in_progress", "the address of a member is being corrected")
         await budget.limit(self._correcting.acquire(), late)
         try:
@@ -201,9 +201,9 @@ class Admin(Part):
         membership = self._core.membership
         stays = node_id in membership.learners - membership.auto_promote
         if address is None:
-            self._member(node_id)  # it must be one
+            self._member(node_id)  # raises if it is not a member
         else:
-            # Whichever node leads by then promotes the learner. The learner knows that it will be a voter.
+            # With auto_promote, any later leader completes the promotion, and the learner knows that it will vote.
             await self._add(budget, node_id, address, client_address, auto_promote=True)
         if stays:
             await self._until_caught_up(node_id, budget)
@@ -216,11 +216,11 @@ class Admin(Part):
         if await self._is_added(budget, node_id, address, client_address):
             return
         self._core.membership.check_new_id(node_id)  # before waiting for a node that can never be added
-        found = await self._book.verify(node_id, address, timeout=self._answer_timeout(budget))
+        found = await self._book.verify(node_id, address, timeout=self._reply_timeout(budget))
         self._check_name(node_id, found.name)
         _check_levels(node_id, found, self._core.membership)
-        self._check_reach(node_id, address, new=True)
-        clients = self._clients_at(found, client_address)
+        self._check_reachable(node_id, address, new=True)
+        clients = self._client_address(found, client_address)
         member = Member(node_id, found.incarnation, address, clients, found.name)
         await self._change(AddLearner(member, auto_promote), budget)
 
@@ -236,7 +236,7 @@ class Admin(Part):
         membership, member = self._core.membership, self._member(node_id)
         address, found = await self._book.find_lost(member, peer_address)
         if address != self._book.address(member):
-            self._check_reach(node_id, address)
+            self._check_reachable(node_id, address)
         _check_levels(node_id, found, membership)
         new_id = node_id
         while new_id in membership.members or new_id in membership.tombstones:
@@ -263,9 +263,9 @@ class Admin(Part):
             arguments = {"node_id": node_id, "peer_address": ""}
             await self._local("replace_member", arguments, self._config.effective_proposal_timeout)
         except ConsensusError as error:
-            # Other reasons pass by themselves: the member was heard of a moment ago, or another change is under way.
+            # The other reasons are transient: the member replied recently, or another change is in progress.
             refused = getattr(error, "reason", "") in ("quorum_at_risk", "too_old", "wrong_node")
-            if refused and self._patience.should_log(self._clock.seconds(), str(error)):
+            if refused and self._log_limit.should_log(self._clock.seconds(), str(error)):
                 self._log.warn("node {peer} is not replaced: {error}", peer=node_id, error=error)
             await self._lifecycle.sleep(self._config.election_timeout_max)
         finally:
@@ -277,10 +277,10 @@ class Admin(Part):
         member = self._member(node_id)
         if not force:
             found = await self._book.verify(
-                node_id, peer_address, member.incarnation, member.name, self._answer_timeout(budget)
+                node_id, peer_address, member.incarnation, member.name, self._reply_timeout(budget)
             )
-            self._check_reach(node_id, peer_address)
-            client_address = self._clients_at(found, client_address)
+            self._check_reachable(node_id, peer_address)
+            client_address = self._client_address(found, client_address)
         clients = client_address or member.client_address
         await self._change(ChangeAddress(node_id, peer_address, clients, planned=force), budget)
 
@@ -291,25 +291,25 @@ class Admin(Part):
         """
         member = self._member(node_id)
         if peer_address != member.peer_address:
-            places = {member.peer_address, member.former_address if member.planned else ""} - {""}
-            if peer_address in places or any([await self._answers(member, place) for place in places]):
+            addresses = {member.peer_address, member.former_address if member.planned else ""} - {""}
+            if peer_address in addresses or any([await self._answers(member, each) for each in addresses]):
                 return
-            self._check_reach(node_id, peer_address)
+            self._check_reachable(node_id, peer_address)
         clients = self._me.client_address
         if node_id != self._me.node_id:
             clients = (await self._book.verify(node_id, peer_address, member.incarnation, member.name)).client_address
-        right = replace(member, peer_address=peer_address, client_address=clients or member.client_address)
-        if right == member and not member.planned:
+        corrected = replace(member, peer_address=peer_address, client_address=clients or member.client_address)
+        if corrected == member and not member.planned:
             return
         async with self._correcting:
             if self._member(node_id) != member:
                 return  # another correction was faster
-            await self._submit(ChangeAddress(node_id, right.peer_address, right.client_address), budget)
+            await self._submit(ChangeAddress(node_id, corrected.peer_address, corrected.client_address), budget)
         self._log.info(
             "node {peer} is now at {address}, and for clients at {clients}; before, it was at {old} and {old_clients}",
             peer=node_id,
-            address=right.peer_address,
-            clients=right.client_address,
+            address=corrected.peer_address,
+            clients=corrected.client_address,
             old=member.peer_address,
             old_clients=member.client_address,
         )
@@ -322,10 +322,10 @@ class Admin(Part):
             return False
         return True
 
-    def _answer_timeout(self, budget: _Budget) -> float:
+    def _reply_timeout(self, budget: _Budget) -> float:
         """Return the seconds that a node has to answer before an operator's change is refused.
 
-        A node that has just started, or runs on a busy machine, may need longer than a heartbeat may take.
+        A node that has just started, or runs on a busy machine, may need longer than the heartbeat timeout.
         """
         return min(budget.left(), self._config.bulk_timeout)
 
@@ -343,7 +343,7 @@ class Admin(Part):
         if node_id != self._me.node_id:
             # Ask at its present address: the one in the log may be that of a planned move.
             await self._book.verify(
-                node_id, self._book.address(known), known.incarnation, known.name, self._answer_timeout(budget)
+                node_id, self._book.address(known), known.incarnation, known.name, self._reply_timeout(budget)
             )
         return True
 
@@ -359,7 +359,7 @@ class Admin(Part):
                         f"node {other.node_id} is running and is also called {name}; give node {node_id} another name",
                     )
 
-    def _clients_at(self, found: IdentifyReply, address: str) -> str:
+    def _client_address(self, found: IdentifyReply, address: str) -> str:
         """Return the address at which clients reach a node. The node's own configuration must not contradict it."""
         own = found.client_address
         if address and own and address.lower() != own.lower():
@@ -370,7 +370,7 @@ class Admin(Part):
             )
         return own or address
 
-    def _check_reach(self, node_id: int, address: str, *, new: bool = False) -> None:
+    def _check_reachable(self, node_id: int, address: str, *, new: bool = False) -> None:
         """Refuse a loopback address for a member that nodes on other machines must reach."""
         near = is_loopback(address)
         for other in self._core.membership.members.values():
@@ -393,7 +393,7 @@ class Admin(Part):
             peer = metrics.replication.get(node_id)
             if node_id == metrics.node_id or node_id not in metrics.membership.members:
                 return True
-            # A peer with an empty log may also lag by less than the threshold. The core promotes no silent one.
+            # A peer with an empty log may also lag by less than the threshold. Silent peers are not promoted.
             return (
                 peer is not None
                 and peer.state == "replicate"

@@ -1,4 +1,4 @@
-"""Work that nobody waits for. An exception must neither end it for good, nor go unnoticed."""
+"""Background tasks. A task that raises an exception is reported and retried."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ._events import one_line
 __all__ = ["BackgroundTasks", "GuardedClock", "name_of"]
 
 _SHOWN_SECONDS = 60.0
-"""How long a failure is shown if no success can end it."""
+"""How long a failure is reported for tasks that never report success."""
 
 
 def name_of(function: object) -> str:
@@ -25,7 +25,7 @@ def name_of(function: object) -> str:
 
 
 class BackgroundTasks:
-    """Repeats tasks that a node can do without for a while, and knows which of them fail."""
+    """Runs periodic tasks whose failure does not stop the node, and tracks which of them are failing."""
 
     def __init__(self, clock: Any, log: Logger) -> None:
         self._clock = clock
@@ -36,7 +36,7 @@ class BackgroundTasks:
 
     @property
     def problems(self) -> dict[str, str]:
-        """By the name of a task: why its last attempt has failed."""
+        """The reason for the last failure of each failing task, by task name."""
         if self._shown_until:
             now = self._clock.seconds()
             for name in [name for name, until in self._shown_until.items() if until <= now]:
@@ -70,7 +70,7 @@ class BackgroundTasks:
         self.report(name, f"{type(failure.value).__name__}: {failure.getErrorMessage()}")
 
     def failed_once(self, name: str, failure: Failure) -> None:
-        """Like :meth:`failed`, for a task whose success proves nothing. The series ends after a minute without one."""
+        """Like :meth:`failed`, for a task that never reports success. The failure is shown for one minute."""
         self.failed(name, failure)
         self._shown_until[name] = self._clock.seconds() + _SHOWN_SECONDS
 
@@ -85,19 +85,19 @@ class BackgroundTasks:
         self._shown_until.pop(name, None)
 
     def succeeded(self, name: str) -> None:
-        """Record that a task has worked."""
+        """Record that a task has succeeded."""
         if self._problems.pop(name, None):
             self._log.info('The background task "{name}" works again', name=name)
 
     def stop(self) -> None:
-        """Repeat nothing any more."""
+        """Stop all periodic tasks."""
         for call in self._calls:
             if call.running:
                 call.stop()
 
 
 class GuardedClock:
-    """The clock of a node's parts. Most of their timers set the next one, so an exception would end the series.
+    """A clock that reports exceptions in timers. Most timers reschedule themselves, and would otherwise just stop.
 
     :param broke: called with a description and the exception, if a timer raises one.
     """

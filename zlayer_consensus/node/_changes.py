@@ -1,4 +1,4 @@
-"""The changes of a node's state, as its subscribers get them."""
+"""The state changes that a node reports to its subscribers."""
 
 from __future__ import annotations
 

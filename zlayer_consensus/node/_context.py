@@ -20,17 +20,17 @@ __all__ = ["ChunkSizes", "NodeContext", "Part"]
 
 @attrs.frozen(kw_only=True)
 class ChunkSizes:
-    """How much work a node does at a time. Other work gets its turn between two pieces.
+    """How much work a node does at a time. Other work gets its turn between two chunks.
 
-    Only tests have a reason to change these sizes. Bugs at the boundary of two pieces are rare with the defaults and
+    Only tests have a reason to change these sizes. Bugs at the boundary of two chunks are rare with the defaults and
     common with the smallest sizes, so the simulator chooses them at random.
 
     :param apply_bytes: bytes of entries that are fetched at once to be applied.
     :param batch_entries: the most proposals that are appended together.
     :param batch_bytes: a batch of proposals is complete when it has this many bytes.
-    :param session_bytes: bytes of client sessions' replies in one piece of a snapshot.
-    :param encode_step_seconds: if positive, a node that encodes the state of a function waits so long after each step.
-        Without that, the work would take no time on a simulated clock, and never be interrupted.
+    :param session_bytes: bytes of client sessions' replies in one chunk of a snapshot.
+    :param encode_step_seconds: if positive, the pause after each step of encoding a ``FunctionStateMachine``. Without
+        it, the work would take no time on a simulated clock, and never be interrupted.
     """
 
     apply_bytes: int = 256 << 10

@@ -14,19 +14,19 @@ from ..admission import TURN_SECONDS
 __all__ = ["MAX_TIMEOUT", "Deadlines", "Expiring", "check_timeout"]
 
 MAX_TIMEOUT = 86_400
-"""The longest time-out that a caller may ask for, in seconds."""
+"""The longest timeout that a caller may ask for, in seconds."""
 _COMPACT_AT = 256
 
 
 def check_timeout(seconds: object) -> None:
-    """Refuse an invalid time-out before it gets into a timer or a message. None stands for the default.
+    """Refuse an invalid timeout before it gets into a timer or a message. None means the default.
 
     :raises ValueError: unless it is a number of seconds above 0 and up to :data:`MAX_TIMEOUT`.
     """
     if seconds is None:
         return
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_TIMEOUT:
-        raise ValueError(f"a time-out must be a number of seconds above 0 and up to {MAX_TIMEOUT}, not {seconds!r}")
+        raise ValueError(f"a timeout must be a number of seconds above 0 and up to {MAX_TIMEOUT}, not {seconds!r}")
 
 
 class Expiring(Protocol):
@@ -43,9 +43,9 @@ class Expiring(Protocol):
 
 
 class Deadlines:
-    """Expires waiting calls at their deadlines. A call that ends before costs only its place in a queue.
+    """Expires waiting calls at their deadlines. A call that finishes in time costs only a queue entry.
 
-    Clients can let thousands of calls expire at the same moment, so this is divided among turns of the event loop.
+    Thousands of calls can expire at the same moment, so the work is spread over several turns of the event loop.
 
     :param clock: monotonic time.
     """
@@ -109,7 +109,7 @@ class Deadlines:
         return None
 
     def stop(self) -> None:
-        """Let nothing expire from now on."""
+        """Cancel the timer and drop all deadlines."""
         self._stopped = True
         self._in_order.clear()
         self._others.clear()

@@ -1,7 +1,7 @@
 """The driver, the only part that gives input to the core.
 
-The core gets one input at a time, and its effects are carried out before the next one. Stores and networks may complete
-at once. Their results then wait as further inputs, and never interrupt a step.
+The core gets one input at a time, and its effects are executed before the next one. Stores and networks may complete
+synchronously. Their results are then queued as inputs, and never interrupt a step.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Outlets:
     :param send_snapshot: ``SnapshotSenders.start`` sends the newest snapshot; ends with :meth:`Driver.snapshot_sent`.
     :param truncated: ``AppendedProposals.truncated``: the log no longer has the entries after this index.
     :param committed: ``Applier.committed``: entries up to this index may be applied, once the driver is idle.
-    :param committed_membership: the committed configuration, which may be another one than before.
+    :param committed_membership: the committed configuration, which may have changed.
     :param changed: role, term, leader or configuration have changed.
     :param stepped_down: this node no longer leads.
     :param fell_back: a peer has lost entries that it had acknowledged.
@@ -83,9 +83,9 @@ class Outlets:
 
 
 class Driver(Part):
-    """Feeds the core, and carries out its effects in the order in which they stand.
+    """Feeds the core, and executes its effects in the order of their fields.
 
-    Each method under "Inputs" is one input. It takes effect now, or as soon as the present step has ended. A Deferred
+    Each method under "Inputs" is one input. It takes effect now, or as soon as the current step has ended. A Deferred
     among its arguments is a token: it fires with the core's answer. If the node stops before that, it fails with
     :class:`~zlayer_consensus.errors.NodeStopped`.
     """
@@ -100,10 +100,10 @@ class Driver(Part):
         self._queue: deque[tuple[Callable[..., Effects | None], tuple[Any, ...], Deferred[Any] | None]] = deque()
         self._running = False
         self._halted = False
-        """Whether no further step is made."""
+        """Whether the driver has stopped running steps."""
         self._stopped = False
         self._unanswered: list[Deferred[Any]] = []
-        """The tokens of steps that were not made, or failed."""
+        """The tokens of steps that were not run, or failed."""
         self._half_done: Effects | None = None
         self._timer: IDelayedCall | None = None
         self._timer_at = math.inf
@@ -135,7 +135,7 @@ class Driver(Part):
         self._input(self._core.response, peer, message, reply)
 
     def unanswered(self, peer: int, message: Request) -> None:
-        """A message got no answer. The peer may have received it all the same."""
+        """A message got no reply. The peer may still have received it."""
         self._input(self._core.send_failed, peer, message)
 
     def propose(self, entries: Sequence[NewEntry]) -> None:
@@ -172,7 +172,7 @@ class Driver(Part):
         return self._core.read(token, now, patient=patient)
 
     def bootstrap(self, membership: Membership) -> None:
-        """Begin a cluster with this configuration."""
+        """Bootstrap a cluster with this configuration."""
         self._input(self._core.bootstrap, membership)
 
     def change_membership(self, token: Deferred[Any], change: MembershipChange) -> None:
@@ -264,7 +264,7 @@ class Driver(Part):
         try:
             while queue:
                 step, args, token = queue.popleft()
-                effects = None  # if the step raises, those of the last one are carried out already
+                effects = None  # if the step raises, the previous step's effects must not be executed again
                 effects = step(*args, seconds())
                 if effects is not None:
                     self._execute(effects)
@@ -293,7 +293,7 @@ class Driver(Part):
         wake = self._core.next_wake
         if wake is None:
             return
-        if wake > self._clock.seconds():  # it was put off since the timer was set
+        if wake > self._clock.seconds():  # it was postponed after the timer was set
             self._arm(wake)
         else:
             self._input(self._core.tick)
@@ -334,7 +334,7 @@ class Driver(Part):
         if effects.repaired:
             self._clear_repair()
         if effects.removed:
-            # Others may still wait for this node's answers (H-47).
+            # Others may still wait for this node's replies (H-47).
             self._lifecycle.fail_later(self._grace, NodeRemoved(self._me.node_id))
 
     def _settle(self, effects: Effects) -> None:
@@ -381,7 +381,7 @@ class Driver(Part):
         _ = self._log_store.read(request.first, request.last, request.max_bytes).addCallbacks(read, failed)
 
     def _clear_repair(self) -> None:
-        """The leader has found this member's log complete again: remove the mark of the repair."""
+        """The leader has found this member's log complete again: remove the repair marker."""
 
         def cleared(_: None) -> None:
             self._me.update(self._log_store.identity)
@@ -393,7 +393,7 @@ class Driver(Part):
     # Stop.
 
     def halt(self) -> None:
-        """Make no further step."""
+        """Stop running steps."""
         self._halted = True
         while self._queue:
             self._drop(self._queue.popleft()[2])
@@ -402,7 +402,7 @@ class Driver(Part):
             self._timer = None
 
     def stop(self) -> None:
-        """Make no further step, and end all calls that wait for the core. Nothing is written or sent any more."""
+        """Stop running steps, and end all calls that wait for the core. Nothing is written or sent any more."""
         self.halt()
         self._stopped = True
         if self._half_done is not None:  # outcomes that the core has settled are valid, whatever failed afterwards
@@ -410,7 +410,7 @@ class Driver(Part):
         try:
             effects = self._core.stop(self._clock.seconds())
         except Exception:
-            self._log.failure("The core did not stop in order")
+            self._log.failure("The core did not stop cleanly")
         else:
             for answer in effects.answers:
                 self._outlets.answer(answer)

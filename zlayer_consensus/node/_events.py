@@ -1,4 +1,4 @@
-"""The latest events of a node, for people who watch the cluster: they are lines of its log."""
+"""A node's recent log messages, kept as events for status requests and the web page."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from ..network import MAX_EVENTS, Event
 
 __all__ = ["EventLog", "one_line"]
 
-_MOST_TEXT: Final = 1000
+_MAX_TEXT: Final = 1000
 
 
 @implementer(ILogObserver)
 class EventLog:
-    """Passes a node's log on, and keeps its latest lines at "info" and above."""
+    """Forwards a node's log to the global log, and keeps the latest messages of level "info" and above."""
 
     def __init__(self) -> None:
         self._events: deque[Event] = deque(maxlen=MAX_EVENTS)
 
     def __call__(self, event: dict[str, Any]) -> None:
-        """Take a line of the log."""
+        """Record and forward a log event."""
         if event["log_level"] is not LogLevel.debug:
             newest = self._events[-1].at_ms if self._events else 0
             at = max(int(event["log_time"] * 1000), newest + 1)
@@ -36,6 +36,6 @@ class EventLog:
 
 
 def one_line(text: str) -> str:
-    """Return a text as one line of printable characters, which can be sent."""
-    short = " ".join(text.split())[:_MOST_TEXT]
+    """Return text as one line of printable characters, of limited length."""
+    short = " ".join(text.split())[:_MAX_TEXT]
     return "".join(each if each.isprintable() else "\ufffd" for each in short)

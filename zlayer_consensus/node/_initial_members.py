@@ -1,4 +1,4 @@
-"""The list of members that a cluster begins with."""
+"""The initial members of a cluster."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _CLUSTER_ID_BYTES = 16
 
 @dataclass(frozen=True, slots=True, order=True)
 class InitialMember:
-    """One of the members with which a cluster begins.
+    """One of the members with which a cluster is bootstrapped.
 
     :param node_id: a positive number that no other node of the cluster has ever had or will have.
     :param peer_address: ``host:port`` where the other nodes reach it.
     :param client_address: ``host:port`` where clients reach it, or an empty string.
-    :param name: its name for people, unique in the cluster; by default ``node-ID``.
+    :param name: its human-readable name, unique in the cluster; by default ``node-ID``.
     """
 
     node_id: int

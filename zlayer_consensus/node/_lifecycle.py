@@ -1,4 +1,4 @@
-"""The life of a node: it starts once, stops once, and says why."""
+"""The lifecycle of a node: it starts once, stops once, and records why it stopped."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def end_all(waiting: Iterable[Deferred[Any]], result: object) -> None:
 
 
 class Lifecycle:
-    """Whether the node runs, and how any part of it can stop it.
+    """Tracks whether the node is running, and lets any of its parts stop it.
 
     ``state`` is ``new``, ``starting``, ``running``, ``stopping`` and ``stopped``, in this order. It may skip some.
 
-    :param me: who this node is.
+    :param me: this node's identity.
     :param clock: monotonic time.
     :param log: the node's log.
     :param start: opens the stores and makes the node run; it sets :attr:`running` by calling :meth:`started`.
@@ -67,7 +67,7 @@ class Lifecycle:
         self._start, self._leave, self._halt, self._close = start, leave, halt, close
         self.state = "new"
         self.cause: BaseException | None = None
-        """Why the node stopped or is stopping; None if it was told to."""
+        """Why the node stopped or is stopping; None for a requested shutdown."""
         self._starting: list[Deferred[None]] = []
         self._stopped: list[Deferred[BaseException | None]] = []
         self._leaving: Deferred[None] | None = None
@@ -80,7 +80,7 @@ class Lifecycle:
 
     @property
     def running(self) -> bool:
-        """Whether the node takes messages and requests."""
+        """Whether the node accepts messages and requests."""
         return self.state == "running"
 
     @property
@@ -95,7 +95,7 @@ class Lifecycle:
 
     @property
     def why_not_running(self) -> str:
-        """Why the node does not run, as text for people."""
+        """A human-readable reason why the node is not running."""
         return "the node has stopped" if self.over else "the node is starting"
 
     def check_thread(self) -> None:
@@ -151,13 +151,13 @@ class Lifecycle:
         _ = work.addBoth(ended)
         return outer
 
-    def background(self, begin: Callable[[], Coroutine[Any, Any, object]], name: str) -> Deferred[None]:
-        """Like :meth:`task`, for work that nobody waits for. After an exception, it is reported and begun again."""
+    def background(self, start: Callable[[], Coroutine[Any, Any, object]], name: str) -> Deferred[None]:
+        """Like :meth:`task`, for work that nobody waits for. After an exception, it is reported and restarted."""
 
         async def persist() -> None:
             while True:
                 try:
-                    await begin()
+                    await start()
                 except Exception:  # a defect, unless the node stops
                     if self.over:
                         return
@@ -207,7 +207,7 @@ class Lifecycle:
         error = failure.value
         if not isinstance(error, ConsensusError):
             self._log.failure("Starting node {node} failed", failure, node=self._me.node_id)
-        self._tell_why(error)
+        self._log_cause(error)
         self.cause = error
         self.state = "stopping"
         starting, self._starting = self._starting, []
@@ -223,7 +223,7 @@ class Lifecycle:
         if self.state == "starting":
             raise error
         self.cause = error
-        self._tell_why(error)
+        self._log_cause(error)
         self.abort()
 
     def abort(self) -> None:
@@ -244,16 +244,16 @@ class Lifecycle:
         self.fail(error)
 
     def fail_later(self, seconds: float, error: BaseException) -> None:
-        """Stop the node after a while, because others may still wait for its answers. A second call changes nothing."""
+        """Stop the node after a while, because others may still wait for its replies. Later calls are ignored."""
         if self._last_call is None:
             self._last_call = self._clock.callLater(seconds, self.fail, error)
 
-    def _tell_why(self, error: BaseException | None) -> None:
+    def _log_cause(self, error: BaseException | None) -> None:
         text = str(error) if isinstance(error, ConsensusError) else f"{type(error).__name__}: {error}"
         self._log.critical("node {node} stops: {text}", node=self._me.node_id, text=text)
 
     def shutdown(self) -> Deferred[None]:
-        """Stop the node in order; fires when it has stopped."""
+        """Stop the node gracefully; fires when it has stopped."""
         done: Deferred[None] = Deferred()
         _ = self.when_stopped().addCallback(lambda _: done.callback(None) if not done.called else None)
         if self.state == "new":
@@ -262,12 +262,12 @@ class Lifecycle:
         elif self.state == "starting":
             started: Deferred[None] = Deferred()
             self._starting.append(started)
-            _ = started.addCallbacks(lambda _: self._begin_to_leave(), lambda _: None)
+            _ = started.addCallbacks(lambda _: self._start_leaving(), lambda _: None)
         elif self.running:
-            self._begin_to_leave()
+            self._start_leaving()
         return done
 
-    def _begin_to_leave(self) -> None:
+    def _start_leaving(self) -> None:
         if self._leaving is None and self.running:  # it may have failed at the very end of its start
             self._leaving = Deferred.fromCoroutine(self._leave())
             _ = self._leaving.addBoth(self._has_left)
@@ -289,9 +289,9 @@ class Lifecycle:
         return waiter
 
     async def close_in_time(self, what: str, close: Callable[[], Any], limit: float) -> None:
-        """Close something, for at most ``limit`` seconds: a disk may hang for ever.
+        """Close something, for at most ``limit`` seconds: a disk may hang forever.
 
-        :param what: names it in log lines.
+        :param what: its name in log messages.
         """
         done: Deferred[None] = Deferred()
 

@@ -12,7 +12,7 @@ __all__ = ["LocalMember"]
 class LocalMember:
     """This node as a member, according to its data directory and its configuration.
 
-    :param node_id: the configured id. Once the log store is open, the id stored there counts instead.
+    :param node_id: the configured id. Once the log store is open, the id stored there takes precedence.
     :param name: the configured name, or an empty string.
     :param address: where peers reach it.
     :param client_address: where clients reach it, or an empty string.
@@ -29,7 +29,7 @@ class LocalMember:
         self.initial_members = b""
         """The encoded list of initial members while this node is bootstrapping a cluster; else empty."""
         self.outside = ""
-        """Why an operator has to make this node a member, for people; empty if nobody has to."""
+        """A human-readable reason why an operator has to make this node a member; empty if there is none."""
         self.remedy = ""
         """What the operator can do about it."""
 

@@ -13,7 +13,7 @@ __all__ = ["CallMetrics", "DigestMetrics", "LoopMetrics", "Metrics", "PeerMetric
 
 @dataclass(frozen=True, slots=True)
 class LoopMetrics:
-    """The delays of the event loop. Times are in seconds.
+    """Event loop lag. Times are in seconds.
 
     If something blocks the loop, the measured delay is at most the true one, and at least that minus ``interval``, or
     minus 250 ms if the loop was idle before.
@@ -38,10 +38,10 @@ class LoopMetrics:
 
 @dataclass(slots=True)
 class CallMetrics:
-    """This node's own messages to one peer since the start. These counts go on.
+    """Counters for this node's messages to one peer since it started. The object is updated in place.
 
-    :param round_trips: the time from a heartbeat to its answer.
-    :param unanswered: messages without an answer, or with a refusal.
+    :param round_trips: the time from a heartbeat to its reply.
+    :param unanswered: messages that got no reply or were refused.
     """
 
     round_trips: Histogram = field(default_factory=Histogram)
@@ -76,14 +76,14 @@ class PeerMetrics:
 
 @dataclass(frozen=True, slots=True)
 class DigestMetrics:
-    """How the state compares with the other members' (J-92).
+    """How the state compares with the other members'.
 
     :param kind: the kind of digest; see :class:`~zlayer_consensus.storage.IStateDigest`.
     :param index: the last entry after which a digest was kept for comparison.
     :param agreed: the last entry after which this node is known to have had the same state as a majority.
     :param alarm: at the leader: where members differ; else empty. With ``IStateDigest``, only if no majority agrees.
     :param alarms: how often this node has raised such an alarm; each was logged.
-    :param contradicted: at the leader: the members that the last comparison has told to stop.
+    :param contradicted: at the leader: the members that the last comparison has ordered to stop.
     """
 
     kind: str
@@ -128,15 +128,15 @@ class Metrics:
     :param snapshot_problem: why the last attempt to take a snapshot failed; empty if it did not. The node continues,
         but its log grows.
     :param failing_tasks: the background tasks whose last attempt has failed, by name, with the reason. They are tried
-        again. A callback or leader's work of the application is listed for a minute after an exception.
+        again. An application's callback or ``while_leader`` function is listed for a minute after an exception.
     :param membership: the effective configuration (as appended).
     :param replication: the peers by node id, at the leader only.
     :param understands: the feature levels that this node understands. The cluster's are ``membership.levels``.
-    :param held_back_by: at a leader, the members because of which the cluster works below these levels: they have an
-        older version, do not answer, or were told to hold back.
+    :param held_back_by: at a leader, the members that keep the cluster below these levels: they run an older version,
+        do not respond, or have ``hold_feature_levels`` set.
     :param leads: whether this node leads, and has committed an entry of its own term. Only then does it answer reads
         and accept changes of the membership.
-    :param not_ready: why the node is not ready, as text for people; empty if it is ready.
+    :param not_ready: a human-readable reason why the node is not ready; empty if it is ready.
     :param remedy: what an operator can do if the node waits to become a member, or if the cluster looks for it at
         another address; else empty.
     :param recovered: whether all entries are applied that were known to be committed at the start.
@@ -148,17 +148,17 @@ class Metrics:
     :param full: whether this node's disk is full.
     :param free_bytes: free disk space at the last measurement; None before the first.
     :param needed_bytes: the disk counts as full while less than this is free.
-    :param term_jumps: how often the term rose by more than elections explain (H-15); each was logged.
-    :param writes: how many commands it has carried out as the leader, for its own clients and forwarded ones.
+    :param term_jumps: how often the term jumped by more than elections can explain; each jump is logged.
+    :param writes: how many commands it has executed as the leader, for its own clients and forwarded ones.
     :param write_seconds: how long these took in total, from their arrival at the leader until they were applied there.
     :param replacing: whether the application has no state, because a leader's snapshot is being installed.
     :param loop: the event loop's delays; None if they are not measured.
     :param digest: how the state compares with the other members'; None if the application has no digest.
     :param scrub: the scrub of log and snapshots; None if it is off.
-    :param leader_changes: how often this node has learnt of a new leader.
+    :param leader_changes: how often this node has learned of a new leader.
     :param elections: the number of terms in which this node was a candidate.
-    :param failed_proposals: proposals that were made at this node, and failed or timed out. What the application
-        refuses has not failed.
+    :param failed_proposals: proposals that were made at this node, and failed or timed out. Commands that the
+        application refuses are not counted.
     :param sessions: the number of client sessions in the state.
     :param calls: this node's messages to its peers, by node id.
     """
@@ -212,7 +212,7 @@ class Metrics:
 
     @property
     def ready(self) -> bool:
-        """Whether this node can take the place of another one, so that the other may be stopped.
+        """Whether this node is up to date, so that another member may be stopped safely.
 
         A ready node has completed a linearizable barrier that began within the last two longest election timeouts, and
         its log is trusted. A node that is being made a voter is ready once it votes.

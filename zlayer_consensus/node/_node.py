@@ -77,28 +77,28 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     A node is also a Twisted service: ``startService`` starts it, and ``stopService`` shuts it down.
 
     :param node_id: a positive number that no other node of the cluster has ever had or will have. It is used at the
-        first start. Once the log store belongs to a cluster, the id stored there counts.
+        first start. Once the log store belongs to a cluster, the id stored there takes precedence.
     :param address: the advertised address where other nodes reach this one. The listener's may differ.
-    :param client_address: where clients reach this node. Other nodes name it to their clients while this node leads.
-    :param config: the settings; by default all defaults.
+    :param client_address: where clients reach this node. Other nodes redirect clients there while this node leads.
+    :param config: the settings; by default ``ConsensusConfig()``.
     :param log_store: stores log, term and vote. The node opens and closes it.
     :param state_machine: stores snapshots, and has the application's state machine. The node opens and closes it.
     :param network: calls the peers. The node stops it. Calls from peers do not come through it: pass them to
         :meth:`handle`.
-    :param clock: the reactor, or a clock of a test. With a reactor, the node measures time with the system's monotonic
+    :param clock: the reactor, or a test clock. With a reactor, the node measures time with the system's monotonic
         clock.
-    :param turns: divides the time of the event loop among reads, and everything else that shares it, such as the sites
-        that serve this node's clients; by default the node has its own.
+    :param turns: the event loop's time budget for reads. Share it with the sites that serve this node's clients. By
+        default the node has its own.
     :param types: the application's types; by default any plain values.
     :param version, command_version: as for :class:`~zlayer_consensus.Application`.
     :param check_command: called with each command that is proposed at this node, or forwarded to it, while it leads.
         To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, and nothing else. Unlike ``apply``, it
-        may depend on local settings. The state that it sees lacks the commands under way, so it suits limits that need
-        not be exact.
+        may depend on local settings. The state that it sees does not include commands in progress, so use it for
+        approximate limits.
     :param wall_clock: returns seconds since 1970, for the time in the entries.
     :param random: ``random()`` returns numbers in [0, 1), for election timeouts; by default a ``random.Random``.
     :param chunk_sizes: how much work is done at a time; for tests.
-    :param name: the node's name for people, unique in the cluster; by default ``node-ID``. A log store with another
+    :param name: the node's human-readable name, unique in the cluster; by default ``node-ID``. A log store with another
         name is refused. It is also the service's name.
     """
 
@@ -188,19 +188,20 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     def start(self) -> Deferred[None]:
         """Open the stores, load the newest snapshot, and take part in the node's cluster, if it belongs to one.
 
-        A node without a cluster is passive until :meth:`bootstrap`, :meth:`join`, or a call from a leader that was told
-        to add it. This method may be called again. Every call fires when the start is complete.
+        A node without a cluster is passive until :meth:`bootstrap`, :meth:`join`, or until a leader that is adding it
+        contacts it. This method may be called again. Every call fires when the start is complete.
 
         :raises StorageError: if the stores cannot be opened, are damaged, or belong to another node. The node has then
             stopped.
-        :raises VersionTooOld, TypesChanged: if the application does not fit the cluster's; see :doc:`/upgrades`.
-        :raises NodeRemoved: if this node was removed from its cluster. The node has then stopped, too (H-47).
+        :raises VersionTooOld, TypesChanged: if the application is incompatible with the cluster's; see
+            :doc:`/upgrades`.
+        :raises NodeRemoved: if this node was removed from its cluster. The node has then stopped, too.
         """
         self._lifecycle.check_thread()
         return self._lifecycle.start()
 
     def shutdown(self) -> Deferred[None]:
-        """Stop the node: hand over leadership, wait for the proposals under way, and close the stores.
+        """Stop the node: hand over leadership, wait for the proposals in progress, and close the stores.
 
         The node refuses new proposals at once, and waits for two election timeouts at most. Proposals that have no
         outcome by then have an unknown one, and other waiting calls fail. Repeated calls are harmless. If a store
@@ -227,15 +228,15 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         node, me, log_store, store = self._node, self._me, self._log_store, self._store
         self._opened = True
         self._probe.start()
-        told = me.node_id
-        recovered = await recover(told, log_store, store, me.given_name)
+        configured = me.node_id
+        recovered = await recover(configured, log_store, store, me.given_name)
         me.update(log_store.identity)
-        if me.node_id != told:
+        if me.node_id != configured:
             node.log.warn(
-                "this is node {node}, called {name}, according to its data directory, and not node {told}",
+                "this is node {node}, called {name}, according to its data directory, and not node {configured}",
                 node=me.node_id,
                 name=me.name,
-                told=told,
+                configured=configured,
             )
         run_ids = RunIds(node, log_store)
         run_ids.begin()
@@ -254,7 +255,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         )
         node.release.check_cluster(core.settled_membership)
         if me.node_id in core.committed_membership.tombstones:
-            raise NodeRemoved(me.node_id)  # no other node would tell it again (H-47)
+            raise NodeRemoved(me.node_id)  # no other node would notify it again (H-47)
         self._parts = Parts(
             node,
             core,
@@ -306,10 +307,10 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             await self._lifecycle.close_in_time(what, close, self._node.config.bulk_timeout)
         self._probe.stop()
 
-    def _task(self, begin: Callable[[Parts], Coroutine[Any, Any, T]]) -> Deferred[T]:
+    def _task(self, start: Callable[[Parts], Coroutine[Any, Any, T]]) -> Deferred[T]:
         """Run a coroutine that ends with the node."""
         try:
-            return self._lifecycle.task(begin(self._running()))
+            return self._lifecycle.task(start(self._running()))
         except NodeStopped as error:
             return fail(error)
 
@@ -325,7 +326,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._parts
 
     def bootstrap(self, members: Sequence[InitialMember] | None = None) -> Deferred[None]:
-        """Begin a cluster with these members, including this node. None means this node alone.
+        """Bootstrap a cluster with these members, including this node. None means this node alone.
 
         Every listed member must do this with the same list, in any order. The node waits, without a time limit, until
         all of them have answered. The Deferred fires when the initial configuration is durable on this node.
@@ -334,7 +335,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         says who the members are, and the list only helps to find members that have moved. If a crash has interrupted
         the bootstrap, the node finishes it with the original list.
 
-        If a cluster knows this node with another data directory, the node has lost its data (H-29). It then waits until
+        If a cluster knows this node with another data directory, the node has lost its data. It then waits until
         it is replaced; see :meth:`replace_member`. Meanwhile :attr:`Metrics.not_ready` says so.
 
         :raises BootstrapMismatch: if the members of a new cluster do not agree, or this id belongs to another member.
@@ -343,7 +344,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._task(lambda parts: parts.bootstrap.bootstrap(members))
 
     def join(self, addresses: Sequence[str]) -> Deferred[None]:
-        """Adopt the cluster of the first of these peer addresses that has one; fires when this node is a member.
+        """Join the cluster of the first of these peers that belongs to one; fires when this node is a member.
 
         Add the node at a member of that cluster, with :meth:`add_learner` or :meth:`add_voter`. If it is a member
         already, the Deferred fires at once, so you may call this at every start. A node that belongs to a cluster never
@@ -356,7 +357,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._task(lambda parts: parts.bootstrap.join(addresses))
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
-        """Check who calls whom; see :class:`~zlayer_consensus.network.IRaftService`."""
+        """Check the sender and the target of a request; see :class:`~zlayer_consensus.network.IRaftService`."""
         self._running().requests.admit(envelope, kind)
 
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
@@ -459,7 +460,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         )
 
     def check_writes(self, *, timeout: float | None = None) -> Deferred[int]:
-        """Prove that writes at this node work; fires with the index of an entry that has gone through the log.
+        """Check that writes through this node work; fires with the index of an entry that has gone through the log.
 
         The entry changes nothing, but is larger than a network packet. A follower forwards it, and waits until it has
         come back from the leader. The parameters and errors are those of :meth:`propose`.
@@ -485,7 +486,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     def register_session(
         self, *, owner: str = "", timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[int]:
-        """Register a client session through the log; fires with its id (H-82).
+        """Register a client session through the log; fires with its id.
 
         A session expires after ``session_ttl_ms`` without a command, or when there are more than ``max_sessions``. If
         the outcome is unknown, register another session: an unused one does no harm.
@@ -541,7 +542,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         the Deferred fails with it.
 
         :param timeout: seconds, a day at most; by default ``proposal_timeout``.
-        :param linearizable: False reads this node's state at once, which may be old. (While a leader's snapshot is
+        :param linearizable: False reads this node's state at once, which may be stale. (While a leader's snapshot is
             installed, an application with ``restores_in_place`` has no state, and every read waits for the new one;
             see :class:`~zlayer_consensus.storage.IStateMachine`.)
         :param forward: False lets only the leader read.
@@ -599,9 +600,9 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     def wait_until(self, condition: Callable[[State], T], timeout: float | None = None) -> Deferred[T]:
         """Wait until ``condition(state)`` returns a true value for this node's state; fires with that value.
 
-        The function is called like that of :meth:`read_state` with ``linearizable=False``: now, and after each batch of
-        applied entries and each restored snapshot. So the state may be old, and a condition that holds only between two
-        entries of a batch is missed. If the function raises an exception, the Deferred fails with it.
+        The function is called as by :meth:`read_state` with ``linearizable=False``: now, and after each batch of
+        applied entries and each restored snapshot. So the state may be stale, and a condition that holds only between
+        two entries of a batch is missed. If the function raises an exception, the Deferred fails with it.
 
         :param timeout: seconds, a day at most; by default there is no limit.
         :raises DeadlineExceeded: the condition has not held in time.
@@ -682,7 +683,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         """Add a node as a member without a vote. It must be running, because the leader asks it for its identity.
 
         :param address: where the other members reach it.
-        :param client_address: where clients reach it; by default the address that the node itself names.
+        :param client_address: where clients reach it; by default the address that the node advertises.
         :param blocking: also wait until it has caught up.
         :param auto_promote: make it a voter as soon as it has caught up, whichever node leads by then.
         :param timeout: seconds; by default ``proposal_timeout`` and ``snapshot_timeout`` together.
@@ -705,13 +706,13 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> Deferred[Membership]:
-        """Add a voter. It is a learner until it has caught up, and then promoted in a joint configuration (H-44).
+        """Add a voter. It is a learner until it has caught up, and then promoted in a joint configuration.
 
         If that takes longer than ``timeout``, the call fails with :class:`~zlayer_consensus.errors.OutcomeUnknown`, but
         a new node is still promoted when it has caught up, whichever node leads by then.
 
         :param address: where the other members reach it. None for a node that is a member already, and does not move.
-        :param client_address: where clients reach it; by default the address that the node itself names.
+        :param client_address: where clients reach it; by default the address that the node advertises.
         """
         arguments = {"node_id": node_id, "address": address, "client_address": client_address}
         return self._change("add_voter", arguments, timeout, forward)
@@ -728,7 +729,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         """Remove a voter, which may be the leader. Its id can never be used again, unless it stays as a learner.
 
         :param retain: keep it as a learner.
-        :param force: remove it even if fewer than a quorum of the remaining voters are reachable (H-45).
+        :param force: remove it even if fewer than a quorum of the remaining voters are reachable.
         """
         arguments = {"node_id": node_id, "retain": retain, "force": force}
         return self._change("remove_voter", arguments, timeout, forward)
@@ -746,7 +747,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         The member gets a new id, and the old one can never be used again. It keeps its name and, once it has caught up,
         its vote. To wait for the vote, call :meth:`add_voter` with the new id. Nothing changes if the member has its
-        data, does not answer, or if the other voters are no majority without it.
+        data, does not answer, or if the other voters do not form a majority without it.
 
         :param peer_address: where it runs now, if that is not its address in the cluster.
         """
@@ -763,8 +764,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     ) -> Deferred[Membership]:
         """Make these members the voters, through a joint configuration.
 
-        :param retain: keep the voters that are left out as learners; else they are removed for ever.
-        :param force: make the change even if fewer than a quorum of the new voters are reachable (H-45).
+        :param retain: keep the voters that are left out as learners; else they are removed permanently.
+        :param force: make the change even if fewer than a quorum of the new voters are reachable.
         """
         arguments = {"voters": sorted(set(voters)), "retain": retain, "force": force}
         return self._change("change_membership", arguments, timeout, forward)
@@ -781,7 +782,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     ) -> Deferred[Membership]:
         """Change the addresses of a member. The leader checks that it answers at the new peer address.
 
-        :param client_address: by default the address that the member itself names.
+        :param client_address: by default the address that the member advertises.
         :param force: skip that check, for a member that will move later. The others call it at its old address until it
             answers at the new one.
         """
@@ -806,9 +807,9 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._operate("transfer_leadership", {"target": target}, timeout, forward)
 
     def trigger(self, what: str, upto: int | None = None) -> Deferred[None]:
-        """Start an action on this node that otherwise starts by itself.
+        """Manually trigger an action that normally happens automatically.
 
-        ``elect`` begins an election (pre-vote included), and ``heartbeat`` sends heartbeats. Both fire at once, and do
+        ``elect`` starts an election (pre-vote included), and ``heartbeat`` sends heartbeats. Both fire at once, and do
         nothing if the node's role does not allow them. ``snapshot`` takes a snapshot, and fires when it is published.
         ``purge`` removes log entries up to index ``upto``, by default all, but keeps those that no snapshot covers or
         that a running transfer needs.
@@ -828,7 +829,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         :param linearizable: False saves all entries that this node knows to be committed, without asking the leader.
             The latest writes may be missing.
-        :param timeout: seconds for the question to the leader. There is no limit for the snapshot itself.
+        :param timeout: seconds to wait for the leader's read index. There is no limit for the snapshot itself.
         :raises DeadlineExceeded: like :meth:`ensure_linearizable`, which may also fail with ``Overloaded``.
         :raises NotLeader: also if this node has no state yet, because no leader has ever sent it any.
         :raises StorageFull: if there is no space for a snapshot.
@@ -839,7 +840,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         self, parts: Parts, timeout: float | None, forward: bool | None, linearizable: bool
     ) -> ISnapshotReader:
         if linearizable:
-            # It waits until the read index is applied here; a snapshot of what is applied then has it all.
+            # Once the read index is applied here, a snapshot includes every acknowledged write.
             await self.ensure_linearizable(timeout, forward=forward)
         else:
             if not parts.core.commit_index:
@@ -877,13 +878,13 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._parts.metrics(**rest)
 
     def repeat(self, name: str, work: Callable[[], str | None], seconds: float) -> LoopingCall:
-        """Call a function every ``seconds`` from now on, until the node stops. An exception does not end the series.
+        """Call a function every ``seconds`` from now on, until the node stops. The calls continue after an exception.
 
         While the function fails, :attr:`Metrics.failing_tasks` and the node's status say so.
 
         :param name: what the task does, unique in this node, such as ``reloading certificates``.
-        :param work: must not block or return a Deferred. It fails by raising an exception, of which the first in a row
-            is logged, or by returning a text that says what is wrong, which is not logged.
+        :param work: must not block or return a Deferred. It reports a failure by raising an exception (the first of a
+            series is logged), or by returning a description of the problem (not logged).
         :return: the call, to stop it sooner.
         :raises NodeStopped: if the node has stopped.
         """
@@ -893,7 +894,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._lifecycle.background_tasks.repeat(name, work, seconds)
 
     def ask_status(self, node_id: int, since_ms: int = 0) -> Deferred[StatusReply]:
-        """Ask a member how it is, and for its latest log lines. Each member answers for itself.
+        """Ask a member for its own status and its latest log lines.
 
         :param node_id: the member, which may be this node.
         :param since_ms: ask only for log lines after this time, in milliseconds since 1970.
@@ -916,7 +917,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
     @property
     def machine(self) -> Any:
-        """The application's state machine. Read it through :meth:`read_state`, unless old values will do.
+        """The application's state machine. Read it through :meth:`read_state`, unless stale values are acceptable.
 
         It has no state while ``metrics().replacing`` is true.
         """
@@ -929,12 +930,12 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node believes that it leads. Only a read or a write makes sure."""
+        """Whether this node believes that it leads. Only a linearizable read or a write confirms it."""
         return self._parts is not None and self._parts.core.role is Role.LEADER
 
     @property
     def voter_ids(self) -> frozenset[int]:
-        """The voters of the effective configuration; of both halves while it is joint."""
+        """The voters of the effective configuration; both old and new while it is joint."""
         return frozenset() if self._parts is None else self._parts.core.membership.all_voters
 
     @property

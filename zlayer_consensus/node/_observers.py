@@ -21,7 +21,7 @@ from ._metrics import Metrics
 __all__ = ["Observers"]
 
 _HUGE_JUMP = 1_000_000
-"""More terms at once than elections explain. Such a jump is legal, but a peer may be faulty (H-15)."""
+"""A larger increase of the term than elections can explain. Such a jump is legal, but a peer may be faulty (H-15)."""
 
 LeaderCallback = Callable[[int | None], object]
 RoleCallback = Callable[[str], object]
@@ -41,7 +41,7 @@ class Observers(Part):
         self._leader_callbacks: _Callbacks[int | None] = {}
         self._role_callbacks: _Callbacks[str] = {}
         self.subscribers: _Callbacks[Change] = {}
-        """Those who get the changes of the state. The applier creates no changes while this is empty."""
+        """The subscribers to state changes. The applier creates no changes while this is empty."""
         self._changes: deque[StateChange] = deque()
         self._waits: _Waits[Metrics] = {}
         self._state_waits: _Waits[None] = {}
@@ -52,7 +52,7 @@ class Observers(Part):
         self.term_jumps = 0
         """How often the term rose by more than elections explain."""
         self.leader_changes = 0
-        """How often this node has learnt of a new leader."""
+        """How often this node has learned of a new leader."""
         self.elections = 0
         """The number of terms in which this node was a candidate."""
         self._candidate_in = 0
@@ -72,13 +72,13 @@ class Observers(Part):
         self._notifying = True
         try:
             while self._changes:
-                self._tell(self._changes.popleft())
+                self._announce(self._changes.popleft())
             if self._waits:
                 _check_all(self._waits, self.metrics())
         finally:
             self._notifying = False
 
-    def _tell(self, change: StateChange) -> None:
+    def _announce(self, change: StateChange) -> None:
         if self.term is not None and change.term - self.term > _HUGE_JUMP:
             self.term_jumps += 1
             self._log.warn("the term jumped from {old} to {new}", old=self.term, new=change.term)

@@ -60,9 +60,9 @@ class Parts:
     """Everything between the core and the node's public interface.
 
     :param recovered: what was recovered from the stores.
-    :param run_ids: the known lives of the members' data directories.
+    :param run_ids: the known run ids of the members' data directories.
     :param applied: the state, as loaded from the newest snapshot.
-    :param observers: subscriptions and waits, which may be older than the start.
+    :param observers: subscriptions and waits, which may have been registered before the start.
     :param leader_work: the application's work for the leader. The node adds and removes work at any time.
     """
 
@@ -184,8 +184,8 @@ class Parts:
 
         # Subscriptions.
         applied_entries = self.snapshots.consider, self.space.entries_applied
-        for told in (observers.notify, *applied_entries, observers.check_state, self._update_leader_duties):
-            self.applier.subscribe(told)
+        for callback in (observers.notify, *applied_entries, observers.check_state, self._update_leader_duties):
+            self.applier.subscribe(callback)
         self.driver.connect(
             Outlets(
                 send=self.peers.send,
@@ -288,7 +288,7 @@ class Parts:
             except Exception as error:
                 node.log.info("node {node} stops while it still leads: {error}", node=node.me.node_id, error=error)
                 return
-            # The others may still forward to this node, until they hear the new leader. It has to answer them.
+            # The others may still forward to this node, until they learn of the new leader, and need its replies.
             await node.lifecycle.sleep(node.config.heartbeat_interval)
         while self.proposals.counts.pending and node.clock.seconds() < end and node.lifecycle.running:
             await node.lifecycle.sleep(node.config.heartbeat_interval / 4)
@@ -309,7 +309,7 @@ class Parts:
 
     def stop(self) -> None:
         """Stop all parts, and fail all waiting calls."""
-        # Begin nothing new.
+        # Start no new work.
         for work in self._leader_work[:]:
             work.stop()
         if self.timers is not None:
@@ -334,7 +334,7 @@ class Parts:
     # Metrics.
 
     def metrics(self, **rest: Any) -> Metrics:
-        """Return the present state of the node.
+        """Return the current state of the node.
 
         :param rest: the metrics that exist before the parts do.
         """

@@ -1,6 +1,6 @@
 """Requests from other nodes: checks the sender, and passes each request to the part that answers it.
 
-What followers forward to the leader is carried out here, by :class:`ForwardServer`. Proposals go on to
+:class:`ForwardServer` executes what followers forward to the leader. Proposals go on to
 ``Proposals.submit``, like those of the leader's own clients, and administrative operations to ``Admin``.
 """
 
@@ -88,18 +88,18 @@ _FROM_LEADER = (AppendRequest, HeartbeatRequest, SnapshotChunk)
 _MAX_INBOUND = 4096
 """The most messages that may wait for the core's answer."""
 _MEMBERS_ONLY = 1024
-"""When so many wait, no more messages of strangers are accepted."""
+"""Once this many are waiting, messages from non-members are refused."""
 _CLUSTER_ID_BYTES = 16
 _MAX_OPERATIONS = 64
-"""The most forwarded administrative operations under way at once."""
+"""The most forwarded administrative operations in progress at once."""
 _RESERVED = 1024
 """Bytes reserved for each outcome of a batch, whatever the size of the others."""
 _WINDOW = 1024
-"""Numbers of accepted requests that are remembered while an older one is missing. Then it counts as seen, too."""
+"""How many accepted requests are remembered while an older one is missing. Beyond that, it is treated as seen."""
 
 
 class PeerRequests(Part):
-    """Checks the envelope of each request (A-08), and passes the request to the part that answers it."""
+    """Checks the envelope of each request, and passes the request to the part that answers it."""
 
     def __init__(
         self,
@@ -137,7 +137,7 @@ class PeerRequests(Part):
         token.callback(answer.message)
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
-        """Check who calls whom; see :class:`~zlayer_consensus.network.interfaces.IRaftService`."""
+        """Check sender and target; see :class:`~zlayer_consensus.network.interfaces.IRaftService`."""
         if not self._lifecycle.running:
             raise NodeStopped(self._lifecycle.cause)
         self._check_certificate(envelope)
@@ -148,7 +148,7 @@ class PeerRequests(Part):
         if self._me.identity.cluster_id:
             self._check_membership(envelope)
         elif self._me.initial_members or kind not in _FROM_LEADER:
-            # Only a leader that an administrator has told to add this node brings it into a cluster.
+            # A node without a cluster accepts only messages from a leader that is adding it.
             raise ClusterMismatch("none yet", envelope.cluster_id.hex())
 
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
@@ -157,23 +157,24 @@ class PeerRequests(Part):
             self.admit(envelope, type(request))
             if isinstance(request, IdentifyRequest):
                 greeting = bool(envelope.target_incarnation)
-                return self._meet(envelope, request) if greeting else succeed(self._who_am_i())
+                return self._check_run_id(envelope, request) if greeting else succeed(self._identify())
             if not self._me.identity.cluster_id:
                 return self._first_contact(envelope, request)
-            return self._meet(envelope, request)
+            return self._check_run_id(envelope, request)
         except ConsensusError as error:
             return fail(error)
 
-    def _meet(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
-        """Answer a request; call the sender back first if it is a member that has started again."""
+    def _check_run_id(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
+        """Handle a request. If the sender is a member that has restarted, call it back first."""
         if self._run_ids.check(envelope):
             return self._dispatch(envelope, request)
         return self._lifecycle.task(self._call_back(envelope, request))
 
     async def _call_back(self, envelope: Envelope, request: RpcRequest) -> RpcReply:
-        """Answer a request if its sender is the process that answers at the member's address, and not a copy.
+        """Handle a request if its sender is the process at the member's address, and does not run on a copy of its
+        data.
 
-        A leader may have moved: a majority of several voters has met it.
+        A leader of several voters need not be found there: it may have moved, and a majority has verified it.
         """
         incarnation, membership = envelope.sender_incarnation, self._core.membership
         member = next(each for each in membership.members.values() if each.incarnation == incarnation)
@@ -181,7 +182,7 @@ class PeerRequests(Part):
             run_id = (await self._book.find(member)).run_id
         except MembershipRefused as error:
             if not isinstance(request, _FROM_LEADER) or len(membership.voters) == 1:
-                if error.reason == "unreachable":  # as long as it starts, or is slow
+                if error.reason == "unreachable":  # it may be starting, or slow
                     raise SenderUnconfirmed(member.node_id, error.detail) from error
                 raise PeerRefused(f"{error.detail}; so the sender may be a copy of node {member.node_id}") from error
             run_id = envelope.sender_run_id
@@ -191,7 +192,7 @@ class PeerRequests(Part):
     def _dispatch(self, envelope: Envelope, request: RpcRequest) -> Deferred[Any]:
         sender = envelope.sender_id
         if isinstance(request, IdentifyRequest):
-            return succeed(self._who_am_i())
+            return succeed(self._identify())
         if isinstance(request, SnapshotChunk):
             return self._snapshots.chunk(sender, request)
         if isinstance(request, DigestRequest):
@@ -222,7 +223,7 @@ class PeerRequests(Part):
         return failure
 
     def _check_certificate(self, envelope: Envelope) -> None:
-        """Refuse a member that speaks for another one (A-02)."""
+        """Refuse a member whose certificate belongs to another member (A-02)."""
         known = self._core.membership.members.get(envelope.sender_id)
         name = "" if known is None else known.name
         if envelope.sender_name is not None and not speaks_for(envelope.sender_name, name):
@@ -252,7 +253,7 @@ class PeerRequests(Part):
         members = core.membership.members
         known = members.get(sender)
         if known is None:
-            # Whoever has a member's data directory is believed about its lives, so it must be that member.
+            # Run ids are tracked by incarnation, so a sender with a member's incarnation must be that member.
             owner = next((n for n, each in members.items() if each.incarnation == envelope.sender_incarnation), None)
             if owner is not None:
                 raise InvalidMessage(f"the sender calls itself node {sender}, but names the data directory of {owner}")
@@ -268,7 +269,7 @@ class PeerRequests(Part):
         if envelope.cluster_id and mine.cluster_id and envelope.cluster_id != mine.cluster_id:
             raise ClusterMismatch(mine.cluster_id.hex(), envelope.cluster_id.hex())
 
-    def _who_am_i(self) -> IdentifyReply:
+    def _identify(self) -> IdentifyReply:
         core, mine = self._core, self._me.identity
         membership = core.committed_membership
         if not membership.members:  # bootstrapped, but nothing is committed yet
@@ -292,7 +293,7 @@ class PeerRequests(Part):
     def _first_contact(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         """Adopt the sender's cluster, because this node belongs to none yet, and then handle the request.
 
-        Only a leader that an administrator has told to add this node knows its incarnation. A node that is waiting for
+        Only a leader that is adding this node knows its incarnation. A node that is waiting for
         its own bootstrap adopts no other cluster.
         """
         if len(envelope.cluster_id) != _CLUSTER_ID_BYTES:
@@ -320,7 +321,7 @@ class PeerRequests(Part):
 
 
 class ForwardServer(Part):
-    """Carries out forwarded proposals and administrative operations at the leader, each of them once.
+    """Executes forwarded proposals and administrative operations at the leader, each of them once.
 
     :param start: this node's term and vote when it started.
     """
@@ -347,7 +348,7 @@ class ForwardServer(Part):
         self._operations = 0
 
     def _refusal(self, envelope: Envelope, request: ProposeRequest | OperateRequest) -> ConsensusError | None:
-        """Return the reason to refuse a request, or None to carry it out.
+        """Return the reason to refuse a request, or None to execute it.
 
         If this node's term is newer, later requests of the same sender may be in the log already (H-88).
         """
@@ -408,7 +409,7 @@ class ForwardServer(Part):
         return proposal
 
     async def operate(self, envelope: Envelope, request: OperateRequest) -> OperateReply:
-        """Carry out an administrative operation that another node has forwarded."""
+        """Execute an administrative operation that another node has forwarded."""
         if not 0 < request.timeout_ms <= MAX_TIMEOUT_MS:
             raise InvalidMessage(f"timeout_ms is {request.timeout_ms}")
         try:
@@ -493,7 +494,7 @@ class _Results:
 class DuplicateFilter:
     """Remembers which forwarded requests this node has accepted.
 
-    The reply to a second copy must say neither that the request was carried out nor that it was not. This holds even if
+    The reply to a second copy must say neither that the request was executed nor that it was not. This holds even if
     the node has restarted since the first copy: the request's term shows whether there can have been one.
 
     :param node_id: this node's id.
@@ -505,12 +506,12 @@ class DuplicateFilter:
         self._before = start.term if led else start.term - 1
         """The last term in which this node may have led before it started."""
         self._seen: dict[int, _Seen] = {}
-        """By member. Copies of requests from a member's earlier lives are refused before they get here."""
+        """By member. Copies of requests from a member's earlier runs are refused before they get here."""
 
     def known(self, sender: int, run_id: RunId, request: ProposeRequest | OperateRequest) -> bool:
         """Return whether a request was accepted before, or may have been.
 
-        So may proposals that later ones have overtaken, which keeps those of a member in order.
+        A proposal that a later one has overtaken is treated the same way, to keep each member's proposals in order.
         """
         seen = self._seen.get(sender)
         if request.term <= self._before:

@@ -18,12 +18,12 @@ __all__ = ["KeptReply", "Replies", "describe", "refusal_for"]
 
 _OK, _DOMAIN, _UNAVAILABLE = b"\x00", b"\x01", b"\x02"
 _REFUSAL = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)
-"""Its limit is below that of the errors that a leader sends, which add a few values to these."""
-_MOST_SAID = 240
-"""The most characters of an error's text. They fit into the space that a leader's reply reserves for each outcome."""
+"""Its item limit is lower than that for errors forwarded by a leader, which add a few values."""
+_MAX_ERROR_TEXT = 240
+"""The maximum length of an error's text. It fits into the space that a leader's reply reserves for each outcome."""
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
-_OF_THE_MACHINE = (MemoryError, RecursionError, OSError, StorageError, InvariantBroken)
-"""Errors that are caused by the machine on which a command runs, and not by the command."""
+_HOST_ERRORS = (MemoryError, RecursionError, OSError, StorageError, InvariantBroken)
+"""Errors that are caused by the host on which a command runs, and not by the command."""
 
 
 class KeptReply(bytes):
@@ -104,7 +104,7 @@ def _unavailable(index: int, error: Exception) -> ResultUnavailable:
 def refusal_for(error: BaseException, around: BaseException | None) -> DomainError | None:
     """Return an exception of ``apply`` as a result, for applications whose exceptions are results.
 
-    None if the exception, or one of its causes, may come from this machine, so that other nodes may not have it.
+    Return None if the exception or one of its causes may be specific to this host, and so not occur on other nodes.
 
     :param around: the exception that was being handled when ``apply`` was called. It is not a cause.
     """
@@ -114,7 +114,7 @@ def refusal_for(error: BaseException, around: BaseException | None) -> DomainErr
         if id(each) in seen:
             continue
         seen.add(id(each))
-        if isinstance(each, _OF_THE_MACHINE) or not isinstance(each, Exception):
+        if isinstance(each, _HOST_ERRORS) or not isinstance(each, Exception):
             return None
         pending += [each.__cause__, each.__context__, *(each.exceptions if isinstance(each, ExceptionGroup) else ())]
     return DomainError(type(error).__name__, _bounded(_text(error)))
@@ -137,4 +137,4 @@ def _text(error: BaseException) -> str:
 def _bounded(text: str) -> str:
     text = _ADDRESS.sub("", text)
     # The end is kept, too: it has the last part of a long path to a value, and the value's type.
-    return text if len(text) <= _MOST_SAID else f"{text[: _MOST_SAID // 2]}...{text[-_MOST_SAID // 2 :]}"
+    return text if len(text) <= _MAX_ERROR_TEXT else f"{text[: _MAX_ERROR_TEXT // 2]}...{text[-_MAX_ERROR_TEXT // 2 :]}"

@@ -1,4 +1,4 @@
-"""Sends and receives snapshots: in chunks, resumed after a break, and never whole in memory (§7)."""
+"""Sends and receives snapshots: in resumable chunks, without holding a whole snapshot in memory (§7)."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ class _Sender(Part):
             if status == "restart":
                 furthest = (-1, 0)
                 continue
-            # Resending a damaged part needs no pause, but is no progress either: it may be damaged again for ever.
+            # Resending a damaged part needs no pause, but is no progress either: it may be damaged every time.
             moved = status == "continue" and self._position > before
             if status == "continue" and self._position > furthest:
                 furthest, progress_at, self._back_off = self._position, now, _BACK_OFF_FROM
@@ -160,22 +160,22 @@ class _Sender(Part):
                 return "lost"  # the manifest was sent just now
             self._announced = False
         if reply.status == "full":
-            self._announced = False  # the peer looks for room at each announcement
+            self._announced = False  # the peer checks its disk space at each announcement
         if reply.status == "continue":
-            self._position = self._normal(reply.part, reply.offset)
+            self._position = self._normalize(reply.part, reply.offset)
             self._arrived(0)
             if not self._announced:
                 self._announced = True
-                self._tell()
+                self._log_start()
         return reply.status
 
     def _arrived(self, size: int) -> None:
-        """Record that so many bytes after the present position have arrived."""
+        """Record that ``size`` bytes after the current position have arrived."""
         part, offset = self._position
         self._driver.progressed(self._peer, (self._last.index, sum(self._sizes[:part]) + offset + size))
 
-    def _tell(self) -> None:
-        """Log what is sent, and how much of it the peer has already from before a break."""
+    def _log_start(self) -> None:
+        """Log what is sent, and how much of it the peer already has from an interrupted transfer."""
         part, offset = self._position
         self._log.info(
             "sending node {peer} the snapshot at {position}: {size:,} bytes, of which it has {there:,}",
@@ -185,7 +185,7 @@ class _Sender(Part):
             there=sum(self._sizes[:part]) + offset,
         )
 
-    def _normal(self, part: int, offset: int) -> tuple[int, int]:
+    def _normalize(self, part: int, offset: int) -> tuple[int, int]:
         while part < len(self._sizes) and offset >= self._sizes[part]:
             part, offset = part + 1, 0
         return part, offset
@@ -228,7 +228,7 @@ class SnapshotReceiver(Part):
         self._needed = False
         self._announced_at = 0.0
         self._received_at = 0.0
-        self._told: LogId | None = None
+        self._logged_position: LogId | None = None
         self._receiver: ISnapshotReceiver | None = None
         self._writing = False
         self._installing: Deferred[None] | None = None
@@ -239,20 +239,20 @@ class SnapshotReceiver(Part):
         return self._installing is not None
 
     def under_way(self) -> str:
-        """Return how much of a needed snapshot has arrived, as text for people; empty if none is under way."""
+        """Return how much of a needed snapshot has arrived, as human-readable text; empty if there is no transfer."""
         if self._receiver is None or self._key is None or self._key[1].index <= self._core.last.index:
             return ""
         if self._clock.seconds() - self._received_at > self._config.effective_snapshot_timeout:
             return ""
         size = sum(size for size, _ in self._receiver.manifest.parts)
-        return f"it has received {100 - 100 * self._to_come() // max(1, size)} % of a snapshot from the leader"
+        return f"it has received {100 - 100 * self._remaining_bytes() // max(1, size)} % of a snapshot from the leader"
 
     def waits_for_room(self) -> int:
         """Return the missing bytes of a snapshot that waits for disk space; 0 if none waits.
 
         A snapshot counts only if this node needs it to get further entries.
         """
-        return self._to_come() if self._lacks_room() else 0
+        return self._remaining_bytes() if self._lacks_room() else 0
 
     def _lacks_room(self) -> bool:
         return (
@@ -265,10 +265,10 @@ class SnapshotReceiver(Part):
 
     def _fits(self) -> bool:
         """Return whether the rest of the snapshot fits on the disk, as far as is known (A-26)."""
-        return self._space.room_for_snapshot() >= self._to_come()
+        return self._space.room_for_snapshot() >= self._remaining_bytes()
 
-    def _to_come(self) -> int:
-        """Return how many bytes of the snapshot under way are still to come."""
+    def _remaining_bytes(self) -> int:
+        """Return how many bytes of the current snapshot have not arrived yet."""
         if self._receiver is None:
             return 0
         part, offset = self._receiver.position
@@ -278,9 +278,9 @@ class SnapshotReceiver(Part):
         """Handle one chunk of a transfer; see :class:`~zlayer_consensus.network.SnapshotChunkReply`."""
         verdict: Deferred[str] = Deferred()
         self._driver.snapshot_offered(verdict, sender, chunk.term, chunk.last)
-        return verdict.addCallback(self._judged, chunk)
+        return verdict.addCallback(self._on_verdict, chunk)
 
-    def _judged(self, verdict: str, chunk: SnapshotChunk) -> Any:
+    def _on_verdict(self, verdict: str, chunk: SnapshotChunk) -> Any:
         if self._installing is not None:
             return self._reply("busy")
         if verdict == "covered":
@@ -321,7 +321,7 @@ class SnapshotReceiver(Part):
                     return self._reply("full")
         finally:
             self._writing = False
-        self._lifecycle.check_running()  # an installation must not begin while the stores are being closed
+        self._lifecycle.check_running()  # an installation must not start while the stores are being closed
         if self._receiver is None or not self._receiver.complete:
             return self._reply("continue")
         self._installing = Deferred.fromCoroutine(self._install(self._receiver))
@@ -346,11 +346,11 @@ class SnapshotReceiver(Part):
 
     def _wait_for_room(self, position: LogId) -> None:
         """Log that the snapshot at ``position`` does not fit. If it is needed, the disk counts as full until then."""
-        if position != self._told:
-            self._told = position
+        if position != self._logged_position:
+            self._logged_position = position
             self._log.error(
                 "A leader's snapshot waits for disk space: it needs {needed:,} more bytes, and {free:,} are free",
-                needed=self._to_come(),
+                needed=self._remaining_bytes(),
                 free=self._space.room_for_snapshot(),
             )
         if self._lacks_room() and not self._space.full:
@@ -378,7 +378,7 @@ class SnapshotReceiver(Part):
 
     async def _install(self, receiver: ISnapshotReceiver) -> None:
         self._receiver = self._key = None
-        await self._lifecycle.sleep(0)  # a step of the core may be under way
+        await self._lifecycle.sleep(0)  # a step of the core may be in progress
         self._builder.abandon()
         try:
             manifest = await receiver.publish()

@@ -1,4 +1,4 @@
-"""Rolling upgrades: a node runs only with a version that fits the cluster's, and proposes only what all understand."""
+"""Rolling upgrades: a node runs only with a compatible version, and proposes only commands that all members know."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Release:
     :param command_version: returns the version that a command needs, beyond what its type shows.
     :param machine: the application's state machine. If its state is declared, it has the attributes of a
         :class:`~zlayer_consensus.storage.FunctionStateMachine`.
-    :raises ValueError: if the version is out of range, or the types are too many.
+    :raises ValueError: if the version is out of range, or the description of the types is too large.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Release:
         """Check a command before it is proposed to a cluster with a committed configuration.
 
         :raises CommandTooNew: if this node does not know it, or some member may not.
-        :raises NotLeader: if that cannot be said, because the node has not received any configuration yet.
+        :raises NotLeader: if that cannot be determined, because the node has not received any configuration yet.
         """
         version = recorded.levels.application
         if version < self.version:

@@ -22,13 +22,13 @@ __all__ = ["Metric", "Wait", "wait_at_most"]
 _T = TypeVar("_T")
 
 
-def wait_at_most(timeout: float | None, clock: Any, what: str, begin: Callable[[], Deferred[_T]]) -> Deferred[_T]:
-    """Begin a wait, and fail it with ``DeadlineExceeded`` after ``timeout`` seconds, unless that is None."""
+def wait_at_most(timeout: float | None, clock: Any, what: str, start: Callable[[], Deferred[_T]]) -> Deferred[_T]:
+    """Start a wait, and fail it with ``DeadlineExceeded`` after ``timeout`` seconds, unless that is None."""
     try:
         check_timeout(timeout)
     except ValueError as error:
         return fail(error)
-    waiting = begin()
+    waiting = start()
     if timeout is None:
         return waiting
 
@@ -44,7 +44,8 @@ class Metric(Enum):
     """The metrics that :meth:`Wait.ge` and :meth:`Wait.eq` compare. Both also accept a metric's value, as text.
 
     ``vote`` is a pair of the term and the candidate's id (0 for no vote). ``applied`` and ``snapshot`` are positions,
-    :class:`~zlayer_consensus.raft.LogId`. The others are numbers. A node without a snapshot is before every position.
+    :class:`~zlayer_consensus.raft.LogId`. The others are numbers. If there is no snapshot, ``snapshot`` is ``LogId(0,
+    0)``.
     """
 
     TERM = "term"
@@ -93,7 +94,7 @@ class Wait:
 
     ``timeout`` is in seconds, a day at most. When it has passed, the Deferred fails with
     :class:`~zlayer_consensus.errors.DeadlineExceeded`. If the node stops first, it fails with
-    :class:`~zlayer_consensus.errors.NodeStopped`. There is no default time-out.
+    :class:`~zlayer_consensus.errors.NodeStopped`. There is no default timeout.
     """
 
     def __init__(self, observers: Observers, clock: Any) -> None:
@@ -105,7 +106,7 @@ class Wait:
     ) -> Deferred[Metrics]:
         """Wait until ``predicate`` holds. It is called after every step of the node, so it should be fast.
 
-        :param what: names the condition in the error of a time-out.
+        :param what: names the condition in the error of a timeout.
         """
         return wait_at_most(timeout, self._clock, what, lambda: self._observers.until(predicate))
 
