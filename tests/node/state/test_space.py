@@ -576,7 +576,7 @@ class GrowingLogTests(SynchronousTestCase):
             wall_clock=None,
         )
         log_store: Any = SimpleNamespace(space=lambda keep: succeed(DiskSpace(free)), full=False)
-        store: Any = SimpleNamespace(newest=lambda: None, held=0)
+        store: Any = SimpleNamespace(newest=lambda: None, reserved_bytes=0)
         core: Any = SimpleNamespace(progress=dict)
         driver: Any = None
         applied = AppliedState(None)
