@@ -31,9 +31,9 @@ T = TypeVar("T")
 
 _START_OF_TIME = 1_700_000_000.0
 _LEAST_STEP = 0.001
-"""The clock moves by at least so many seconds. A timer that is due within a rounding error would else never end."""
+"""The minimum step of the clock in seconds. Without it, a timer due within a rounding error would never fire."""
 _SEGMENT_BYTES = 64 << 10
-"""The simulated disk keeps every byte in memory, also those of reserved space."""
+"""A small size, because the simulated disk keeps every byte in memory, including reserved space."""
 
 
 class Cluster(Generic[Request, Response, State]):
@@ -45,15 +45,15 @@ class Cluster(Generic[Request, Response, State]):
     :meth:`close`.
 
     An exception in ``apply``, ``on_timer``, ``main``, ``while_leader`` or a subscriber is raised by the method during
-    which it happens. So is the error with which a node stops by itself. A method that waits in vain raises
-    ``TimeoutError``.
+    which it happens. So is the error with which a node stops by itself. A method raises ``TimeoutError`` if what it
+    waits for does not happen.
 
     :param application: an :class:`~zlayer_consensus.Application`; see :class:`Disk` if its machine has files.
     :param size: the number of nodes.
     :param config: the settings of all nodes; by default all defaults.
     :param clock: the clock to use, if the application's background work needs it, too.
     :param seed: decides election timeouts and the delays of messages, and so which node leads.
-    :ivar clock: the clock. Move it with :meth:`advance`: a leap would look like an outage to the nodes.
+    :ivar clock: the clock. Move it with :meth:`advance`: a large jump would look like an outage to the nodes.
     :raises TypeError: if ``application`` is not an application.
     """
 
@@ -69,10 +69,10 @@ class Cluster(Generic[Request, Response, State]):
         if size < 1:
             raise ValueError(f"size must be at least 1, not {size!r}")
         self.clock = clock or Clock()
-        # The probe would learn nothing from a manual clock, and take half of all the time.
+        # The event loop probe measures nothing on a manual clock, and would take half of the run time.
         self._config = attrs.evolve(config or ConsensusConfig(), loop_probe_interval_ms=0)
         self._epoch = _START_OF_TIME
-        """What the wall clocks show when the clock is at 0."""
+        """The wall clock time at which ``clock`` reads 0."""
         self._random = Random(seed)
         self._network = MemoryNetwork(self.clock, self._random)
         self._network.default.delay = (0.001, 0.003)
@@ -128,7 +128,7 @@ class Cluster(Generic[Request, Response, State]):
     def node(self, node_id: int | None = None) -> ConsensusNode[Request, Response, State]:
         """Return a running node; by default the :meth:`leader`. Pass the Deferreds of its methods to :meth:`wait`.
 
-        :raises ValueError: if there is no such node, or it does not run.
+        :raises ValueError: if there is no such node, or it is not running.
         """
         node_id = self.leader() if node_id is None else self._checked(node_id)
         if node_id not in self._nodes:
@@ -136,9 +136,9 @@ class Cluster(Generic[Request, Response, State]):
         return self._nodes[node_id]
 
     def leader(self) -> int:
-        """Wait until a node leads that a majority can reach, and all nodes that can reach it know that; return its id.
+        """Wait for a leader that a majority can reach, and that all nodes in its partition know; return its id.
 
-        So it is never a leader that was cut off and has not noticed yet.
+        This never returns a leader that was cut off and has not noticed yet.
 
         :raises TimeoutError: if there is none within a minute.
         """
@@ -164,7 +164,7 @@ class Cluster(Generic[Request, Response, State]):
     def skip(self, seconds: float) -> None:
         """Add hours or years to the cluster time and the wall clocks at once; then :meth:`advance` by a second.
 
-        Timers that have become due fire in that second, and leases and sessions expire. :attr:`clock` does not leap.
+        Timers that have become due fire in that second, and leases and sessions expire. :attr:`clock` does not jump.
 
         :raises TimeoutError: if there is no :meth:`leader`.
         """
@@ -204,7 +204,7 @@ class Cluster(Generic[Request, Response, State]):
         raise TimeoutError(f"{problem} after {timeout:g} s; the running nodes are {groups}")
 
     def _run(self, condition: Callable[[], T], seconds: float) -> T:
-        """Move the clock from one call to the next, until the condition holds or the time is up; return its value."""
+        """Advance the clock call by call until the condition holds or the time is up; return the condition's value."""
 
         @provider(ILogObserver)
         def observe(event: LogEvent) -> None:
@@ -221,7 +221,7 @@ class Cluster(Generic[Request, Response, State]):
                 step = min((call.getTime() for call in clock.getDelayedCalls()), default=end) - clock.seconds()
                 clock.advance(min(max(step, _LEAST_STEP), left))
             if self._failures:
-                clock.advance(0)  # a failed node reports its end, which is the same failure
+                clock.advance(0)  # let a failed node stop now, so that its failure is not raised twice
         finally:
             globalLogPublisher.removeObserver(observe)
         if self._failures:
@@ -250,9 +250,9 @@ class Cluster(Generic[Request, Response, State]):
         self.partition()
 
     def crash(self, node_id: int) -> None:
-        """Cut the power of a node: it stops without telling the others, and its disk keeps only what was synced.
+        """Cut the power of a node: it stops without notifying the others, and its disk keeps only what was synced.
 
-        Its waiting calls fail, and its background work is cancelled. Nothing happens if the node does not run.
+        Its pending calls fail, and its background work is cancelled. Nothing happens if the node is not running.
         """
         node = self._nodes.pop(self._checked(node_id), None)
         if node is not None:
@@ -262,11 +262,11 @@ class Cluster(Generic[Request, Response, State]):
             self.clock.advance(0)
 
     def restart(self, node_id: int, application: Testable[Any, Any, Any] | None = None) -> None:
-        """Start a node again from its disk. If it is still running, shut it down in order first.
+        """Start a node again from its disk. If it is still running, shut it down cleanly first.
 
         :param application: another version, which the node runs from now on. Commands, results and the state at this
             node then have the classes of that version.
-        :raises VersionTooOld, TypesChanged: if the application does not fit the cluster's. The node stays down.
+        :raises VersionTooOld, TypesChanged: if the application is incompatible with the cluster's. The node stays down.
         """
         if application is not None:
             self._applications[self._checked(node_id)] = application
@@ -279,7 +279,7 @@ class Cluster(Generic[Request, Response, State]):
             raise ValueError(f"{node_id!r} is not the id of a node; the ids are {sorted(self._disks)}")
         return node_id
 
-    # The life of a node
+    # Starting and stopping nodes
 
     def _start(self, node_id: int) -> None:
         clock, files = self.clock, self._disks[node_id]
@@ -316,7 +316,7 @@ class Cluster(Generic[Request, Response, State]):
         self.wait(node.start())
 
     async def _work(self, node: ConsensusNode[Any, Any, Any], main: Callable[[Any], object] | None) -> None:
-        """Start a node, let it take part in the cluster, and run ``main``."""
+        """Start a node, bootstrap the cluster, and run ``main``."""
         try:
             await node.start()
             await node.bootstrap([InitialMember(node_id, _address(node_id)) for node_id in self._disks])
@@ -324,7 +324,7 @@ class Cluster(Generic[Request, Response, State]):
                 await node.wait.ready()
                 await maybeDeferred(main, node)
         except Exception:
-            if not node.metrics().stopped:  # else it failed because the node stops, and the node says why
+            if not node.metrics().stopped:  # otherwise the node reports the real cause when it stops
                 self._failures.append(Failure())
                 Inside(node).abort()
 

@@ -42,7 +42,7 @@ class Disk:
 
 
 Testable: TypeAlias = Application[Request, Response, State] | Callable[[Disk], Application[Request, Response, State]]
-"""An application, or a function that returns one whose machine has its files on a given disk."""
+"""An application, or a function that returns one whose machine keeps its files on the given disk."""
 
 
 def inline_disk(

@@ -1,4 +1,4 @@
-"""Finds an ``apply`` function that returns a new state instead of changing the old one."""
+"""Detects an ``apply`` function that returns a new state instead of changing the old one."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ RULE = "apply must change its first argument in place, and what it returns is on
 class InPlaceCheck:
     """Watches the commands of an application that consists of a state and a function.
 
-    A single command proves nothing: it may just read, and return a dict because the result is one. So this only reports
-    a state that has never changed.
+    A single command proves nothing: it may only read, and its result may happen to be a dict. So a problem is reported
+    only if the state has never changed.
 
     :param machine: a machine in the initial state. For a state machine class, nothing is checked.
     """
@@ -27,10 +27,10 @@ class InPlaceCheck:
         """What is wrong, judging by the commands so far; empty if nothing is."""
         self._initial = deepcopy(machine.state) if isinstance(machine, FunctionStateMachine) else None
         self.unchanged = self._initial is not None
-        """Whether the state of a function has never changed."""
+        """Whether the state of a function-based machine has never changed."""
 
     def applied(self, machine: Any, result: object) -> None:
-        """Note that a machine has applied a command or a timer."""
+        """Record that a machine has applied a command or a timer."""
         if not self.unchanged:
             return
         state = machine.state

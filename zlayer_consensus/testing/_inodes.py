@@ -22,7 +22,7 @@ class Unsynced:
 
     :param kind: ``sector``, ``size`` (of a file) or ``name`` (a change of the names in a directory).
     :param number: the number of the sector in the file, or of the change in the directory.
-    :param path: the file or directory, by a name that it has or had.
+    :param path: the current or a former path of the file or directory.
     :param stamp: orders the changes by age: the newest has the greatest stamp.
     """
 
@@ -44,7 +44,7 @@ Keep = Literal["none", "all", "prefix"] | random.Random | frozenset[Unsynced]
 class Content:
     """The content of a file, as programs see it (``cached``) and as it is on the disk (``durable``).
 
-    ``dirty`` has the sectors that may differ, the oldest change first, each with the stamp of its last change.
+    ``dirty`` maps the sectors that may differ to the stamp of their last change, oldest first.
     """
 
     def __init__(self) -> None:
@@ -92,7 +92,7 @@ class Content:
             self.cached, self.durable, self._shared = self.cached[:], self.durable[:], False
 
     def _persist(self, sectors: Iterable[int], size: int) -> None:
-        # If the new size is durable, and a sector within it is not, the sector has zeros.
+        # If the new size is durable but a sector within it is not, that sector reads as zeros.
         self.durable.extend(bytes(max(0, size - len(self.durable))))
         del self.durable[size:]
         first = last = -1
@@ -163,8 +163,8 @@ class Content:
 class Directory:
     """The names in a directory, as programs see them and as they are on the disk.
 
-    ``changes`` has the changes in between, the oldest first. Each sets some names to inodes, or to None if the name is
-    removed, all at once.
+    ``changes`` lists the unsynced changes, oldest first. Each atomically binds some names to inodes, or to None to
+    remove them.
     """
 
     def __init__(self) -> None:
@@ -229,7 +229,7 @@ def image(root: Directory) -> Hashable:
         return numbers[id(inode)]
 
     number(root)
-    # The list grows on the way.
+    # The list grows during the iteration.
     return tuple(inode.image(number) for inode in found)
 
 

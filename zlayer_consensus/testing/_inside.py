@@ -1,4 +1,4 @@
-"""The private state of a node that the simulator and ``Cluster`` use. No other module of theirs looks into a node."""
+"""Access to the private state of a node, for the simulator and ``Cluster``. Their other modules use none of it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["Inside"]
 class Inside:
     """A view of a running node. Only :meth:`age`, :meth:`check_timers` and :meth:`abort` change it.
 
-    :param node: the node to look into.
+    :param node: the node to inspect.
     """
 
     def __init__(self, node: ConsensusNode) -> None:
@@ -49,7 +49,7 @@ class Inside:
         return self._node._parts is not None and self._node._parts.digests.alarms > 0
 
     def transfer(self) -> tuple[object, float, float] | None:
-        """Return the leadership transfer under way, if there is one.
+        """Return the leadership transfer in progress, if there is one.
 
         :return: an object that identifies the transfer, the time of the core's last step, and the transfer's time
             limit in seconds.
@@ -60,7 +60,7 @@ class Inside:
         return core._s.leader.transfer, core._s.now, core._s.config.election_timeout_max
 
     def age(self, seconds: float) -> None:
-        """Let a leader count so many more seconds of cluster time, as if it had been idle for that long."""
+        """Advance a leader's cluster time by ``seconds``, as if it had been idle for that long."""
         if self.core is not None and self.core._s.leader is not None:
             self.core._s.leader.counted += seconds
 
@@ -70,7 +70,7 @@ class Inside:
             self._node._parts.timers.update()
 
     def abort(self) -> None:
-        """Stop the node at once, without a word to its peers or its log."""
+        """Stop the node immediately, without notifying its peers or writing to its log."""
         if self.running:
             self._node._lifecycle.abort()
 

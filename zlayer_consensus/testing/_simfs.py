@@ -32,7 +32,7 @@ def _parent(path: str) -> tuple[str, str]:
 
 
 class Interrupted(StorageFailed):
-    """The process dies, or the machine loses its power, before an operation. Earlier writes may not be synced yet."""
+    """Raised when the process dies or the power fails before an operation. Earlier writes may be unsynced."""
 
 
 @implementer(IFile)
@@ -107,13 +107,13 @@ class SimulatedFileSystem:
         self.before: Callable[[str, str], None] | None = None
         """Called before each operation with its name and path. It may raise, record, or block."""
         self.changes = 0
-        """Grows with every change, in memory or on the disk."""
+        """A counter that grows with every change, in memory or on the disk."""
         self.dead = False
         """Whether the process has died: every further operation raises ``StorageFailed`` and has no effect."""
         self.lost_files = self.torn_files = 0
-        """How many files have lost unsynced data in the crash before; and how many of them only a part of it."""
+        """How many files lost unsynced data in the crash that produced this disk, and how many lost only part of it."""
         self.lost_renames = 0
-        """How many renames were lost in the crash before."""
+        """How many renames were lost in the crash that produced this disk."""
         self._faults: dict[str, tuple[int, str]] = {}
         self._root = Directory()
         self._locks: set[str] = set()
@@ -121,7 +121,7 @@ class SimulatedFileSystem:
     # Faults and crashes
 
     def fail(self, operation: str, nth: int = 1, cause: str = "Input/output error") -> None:
-        """Let the ``nth`` ``operation`` from now on raise ``StorageFailed``, once.
+        """Make the ``nth`` next ``operation`` raise ``StorageFailed``, once.
 
         :param operation: the name of a method: ``write``, ``sync``, ``sync_dir``, ``rename``, ``read`` and so on. After
             a failed ``sync``, the data never becomes durable, even if later syncs succeed, as in real kernels.
@@ -130,7 +130,7 @@ class SimulatedFileSystem:
 
     @property
     def failing(self) -> bool:
-        """Whether some operation that :meth:`fail` was called for has not failed yet."""
+        """Whether a failure that :meth:`fail` has scheduled is still pending."""
         return bool(self._faults)
 
     def crash(self, keep: Keep = "none", process_only: bool = False) -> SimulatedFileSystem:
@@ -197,11 +197,11 @@ class SimulatedFileSystem:
         return sum(sizes.values())
 
     def peek(self, path: str, offset: int, size: int) -> bytes:
-        """Read without an operation: it is not recorded, and cannot fail."""
+        """Read bytes directly. This is not recorded as an operation, and no fault applies to it."""
         return bytes(self._file("read", path).cached[offset : offset + size])
 
     def corrupt(self, path: str, offset: int, data: bytes) -> None:
-        """Overwrite bytes durably without an operation, as a failing disk does."""
+        """Overwrite bytes durably, like a failing disk. This is not recorded as an operation."""
         content = self._file("corrupt", path)
         content.own()
         for version in (content.cached, content.durable):
@@ -209,7 +209,7 @@ class SimulatedFileSystem:
         self._changed()
 
     def truncate(self, path: str, size: int) -> None:
-        """Cut a file short durably without an operation, as an incomplete copy does."""
+        """Truncate a file durably, like an incomplete copy. This is not recorded as an operation."""
         content = self._file("truncate", path)
         content.own()
         del content.cached[size:]

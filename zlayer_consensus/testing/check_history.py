@@ -19,12 +19,12 @@ from .linearizability._formats import Format, FormatError, read_history
 
 __all__ = ["main"]
 
-_GRAVEST_FIRST = (ExitCode.UNSAFE, ExitCode.CONFIGURATION, ExitCode.INCONCLUSIVE, ExitCode.OK)
+_WORST_FIRST = (ExitCode.UNSAFE, ExitCode.CONFIGURATION, ExitCode.INCONCLUSIVE, ExitCode.OK)
 _COLOURS = {Outcome.LINEARIZABLE: "green", Outcome.NOT_LINEARIZABLE: "red", Outcome.UNKNOWN: "yellow"}
 
 
 class NewFile(click.Path):
-    """A file to write. ``-`` is refused: it means standard output, which has the report."""
+    """A file to write. ``-`` is rejected, because the report goes to standard output."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """See :meth:`click.Path.convert`."""
@@ -53,7 +53,7 @@ class NewFile(click.Path):
     default=5_000_000,
     show_default=True,
     metavar="STEPS",
-    help="Steps of search for each key. A million steps take about a second.",
+    help="Maximum number of search steps for each key. A million steps take about a second.",
 )
 @click.option(
     "--states",
@@ -102,7 +102,7 @@ def main(
                 click.echo(verdict.text(), err=True)
     if html is not None and drawn:
         codes.add(_write(html, timeline(drawn)))
-    sys.exit(next(code for code in _GRAVEST_FIRST if code in codes))
+    sys.exit(next(code for code in _WORST_FIRST if code in codes))
 
 
 def _model(form: Format, initial: str | None) -> Model:

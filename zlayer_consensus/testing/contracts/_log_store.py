@@ -27,7 +27,7 @@ __all__ = ["LogStoreContract", "contract_test"]
 _C = TypeVar("_C", bound=Base)
 
 _MANY = 1000
-"""More steps than any pass over a log needs here, so that a broken store cannot hang the suite."""
+"""More steps than any scrub pass needs here, so that a broken store cannot hang the suite."""
 ROOMY = 1 << 30
 """More bytes than any test here writes."""
 
@@ -181,7 +181,7 @@ class LogStoreContract(Base):
 
     @contract_test
     async def test_identity(self) -> None:
-        """A store belongs to one node, and has a unique incarnation (H-29)."""
+        """A store belongs to one node, and has a unique incarnation, which reveals a wiped disk."""
         one, other = await self.opened(), self.make_store_of_its_own()
         await other.open()
         self.addCleanup(other.close)
@@ -195,7 +195,7 @@ class LogStoreContract(Base):
 
     @contract_test
     async def test_identity_stays(self) -> None:
-        """Node id, incarnation, cluster and origin survive a restart (J-11)."""
+        """Node id, incarnation, cluster and origin survive a restart."""
         store = await self.opened()
         await store.adopt(type(store.identity)(1234, b"", cluster_id=b"c" * 16, origin=b"members"))
         identity = store.identity
@@ -204,8 +204,8 @@ class LogStoreContract(Base):
         self.assertEqual(again.identity, identity)
 
     @contract_test
-    async def test_every_opening_is_another_life(self) -> None:
-        """Each opening has a greater count than the one before, and a new random id."""
+    async def test_every_opening_is_another_run(self) -> None:
+        """Each opening has a higher start count than the one before, and a new random run id."""
         store = await self.opened()
         first = store.run_id
         again, _ = await self.reopened(store)
@@ -214,8 +214,8 @@ class LogStoreContract(Base):
         self.assertNotIn(again.run_id.ids[:8], (first.ids, bytes(8)))
 
     @contract_test
-    async def test_lives_of_others_are_remembered(self) -> None:
-        """The latest known lives of other nodes survive a restart."""
+    async def test_run_ids_of_others_are_remembered(self) -> None:
+        """The latest known run ids of other nodes survive a restart."""
         store = await self.opened()
         await store.save_run_ids({b"a" * 16: RunId(3, b"3" * 8), b"b" * 16: RunId(1, b"1" * 8)})
         await store.save_run_ids({b"a" * 16: RunId(4, b"4" * 8)})
@@ -248,7 +248,7 @@ class LogStoreContract(Base):
 
     @contract_test
     async def test_read_is_bounded_in_bytes(self) -> None:
-        """A read returns as many entries as fit, but at least one: an empty answer would stop replication."""
+        """A read returns as many entries as fit, but at least one: an empty result would stop replication."""
         log = entries(1, *[1] * 10, size=1000)
         store = await self.holding(log)
         self.assertEqual(await store.read(2, 10, 1), [log[1]])
@@ -276,7 +276,7 @@ class LogStoreContract(Base):
 
     @contract_test
     async def test_close_finishes_writes(self) -> None:
-        """Closing a store finishes the writes under way, and closing it twice is allowed."""
+        """Closing a store finishes the pending writes, and closing it twice is allowed."""
         store = await self.opened()
         log = entries(1, 1, 1, 1)
         done = store.write(LogWrite(entries=log))
@@ -310,7 +310,7 @@ class LogStoreContract(Base):
 
     @contract_test
     async def test_truncate_and_append(self) -> None:
-        """A truncated suffix is gone for good, and one write can truncate it and append other entries."""
+        """A truncated suffix never comes back, and one write can truncate it and append other entries."""
         store = await self.holding(entries(1, *[1] * 10))
         other = entries(6, 2, 2)
         await store.write(LogWrite(truncate_after=5, entries=other, hard_state=HardState(2)))
@@ -357,7 +357,7 @@ class LogStoreContract(Base):
 
     @contract_test
     async def test_purge_a_prefix(self) -> None:
-        """Purged entries cannot be read, the error names the first remaining index (H-60), and other entries stay."""
+        """Purged entries cannot be read, the error names the first remaining index, and other entries stay."""
         log = entries(1, 1, 1, 1, 2, 2, 2, 3, 3)
         store = await self.holding(log[:4], log[4:])
         await store.purge(LogId(2, 5))
@@ -397,7 +397,7 @@ class LogStoreContract(Base):
 
     @contract_test
     async def test_reset(self) -> None:
-        """After a reset, the log is empty, begins after the given position, and keeps term and vote (S-17, J-81)."""
+        """After a reset, the log is empty, begins after the given position, and keeps term and vote."""
         store = await self.holding(entries(1, *[1] * 10), hard_state=HardState(4, 2, 10))
         await store.write(LogWrite(reset=LogId(3, 100)))
         error = await refused(self, LogCompacted, store.read(10, 10, ROOMY))
@@ -432,7 +432,7 @@ class LogStoreContract(Base):
 
     @contract_test
     async def test_start_reports_configurations(self) -> None:
-        """All configurations in the log are reported in order, without truncated ones (H-41)."""
+        """All configurations in the log are reported in order, without truncated ones."""
         configs = [
             Entry.make(index, 1, EntryKind.CONFIG, membership(*range(1, count + 1)).encode())
             for index, count in ((2, 1), (4, 2), (6, 3))
@@ -466,7 +466,7 @@ class LogStoreContract(Base):
 
     @contract_test
     async def test_scrub(self) -> None:
-        """A pass over an intact log ends without findings, also with writes and purges in between."""
+        """A scrub pass over an intact log ends without findings, also with writes and purges in between."""
         store = await self.holding(entries(1, *[1] * 20))
         await scrub(self, store, 1000)
         await store.scrub(1000)

@@ -164,15 +164,15 @@ _ERRORS = (
 )
 
 _SMALL_RPCS = ("vote", "heartbeat", "timeout-now", "read-index", "identify", "digest", "status")
-_PATIENT = 60.0
-"""A time-out that is not supposed to end a call. It only keeps a broken transport from hanging the suite."""
+_LONG_TIMEOUT = 60.0
+"""A timeout that no call should reach. It only keeps a broken transport from hanging the suite."""
 ENVELOPE = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, RunId(3, b"3" * 8 + b"2" * 8), RunId(5, b"5" * 8))
 _REPLY_TO = {type(request): REPLIES[name] for name, request in REQUESTS.items()}
 
 
 @implementer(IRaftService)
 class RecordingService:
-    """Keeps what arrives, and replies with the example unless a test says otherwise."""
+    """Records the requests that arrive, and replies with the examples unless a test overrides ``handler``."""
 
     def __init__(self) -> None:
         self.address = ""
@@ -194,7 +194,7 @@ class RecordingService:
         return result
 
     def hold(self, *kinds: type) -> None:
-        """Leave requests of these types unanswered; without types, all."""
+        """Hold back the replies to requests of these types, or of all types if none is given."""
 
         def handle(_: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
             if kinds and not isinstance(request, kinds):
@@ -206,7 +206,7 @@ class RecordingService:
         self.handler = handle
 
     async def holds(self, count: int) -> None:
-        """Wait until so many requests are held."""
+        """Wait until ``count`` requests are held."""
         while len(self.held) < count:
             await self._next
         await _turn()  # let the transport finish the delivery
@@ -220,9 +220,9 @@ def _turn() -> Deferred[None]:
 
 
 class NetworkContract(Base):
-    """What every :class:`~zlayer_consensus.network.INetwork` has to do, and the server side that belongs to it.
+    """Tests for every :class:`~zlayer_consensus.network.INetwork`, together with its server side.
 
-    Mix it into a ``TestCase`` and say how to make a network and how to serve a node::
+    Mix the class into a ``TestCase``, and define how to make a network and how to serve a node::
 
         class MyNetworkTests(NetworkContract, twisted.trial.unittest.TestCase):
             def make_network(self):
@@ -237,42 +237,44 @@ class NetworkContract(Base):
     """
 
     def make_network(self) -> INetwork:
-        """Return a new network, as one node has it. The suite stops it."""
+        """Return a new network for one node. The suite stops it."""
         raise NotImplementedError
 
     async def serve(self, service: IRaftService, address: str = "") -> str:
         """Serve ``service`` and return the address for :meth:`INetwork.call`.
 
-        :param address: empty for any free one, or an address that was served before and is free again.
+        :param address: empty for any free address; otherwise one that was served before and is free again.
         """
         raise NotImplementedError
 
     async def stop_serving(self, address: str) -> None:
-        """End a server as the end of its process would. The suite does so for every address that is served."""
+        """Stop a server abruptly, as if its process had died. The suite calls this for every served address."""
         raise NotImplementedError
 
     # Helpers
 
     def network(self) -> INetwork:
-        """Return a new network that is stopped at the test's end."""
+        """Return a new network that is stopped at the end of the test."""
         network = self.make_network()
         self.addCleanup(network.stop)
         return network
 
     async def peer(self, address: str = "") -> tuple[str, RecordingService]:
-        """Serve a new peer until the test's end; return its address, and what is served there."""
+        """Serve a new peer until the end of the test; return its address and its service."""
         service = RecordingService()
         service.address = await self.serve(service, address)
         self.addCleanup(self.kill, service)
         return service.address, service
 
     async def kill(self, service: RecordingService) -> None:
-        """End a peer, unless that has happened already."""
+        """Stop a peer, unless it is stopped already."""
         address, service.address = service.address, ""
         if address:
             await self.stop_serving(address)
 
-    def call(self, network: INetwork, address: str, request: RpcRequest, timeout: float = _PATIENT) -> Deferred[Any]:
+    def call(
+        self, network: INetwork, address: str, request: RpcRequest, timeout: float = _LONG_TIMEOUT
+    ) -> Deferred[Any]:
         """Send a request with the suite's envelope."""
         return network.call(address, ENVELOPE, request, timeout)
 
@@ -281,7 +283,7 @@ class NetworkContract(Base):
         error = await refused(self, PeerUnreachable, waiting)
         self.assertIs(error.sent, sent, error)
 
-    # What arrives
+    # Delivery
 
     @contract_test
     async def test_interface(self) -> None:
@@ -299,7 +301,7 @@ class NetworkContract(Base):
 
     @contract_test
     async def test_call_returns_first(self) -> None:
-        """A node may call in the middle of a step, so no service may be called before that step has ended."""
+        """The service is never called synchronously, because the calling node may be in the middle of a step."""
         address, service = await self.peer()
         call = self.call(self.network(), address, REQUESTS["vote"])
         self.assertEqual((service.arrived, call.called), ([], False))
@@ -307,12 +309,12 @@ class NetworkContract(Base):
 
     @contract_test
     async def test_smallest_messages(self) -> None:
-        """What is empty arrives empty."""
+        """Empty fields arrive empty."""
         await self._exchange(_SMALLEST)
 
     @contract_test
     async def test_largest_messages(self) -> None:
-        """A message may have as many bytes as the protocol allows: an entry cannot be sent in pieces."""
+        """Messages of the maximum size arrive, since an entry cannot be split."""
         entry = Entry.make(1, 1, EntryKind.COMMAND, bytes(range(256)) * (16 * _MIB // 256))
         proposal = ForwardedProposal(entry.payload, 1, 0, 0, 1)
         results = tuple(ForwardedOutcome("", b"r" * (MAX_OUTCOME_BYTES // 4), index) for index in range(4))
@@ -338,16 +340,16 @@ class NetworkContract(Base):
             self.assertTrue(service.arrived.pop()[1] == request, type(request).__name__)
 
     @contract_test
-    async def test_envelope_of_a_stranger(self) -> None:
-        """Who only asks for identities may not know the cluster or the target."""
+    async def test_envelope_of_a_non_member(self) -> None:
+        """A node that only asks for an identity may leave the cluster id and the target empty."""
         address, service = await self.peer()
-        stranger = Envelope(b"", 1, b"1" * 16, 0, b"", RunId(1, b"1" * 8))
-        await self.network().call(address, stranger, REQUESTS["identify"], _PATIENT)
-        self.assertEqual(service.arrived, [(stranger, REQUESTS["identify"])])
+        envelope = Envelope(b"", 1, b"1" * 16, 0, b"", RunId(1, b"1" * 8))
+        await self.network().call(address, envelope, REQUESTS["identify"], _LONG_TIMEOUT)
+        self.assertEqual(service.arrived, [(envelope, REQUESTS["identify"])])
 
     @contract_test
     async def test_many_calls_at_once(self) -> None:
-        """Each call gets its own reply, in whatever order the peer answers (J-41)."""
+        """Each call gets its own reply, in whatever order the peer responds."""
         address, service = await self.peer()
         service.hold()
         network = self.network()
@@ -372,7 +374,7 @@ class NetworkContract(Base):
 
     @contract_test
     async def test_defect_of_the_service(self) -> None:
-        """An error that is not meant for callers stays in the peer's log. What was done is unknown."""
+        """An internal error is logged by the peer, and not revealed. The caller gets an unknown outcome."""
         address, service = await self.peer()
         network = self.network()
         for defect in KeyError("secret"), StorageFailed("write", "secret", "EIO"):
@@ -384,7 +386,7 @@ class NetworkContract(Base):
 
     @contract_test
     async def test_request_that_breaks_the_schema(self) -> None:
-        """It is refused before it reaches the service."""
+        """An invalid request is rejected before it reaches the service."""
         address, service = await self.peer()
         waiting = self.call(self.network(), address, VoteRequest(0, NO_LOG, 0))
         error = await refused(self, InvalidMessage, waiting)
@@ -392,25 +394,25 @@ class NetworkContract(Base):
         self.assertEqual(service.arrived, [])
         self.flushLoggedErrors(InvalidMessage)
 
-    # Peers that are away
+    # Peers that are down
 
     @contract_test
     async def test_nobody_listens(self) -> None:
-        """The caller learns that the request certainly was not executed, so it may go elsewhere."""
+        """If nobody listens, the caller learns that the request was not executed, so that it can retry elsewhere."""
         address, service = await self.peer()
         await self.kill(service)
         await self.unreachable(self.call(self.network(), address, REQUESTS["propose"]), sent=False)
 
     @contract_test
     async def test_invalid_address(self) -> None:
-        """An address that means nothing to the transport fails the call; the method does not raise."""
+        """An address that the transport cannot parse fails the Deferred; ``call`` does not raise."""
         network = self.network()
         for address in ("", "\N{SNOWMAN}", "no address: at all"):
             await self.unreachable(self.call(network, address, REQUESTS["vote"]), sent=False)
 
     @contract_test
     async def test_peer_dies_with_the_request(self) -> None:
-        """Whether it was executed is unknown."""
+        """If the peer dies after it has received a request, the outcome is unknown."""
         address, service = await self.peer()
         service.hold()
         call = self.call(self.network(), address, REQUESTS["propose"])
@@ -431,7 +433,7 @@ class NetworkContract(Base):
         while reply is None:
             try:
                 reply = await self.call(network, address, REQUESTS["vote"])
-            except PeerUnreachable:  # a connection of before, whose end was not noticed yet
+            except PeerUnreachable:  # an old connection, whose loss was not noticed yet
                 await _turn()
         self.assertEqual((reply, len(service.arrived)), (REPLIES["vote"], 1))
 
@@ -439,7 +441,7 @@ class NetworkContract(Base):
 
     @contract_test
     async def test_timeout(self) -> None:
-        """A call ends in its time though the peer says nothing. ``sent`` is False only if nothing arrives later."""
+        """A call times out if the peer does not reply. ``sent`` is False only if the request never arrives."""
         address, service = await self.peer()
         service.hold()
         call = self.call(self.network(), address, REQUESTS["propose"], timeout=0.1)
@@ -449,7 +451,7 @@ class NetworkContract(Base):
 
     @contract_test
     async def test_silent_peer_delays_no_other(self) -> None:
-        """However many calls one peer leaves unanswered, others are reached."""
+        """Other peers are reached, however many calls to one peer are pending."""
         silent, holding = await self.peer()
         address, _ = await self.peer()
         holding.hold()
@@ -463,7 +465,7 @@ class NetworkContract(Base):
 
     @contract_test
     async def test_small_requests_pass_large_ones(self) -> None:
-        """J-34: the cluster keeps its leader while appends are stuck, and appends pass snapshots and forwarded work."""
+        """Small requests such as heartbeats overtake stuck appends; appends overtake snapshots and forwarded work."""
         address, service = await self.peer()
         network = self.network()
         for stuck, passing in (("snapshot", "propose", "operate"), ("append",)), (("append",), _SMALL_RPCS):
@@ -475,11 +477,11 @@ class NetworkContract(Base):
             for name in passing:
                 self.assertEqual(await self.call(network, address, REQUESTS[name]), REPLIES[name])
 
-    # Giving up
+    # Cancelling and stopping
 
     @contract_test
     async def test_cancel(self) -> None:
-        """The caller stops waiting; other calls and the service's work go on."""
+        """Cancelling a call affects neither other calls nor the work of the service."""
         address, service = await self.peer()
         service.hold()
         network = self.network()
@@ -510,7 +512,7 @@ class NetworkContract(Base):
 
     @contract_test
     async def test_stop(self) -> None:
-        """It ends all calls, and later ones fail at once; stopping twice is allowed."""
+        """``stop`` fails all pending calls, and later ones fail immediately. Stopping twice is allowed."""
         address, service = await self.peer()
         service.hold()
         network = self.network()
@@ -545,7 +547,7 @@ class NetworkContract(Base):
         node = ConsensusNode(
             node_id=node_id,
             address=address,
-            # Long enough that a leader stays one on a busy machine.
+            # Long enough to avoid elections on a busy machine.
             config=ConsensusConfig(election_timeout_min_ms=1000, election_timeout_max_ms=2000),
             log_store=MemLogStore(node_id),
             state_machine=MemStateMachine([], _append),

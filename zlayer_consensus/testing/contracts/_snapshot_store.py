@@ -1,4 +1,4 @@
-"""The contract of a store of snapshots, as tests that any backend can run."""
+"""The contract of a snapshot store, as tests that any backend can run."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_publish(self) -> None:
-        """A snapshot has position, configuration with tombstones, and time, and survives a restart (H-67)."""
+        """A snapshot keeps its position, configuration with tombstones, and time, and survives a restart."""
         store = await self.opened()
         at = point(5, 2)
         manifest = await save(store, at)
@@ -198,7 +198,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_unpublished_is_gone_after_reopening(self) -> None:
-        """An unpublished snapshot does not survive a restart (S-15)."""
+        """An unpublished snapshot does not survive a restart."""
         store = await self.opened()
         await save(store, point(5))
         await store.writer(point(6)).write(b"half")
@@ -217,9 +217,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_older_is_refused(self) -> None:
-        """A snapshot older than the newest one is refused, and so is one with another term at the same index (H-61,
-        J-82, J-86).
-        """
+        """A snapshot older than the newest one is refused, and so is one with another term at the same index."""
         store = await self.opened()
         manifest = await save(store, point(5, 2))
         for other in (point(4, 2), point(4, 3), point(5, 3), point(5, 1)):
@@ -229,7 +227,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_same_position_again(self) -> None:
-        """A second snapshot of the same position, taken or received, changes nothing (J-85, J-87)."""
+        """A second snapshot of the same position, taken or received, changes nothing."""
         store, other = await self.opened(), await self.opened()
         await save(store, point(5), [b"state"])
         await save(store, point(5), [b"state"])
@@ -240,7 +238,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_reader_outlives_its_snapshot(self) -> None:
-        """A snapshot stays readable while it is being read, even if newer ones are published (H-65)."""
+        """A snapshot stays readable while it is being read, even if newer ones are published."""
         store = await self.opened()
         await save(store, point(5))
         reader = store.reader()
@@ -257,7 +255,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_scrub(self) -> None:
-        """A pass over intact snapshots ends without findings, also if snapshots come and go in between."""
+        """A scrub pass over intact snapshots ends without findings, also if snapshots come and go in between."""
         store = await self.opened()
         await scrub(self, store, 100_003)
         for index in (5, 6):
@@ -294,7 +292,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_transfer(self) -> None:
-        """A received snapshot equals that of the sender, and is marked as installed, also after a restart (S-17)."""
+        """A received snapshot equals that of the sender, and is marked as installed, also after a restart."""
         source, target = await self.opened(), await self.opened()
         sent = await save(source, point(5))
         await save(target, point(2), [b"old"])
@@ -330,7 +328,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_receiver_refuses_a_damaged_part(self) -> None:
-        """A damaged part is refused when it is complete, and has to be sent again (S-16)."""
+        """A damaged part is refused when it is complete, and has to be sent again."""
         target, (_, manifest, data) = await self.opened(), await self.saved(point(5))
         receiver = target.receiver(manifest)
         await receiver.write(0, 0, data[:100])
@@ -353,7 +351,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_receiver_of_another_snapshot(self) -> None:
-        """The snapshot of another leader starts from the beginning, and the rest of the first one is refused (H-64)."""
+        """The snapshot of another leader starts from the beginning, and the rest of the first one is refused."""
         target, (_, manifest, data) = await self.opened(), await self.saved(point(5))
         _, other_manifest, other_data = await self.saved(point(6), [b"other"])
         first = target.receiver(manifest)
@@ -368,7 +366,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_receiver_aborts(self) -> None:
-        """An aborted transfer does not change the old snapshot, and starts from the beginning next time (H-66)."""
+        """An aborted transfer does not change the old snapshot, and starts from the beginning next time."""
         target, (source, manifest, data) = await self.opened(), await self.saved(point(5))
         await save(target, point(2), [b"old"])
         receiver = target.receiver(manifest)
@@ -382,7 +380,7 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_half_received_is_no_snapshot_after_reopening(self) -> None:
-        """After a restart, an interrupted transfer continues or starts again; the old snapshot stays (H-66, S-15)."""
+        """After a restart, an interrupted transfer continues or starts again; the old snapshot stays."""
         target, (source, manifest, data) = await self.opened(), await self.saved(point(5))
         await save(target, point(2), [b"old"])
         await target.receiver(manifest).write(0, 0, data[:1000])

@@ -18,8 +18,8 @@ from ._log_store import Base
 
 __all__ = ["StateMachineContract", "apply_as_nodes_do", "restore_snapshot"]
 
-_PIECE = 1 << 20
-"""The most that a state machine should yield at once."""
+_CHUNK_BYTES = 1 << 20
+"""The maximum size of a chunk that a state machine should yield."""
 
 
 def apply_as_nodes_do(machine: Any, command: Any, context: ApplyContext) -> Any:
@@ -112,7 +112,7 @@ class StateMachineContract(Base):
         return results
 
     def start_snapshot(self, machine: IStateMachine) -> tuple[Iterator[bytes], Sequence[StateFile]]:
-        """Begin a snapshot as a node does; return its pieces, and its files if it has any."""
+        """Start a snapshot as a node does; return its chunks, and its files if it has any."""
         return machine.snapshot(self.version), ()
 
     def restore_into(self, machine: IStateMachine, chunks: Iterable[bytes], files: Sequence[StateFile] = ()) -> None:
@@ -141,7 +141,7 @@ class StateMachineContract(Base):
         self.assertTrue(verifyObject(IStateMachine, self.make_machine()))
 
     def test_replay_is_deterministic(self) -> None:
-        """The same commands give the same results and the same state on every replica (H-80, J-92)."""
+        """The same commands give the same results and the same state on every replica."""
         first, second = self.make_machine(), self.make_machine()
         self.assertEqual(self.run_commands(first, self.commands()), self.run_commands(second, self.commands()))
         self.assertEqual(self.state_of(first), self.state_of(second))
@@ -169,16 +169,16 @@ class StateMachineContract(Base):
         self.assertNotEqual(self.state_of(first), fresh, "the commands change nothing")
         self.assertEqual(self.state_of(second), fresh)
 
-    def test_pieces_are_small(self) -> None:
-        """The pieces of a snapshot are bytes of at most 1 MiB each, so that none blocks the reactor for long."""
+    def test_chunks_are_small(self) -> None:
+        """The chunks of a snapshot are bytes of at most 1 MiB each, so that none blocks the reactor for long."""
         machine = self.make_machine()
         self.run_commands(machine, self.commands())
         for chunk in machine.snapshot(self.version):
             self.assertIs(type(chunk), bytes)
-            self.assertLessEqual(len(chunk), _PIECE)
+            self.assertLessEqual(len(chunk), _CHUNK_BYTES)
 
     def test_snapshot_is_of_its_moment(self) -> None:
-        """A snapshot shows no command that was applied after its beginning, though its pieces are read later (J-83)."""
+        """A snapshot excludes commands that are applied after it has started, even while its chunks are read."""
         before, after = self.halves()
         machine, expected = self.make_machine(), self.make_machine()
         self.run_commands(machine, before)
@@ -222,7 +222,7 @@ class StateMachineContract(Base):
         self.assertEqual(self.state_of(machine), self.state_of(expected))
 
     def test_restored_machine_goes_on_alike(self) -> None:
-        """A restored replica has the same state, and the same results for further commands (J-80, H-80)."""
+        """A restored replica has the same state, and the same results for further commands."""
         before, after = self.halves()
         machine, restored = self.make_machine(), self.make_machine()
         self.run_commands(machine, before)
@@ -234,7 +234,7 @@ class StateMachineContract(Base):
         self.assertEqual(self.state_of(restored), self.state_of(machine))
 
     def test_restore_replaces(self) -> None:
-        """Restoring a snapshot removes the whole old state, and can be repeated (J-87)."""
+        """Restoring a snapshot removes the whole old state, and can be repeated."""
         before, _ = self.halves()
         machine, other = self.make_machine(), self.make_machine()
         self.run_commands(machine, before)
@@ -246,7 +246,7 @@ class StateMachineContract(Base):
             self.assertEqual(self.state_of(other), self.state_of(machine))
 
     def test_unfinished_restore_changes_nothing(self) -> None:
-        """The machine keeps its old state until it has read the last chunk, also if reading fails (H-66)."""
+        """The machine keeps its old state until it has read the last chunk, also if reading fails."""
         before, after = self.halves()
         machine, other = self.make_machine(), self.make_machine()
         if getattr(machine, "restores_in_place", False):
@@ -270,7 +270,7 @@ class StateMachineContract(Base):
         self.assertEqual(self.state_of(machine), self.state_of(other))
 
     def test_damaged_snapshot_is_refused(self) -> None:
-        """Bytes that are no snapshot are refused, and the machine keeps its old state (J-89).
+        """Bytes that are not a snapshot are rejected, and the machine keeps its old state.
 
         The machine may raise any exception. If it restores in place, its state is not used afterwards.
         """
@@ -287,7 +287,7 @@ class StateMachineContract(Base):
                 self.fail(f"{garbage!r} was taken for a snapshot")
 
     def test_digest_is_of_the_state(self) -> None:
-        """If the machine has a digest, it is equal for equal states, also restored ones, and else different (J-92)."""
+        """If the machine has a digest, it is equal for equal states, even restored ones, and differs otherwise."""
         machine, replica = self.make_machine(), self.make_machine()
         if not IStateDigest.providedBy(machine):
             raise SkipTest("this machine has no digest")

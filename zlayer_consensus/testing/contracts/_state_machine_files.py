@@ -64,12 +64,12 @@ class StateMachineFilesContract(StateMachineContract):
         return results
 
     def start_snapshot(self, machine: Any) -> tuple[Iterator[bytes], Sequence[StateFile]]:
-        """Begin a snapshot, and link its files, as a store does."""
+        """Start a snapshot, and link its files, as a store does."""
         pieces = machine.snapshot(self.version)
         return pieces, self.link(self.result_of(machine.sealed()))
 
     def link(self, files: Sequence[StateFile]) -> list[StateFile]:
-        """Give the files further names."""
+        """Create hard links to the files in the snapshot directory, and return them."""
         linked = []
         for file in files:
             self._linked += 1
@@ -91,7 +91,7 @@ class StateMachineFilesContract(StateMachineContract):
         self.assertTrue(verifyObject(IStateMachineFiles, self.make_machine()))
 
     def test_files_are_used(self) -> None:
-        """The commands lead to files: otherwise these tests prove nothing."""
+        """The commands create files; otherwise these tests would check nothing."""
         machine = self.make_machine()
         self.run_commands(machine, self.commands())
         self.assertNotEqual(self.start_snapshot(machine)[1], [])
@@ -120,7 +120,7 @@ class StateMachineFilesContract(StateMachineContract):
             self.assertEqual(self.content(file), data)
 
     def test_files_stay_until_the_snapshot_is_closed(self) -> None:
-        """The files of a snapshot keep their paths until it is closed, also after its last piece was read."""
+        """The files of a snapshot keep their paths until it is closed, also after its last chunk was read."""
         before, after = self.halves()
         machine: Any = self.make_machine()
         self.run_commands(machine, before)

@@ -24,7 +24,7 @@ class _Crashes(Base):
     """How thoroughly each test explores the states after a crash."""
 
     def crash(self, subject: CrashSubject, story: Story, files: SimulatedFileSystem, seed: object) -> Explored:
-        """Let the power fail at every operation of a story; check that this has torn some files."""
+        """Simulate a power failure at every operation of a story; check that some files were torn."""
         seen = explore_crashes(subject, story, depth=self.depth, files=files, seed=seed)
         self.assertGreater(seen.torn, 0, f"{seed}: nothing was torn: does it write through the file system given?")
         return seen
@@ -43,7 +43,7 @@ class LogStoreCrashContract(_Crashes):
             def make_log(self, files, executor):
                 return MyLogStore("/log", node_id=1, file_system=files, executor=executor)
 
-    The store makes its own directory; the parent exists. Use small files: more is tested then.
+    The store creates its own directory; the parent exists. Configure small files, so that more cases occur.
     """
 
     def make_log(self, files: SimulatedFileSystem, executor: IExecutor) -> ILogStore:
@@ -54,7 +54,7 @@ class LogStoreCrashContract(_Crashes):
         raise NotImplementedError
 
     def subject(self) -> CrashSubject:
-        """Return the subject that opens the store and judges its content."""
+        """Return the subject that opens the store and checks its content."""
         return LogSubject(self.make_log)
 
     def begun(self) -> SimulatedFileSystem:
@@ -88,7 +88,7 @@ class LogStoreCrashContract(_Crashes):
         self.crash_script("large")
 
     def test_crashes_of_groups(self) -> None:
-        """The power fails while several writes are under way."""
+        """The power fails while several writes are pending."""
         self.crash_script("groups")
 
     def test_crashes_of_file_changes(self) -> None:
@@ -107,8 +107,8 @@ class LogStoreCrashContract(_Crashes):
         """The power fails while the log is closed and opened again."""
         self.crash_script("stops")
 
-    def test_crashes_of_lives(self) -> None:
-        """Each life has a greater count than all before, and the known lives of others are the old or the new ones."""
+    def test_crashes_of_run_ids(self) -> None:
+        """Each run has a higher start count than all before, and the saved run ids are the old or the new ones."""
         files = SimulatedFileSystem()
         run_id, heard = NO_RUN_ID, [dict[bytes, RunId]()]
         moments: list[tuple[SimulatedFileSystem, RunId, list[dict[bytes, RunId]]]] = []
@@ -147,7 +147,7 @@ class LogStoreCrashContract(_Crashes):
 
 
 class StateMachineStoreCrashContract(_Crashes):
-    """Tests for a store of snapshots, used like :class:`LogStoreCrashContract`."""
+    """Tests for a snapshot store, used like :class:`LogStoreCrashContract`."""
 
     def make_machine_store(self, files: SimulatedFileSystem, executor: IExecutor) -> IStateMachineStore:
         """Return a store, not open, on a disk that may have the files of an earlier one. Any state machine will do.
@@ -157,7 +157,7 @@ class StateMachineStoreCrashContract(_Crashes):
         raise NotImplementedError
 
     def subject(self) -> CrashSubject:
-        """Return the subject that opens the store and judges its content."""
+        """Return the subject that opens the store and checks its content."""
         return SnapshotSubject(self.make_machine_store)
 
     def crash_steps(self, name: str) -> None:
@@ -170,7 +170,7 @@ class StateMachineStoreCrashContract(_Crashes):
         self.crash_steps("take")
 
     def test_crashes_of_received_snapshots(self) -> None:
-        """So it is while the store receives a snapshot from a leader."""
+        """The same holds while the store receives a snapshot from a leader."""
         self.crash_steps("receive")
 
     def test_crashes_of_transfers_that_go_on(self) -> None:
@@ -197,7 +197,7 @@ class StateMachineStoreCrashContract(_Crashes):
 
 
 class NodeCrashContract(_Crashes):
-    """Tests for the two stores of a node together: after a power failure, log and snapshot must fit each other."""
+    """Tests for the two stores of a node together: after a power failure, log and snapshot must be consistent."""
 
     # The contracts above explore each store by itself more thoroughly.
     depth = Depth(exhaustive=2, samples=1, subsets=1)
@@ -221,7 +221,7 @@ class NodeCrashContract(_Crashes):
         return files.crash("all")
 
     def subject(self) -> CrashSubject:
-        """Return the subject that opens both stores and judges their content."""
+        """Return the subject that opens both stores and checks their content."""
         return NodeSubject(self.make_log, self.make_machine_store)
 
     def node_script(self, name: str) -> tuple[CrashSubject, Story]:
@@ -233,7 +233,7 @@ class NodeCrashContract(_Crashes):
         self.crash(*self.node_script("snapshots"), self.begun(), "snapshots")
 
     def test_crashes_of_installations(self) -> None:
-        """The next start resets the log to a received snapshot, if the power failed before the node did."""
+        """If the power fails before the log is reset to a received snapshot, the next start resets it."""
         self.crash(*self.node_script("install"), self.begun(), "install")
 
     def test_crashes_of_both(self) -> None:
@@ -241,5 +241,5 @@ class NodeCrashContract(_Crashes):
         self.crash(*self.node_script("both"), self.begun(), "both")
 
     def test_failing_operations(self) -> None:
-        """Log and snapshot fit each other after the failure of any operation."""
+        """Log and snapshot are consistent after the failure of any operation."""
         self.fail_each(*self.node_script("short"), self.begun(), "short")

@@ -1,4 +1,4 @@
-"""Lets the power fail at every file operation of a story, and of the recovery that follows."""
+"""Simulates a power failure at every file operation of a story (a workload), and of the recovery that follows."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from ._survivors import Depth, survivors
 __all__ = ["CrashSubject", "CrashViolation", "Explored", "Story", "explore_crashes", "explore_failures"]
 
 Story = Callable[[SimulatedFileSystem], Iterator[Sequence[Any]]]
-"""A story works on a disk. At its beginning, and whenever this changes, it yields the states that are allowed if the
-power fails from now on: a single one when no operation is under way."""
+"""A workload on a disk. At its start, and whenever they change, it yields the states that are allowed after a power
+failure from then on: a single one when no operation is pending.
+"""
 
 _READING = {"open", "read", "list", "lock"}
 _SHOWN = 2000
@@ -25,7 +26,7 @@ _SHOWN = 2000
 class CrashSubject:
     """Opens a disk after a crash, and returns its state. To be subclassed.
 
-    A state is a comparable value that has everything that must survive a crash, and nothing else.
+    A state is a comparable value that contains everything that must survive a crash, and nothing else.
     """
 
     def recover(self, files: SimulatedFileSystem) -> Any:
@@ -53,8 +54,8 @@ class Explored:
     """The extent of an exploration.
 
     :param moments: at how many moments the power failed, also during a recovery.
-    :param openings: how often a disk was opened. Each different disk is opened once, and those with power failures
-        during the opening once more.
+    :param openings: how often a disk was opened. Each distinct disk is opened once, and once more if the power also
+        fails during its opening.
     :param torn: on how many of these disks a file had lost a part of its unsynced data.
     """
 
@@ -80,7 +81,7 @@ class _Moment:
     when: str
 
 
-class _Watch:
+class _Recorder:
     """Keeps a copy of the disk whenever the disk or the allowed states have changed."""
 
     def __init__(self, files: SimulatedFileSystem) -> None:
@@ -140,7 +141,7 @@ class _Opening:
 
 
 class _Explorer:
-    """Opens each different disk once, however many crashes lead to it. Only the allowed states differ then."""
+    """Opens each distinct disk once, however many crashes lead to it: only the allowed states differ between them."""
 
     def __init__(self, subject: CrashSubject, depth: Depth, seed: object) -> None:
         self.seen = Explored()
@@ -150,23 +151,23 @@ class _Explorer:
         self._opened: dict[Hashable, _Opening] = {}
         """The opening of each disk."""
         self._explored: set[tuple[Hashable, int]] = set()
-        """Which sequences of operations the power has cut off after each operation, by the number of levels."""
+        """The kinds of recovery (see ``_Opening.work``) that were explored with power failures, with their levels."""
         self._cut_off: dict[tuple[Hashable, int], list[_Outcome]] = {}
-        """What was found after failures during the opening of some of these disks, by the number of levels."""
+        """The states that were found after power failures during a recovery, by disk image and levels."""
 
     def explore(self, files: SimulatedFileSystem, story: Story) -> None:
-        watch = _Watch(files)
+        watch = _Recorder(files)
         for step, expected in enumerate(story(files)):
-            self._look(watch.taken())
+            self._check_all(watch.taken())
             watch.expect(expected)
             watch.what = f"step {step}, "
             if len(expected) == 1:
                 watch.keep("between the operations")
         watch.keep("at the end")
         files.before = None
-        self._look(watch.taken())
+        self._check_all(watch.taken())
 
-    def _look(self, moments: Sequence[_Moment]) -> None:
+    def _check_all(self, moments: Sequence[_Moment]) -> None:
         for moment in moments:
             self.check(moment)
 
@@ -214,8 +215,8 @@ class _Explorer:
         return self._opened[image]
 
     def _open_with_failures(self, files: SimulatedFileSystem, when: str, depth: Depth) -> Iterator[_Outcome]:
-        """Let the power fail during an opening; and after it, when the work goes on."""
-        watch = _Watch(files)
+        """Simulate power failures during a recovery, and after a write that follows it."""
+        watch = _Recorder(files)
         self._recover(files, when)
         files.before = None
         after = files.crash(process_only=True)
@@ -257,7 +258,7 @@ def explore_crashes(
     files: SimulatedFileSystem | None = None,
     seed: object = 1,
 ) -> Explored:
-    """Play a story once, and let the power fail before each of its file operations, with all kinds of losses.
+    """Run a story once, and simulate a power failure before each of its file operations, with all kinds of losses.
 
     The disk is then opened. The power fails during this recovery, too, and once more after it: the reported state must
     still be there. Moments are skipped only if neither the disk nor the allowed states have changed.
@@ -281,7 +282,7 @@ def explore_failures(
     files: Callable[[], SimulatedFileSystem] = SimulatedFileSystem,
     seed: object = 1,
 ) -> Explored:
-    """Play a story repeatedly, and let another file operation fail each time; then the process dies or the power fails.
+    """Run a story repeatedly, with another file operation failing each time, followed by a crash or a power failure.
 
     After the failure, the story must either raise a ``StorageError`` or continue correctly.
 

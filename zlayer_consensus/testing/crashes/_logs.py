@@ -36,8 +36,9 @@ LogStep = LogWrite | LogId | Identity | tuple[LogWrite, ...] | Literal["reopen"]
 store."""
 
 MakeLog = Callable[[SimulatedFileSystem, IExecutor], ILogStore]
-"""Makes a store, not open, whose blocking work runs on the executor. The executor works at once, or after a group of
-writes has begun."""
+"""Makes a store, not open, whose blocking work runs on the executor. The executor runs calls immediately, or after a
+group of writes was submitted.
+"""
 
 
 @implementer(IExecutor)
@@ -200,7 +201,7 @@ class LogSubject(CrashSubject):
     def read(self, log: ILogStore, start: RecoveredState) -> LogContent:
         """Read all entries of an open log.
 
-        :raises AssertionError: if the recovered state does not fit them.
+        :raises AssertionError: if the recovered state does not match them.
         """
         first, last = start.purged.index + 1, start.last.index
         entries = outcome(log.read(first, last, 1 << 62)) if last >= first else []
@@ -243,7 +244,7 @@ class LogSubject(CrashSubject):
 def _check_report(start: RecoveredState, entries: Sequence[Entry]) -> None:
     """Check the recovered state against the entries.
 
-    :raises AssertionError: if it does not fit them.
+    :raises AssertionError: if it does not match them.
     """
     runs: list[tuple[int, int]] = []
     for entry in entries:
@@ -259,7 +260,7 @@ def _check_report(start: RecoveredState, entries: Sequence[Entry]) -> None:
 
 
 def log_story(make: MakeLog, steps: Iterable[LogStep]) -> Story:
-    """Return a story in which a log store is opened, carries out these steps, and is closed."""
+    """Return a story in which a log store is opened, executes these steps, and is closed."""
 
     def play(files: SimulatedFileSystem) -> Iterator[Sequence[LogContent]]:
         content = LogContent()
@@ -303,7 +304,7 @@ def foresee(content: LogContent, parts: Sequence[Part]) -> tuple[list[LogContent
 def work(
     log: ILogStore, executor: GatedExecutor, content: LogContent, parts: Sequence[Part]
 ) -> Iterator[list[LogContent]]:
-    """Begin all calls, then let the store do its work step by step; yield the allowed contents before each step.
+    """Submit all calls, then let the store do its work step by step; yield the allowed contents before each step.
 
     Once a call is acknowledged, its effect must survive every crash.
     """

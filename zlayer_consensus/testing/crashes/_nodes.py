@@ -1,4 +1,4 @@
-"""The two stores of a node under crashes: after a restart they must fit each other, and no applied entry is missing."""
+"""Crash tests of a node's two stores: after a restart they must be consistent, and no applied entry is missing."""
 
 from __future__ import annotations
 
@@ -77,10 +77,10 @@ def _applied(digest: bytes, entry: Entry) -> bytes:
 
 
 class NodeSubject(CrashSubject):
-    """The log store and the store of snapshots of a node, opened as a node opens them.
+    """The log store and the snapshot store of a node, opened as a node opens them.
 
     :param make_log: makes the log store.
-    :param make_machine: makes the store of snapshots.
+    :param make_machine: makes the snapshot store.
     :param node_id: the node.
     """
 
@@ -212,7 +212,7 @@ def _both() -> NodeScript:
 
 
 def _short() -> NodeScript:
-    """Do each thing once. Where every operation fails in turn, the time grows with the square of the length."""
+    """Do each thing once. When every operation fails in turn, the time is quadratic in the length of the script."""
     script = NodeScript("short").append(6, 400).append(2, 700, with_state=True)
     script.snapshot(3).reopen()
     script.append(3, 30).conflict(2, 2, 200).install(5).reopen()
@@ -229,7 +229,7 @@ NODE_SCRIPTS: dict[str, Callable[[], NodeScript]] = {
 
 
 def node_story(make_log: MakeLog, make_machine: MakeMachineStore, script: NodeScript, node_id: int = 1) -> Story:
-    """Return a story in which the stores of a node are opened, carry out a script, and are closed."""
+    """Return a story in which the stores of a node are opened, execute a script, and are closed."""
 
     def play(files: SimulatedFileSystem) -> Iterator[Sequence[NodeContent]]:
         node = NodeContent(LogContent(), None, {0: _NOTHING})

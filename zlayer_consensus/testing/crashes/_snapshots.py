@@ -1,4 +1,4 @@
-"""Stores of snapshots under crashes: after each, the newest snapshot or the one before it must be there, complete."""
+"""Crash tests of snapshot stores: after a crash, the newest or the previous snapshot must be there, complete."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ __all__ = [
 MakeMachineStore = Callable[[SimulatedFileSystem, IExecutor], IStateMachineStore]
 """Makes a store, not open, whose blocking work runs on the executor. Its state machine is not used."""
 
-_PIECE, _PART = 400, 900
+_CHUNK_BYTES, _PART = 400, 900
 """The sizes of a message and of a part of a snapshot in transfers, in bytes."""
 
 
@@ -104,7 +104,7 @@ SNAPSHOT_STEPS: dict[str, tuple[SnapshotStep | Literal["reopen"], ...]] = {
 
 
 class SnapshotSubject(CrashSubject):
-    """A store of snapshots. Its state is the newest snapshot, or None.
+    """A snapshot store. Its state is the newest snapshot, or None.
 
     :param make: makes the store.
     """
@@ -154,7 +154,7 @@ def write(store: IStateMachineStore, made: SnapshotContent, publish: bool = True
 def receive(
     store: IStateMachineStore, made: SnapshotContent, then: Literal["publish", "abort", "stop"] = "publish"
 ) -> None:
-    """Receive a snapshot piece by piece, as from a leader, and continue an earlier transfer if there was one.
+    """Receive a snapshot in chunks, as from a leader, and continue an earlier transfer if there was one.
 
     :param then: how it ends. Before an ``abort`` or a ``stop``, only two thirds of the snapshot arrive.
     """
@@ -168,7 +168,7 @@ def receive(
         if sum(map(len, parts[:part])) + at >= upto:
             break
         try:
-            outcome(receiver.write(part, at, parts[part][at : at + _PIECE]))
+            outcome(receiver.write(part, at, parts[part][at : at + _CHUNK_BYTES]))
         except ValueError:
             # A power failure may have damaged the beginning of this part, which is then sent again, once.
             if part != taken_over[0] or not taken_over[1]:
@@ -193,7 +193,7 @@ def _source(made: SnapshotContent) -> tuple[Manifest, list[bytes]]:
 
 
 def snapshot_story(make: MakeMachineStore, steps: Iterable[SnapshotStep | Literal["reopen"]]) -> Story:
-    """Return a story in which a store is opened, carries out these steps, and is closed."""
+    """Return a story in which a store is opened, executes these steps, and is closed."""
 
     def play(files: SimulatedFileSystem) -> Iterator[Sequence[SnapshotContent | None]]:
         newest: SnapshotContent | None = None

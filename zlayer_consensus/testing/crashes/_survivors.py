@@ -26,7 +26,7 @@ class Depth:
     :param samples: with more changes, this number of samples is tried in each class: only the older changes survive,
         only the newer ones, all but one, only one, all but a page, only a page.
     :param subsets: this number of random subsets is tried in addition.
-    :param further: for this number of new states at each moment, the power fails again at each operation of the
+    :param further: at each moment, this many new states get further power failures, at each operation of their
         recovery. The other states are only opened.
     :param levels: how often the power may fail during successive recoveries.
     """

@@ -1,6 +1,6 @@
 """A linearizability checker: is there one order of all operations that explains the results of all clients?
 
-Record operations with :class:`History`, and hand them to :func:`check` with a :class:`Model`::
+Record operations with :class:`History`, and pass them to :func:`check` with a :class:`Model`::
 
     history = History()
     handle = history.invoke("client 1", "write", "x", 1, clock.seconds())

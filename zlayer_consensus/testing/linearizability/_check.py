@@ -37,7 +37,7 @@ class Verdict:
     """The result of a check.
 
     :param outcome: :attr:`Outcome.UNKNOWN` if the budget was exhausted for some key, and no violation was found. Do not
-        take it for a pass.
+        treat that as a pass.
     :param operations: the number of operations.
     :param keys: the number of keys.
     :param orders: the proof for each key that is linearizable: an order that explains all results.
@@ -87,7 +87,7 @@ def check(
     Each key is checked by itself. If the operations have log indexes, their order is tried first. If it does not
     explain the results, all orders are searched.
 
-    :param budget: steps of search for each key. A million steps take about a second.
+    :param budget: the maximum number of search steps for each key. A million steps take about a second.
     :param max_states: intermediate results to keep for each key. A million need about 150 MB of memory.
     :param minimize: whether to make the counterexample small, which takes up to 2 million further steps.
     :raises HistoryError: if an operation returned before it was called.

@@ -82,7 +82,7 @@ class Closure:
 def settle_unknown(
     operations: list[Operation], model: Model, initial: object
 ) -> tuple[list[Operation], dict[int, float]]:
-    """Drop operations of unknown outcome that nobody can have seen, and find time bounds for some of the others.
+    """Drop operations of unknown outcome that no client can have observed, and find time bounds for some others.
 
     If only one change can have been the last before a completed operation, and the operation does not fit the initial
     state, this change took effect before the operation returned.

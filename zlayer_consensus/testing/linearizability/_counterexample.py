@@ -1,4 +1,4 @@
-"""The explanation why a history is not linearizable."""
+"""The explanation of why a history is not linearizable."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Counterexample:
     reason: str = ""
 
     @property
-    def headline(self) -> str:
+    def summary(self) -> str:
         """The verdict in one sentence."""
         if self.reason:
             return f"not linearizable: {self.reason}"
@@ -59,14 +59,14 @@ class Counterexample:
         return f"at first: {state} ({shown}, {in_words(self.start.call_time)} to {in_words(self.start.return_time)})"
 
     def rows(self) -> list[tuple[Operation, int, bool]]:
-        """Return the operations with their place in :attr:`order` (0: none), and whether they are stuck."""
+        """Return the operations with their position in :attr:`order` (0: none), and whether they are stuck."""
         places = {id(each): place for place, each in enumerate(self.order, 1)}
         stuck = set(map(id, self.stuck))
         ordered = sorted(self.operations, key=lambda each: each.call_time)
         return [(each, places.get(id(each), 0), id(each) in stuck) for each in ordered]
 
     def text(self) -> str:
-        """Return a table of the operations. The numbers are their places in the longest order that explains results."""
+        """Return a table of the operations, numbered by their position in the longest order that explains results."""
         table = [("", "process", "called", "returned", "operation", "")]
         for each, place, stuck in self.rows():
             what = self.model.describe(each)
@@ -83,7 +83,7 @@ class Counterexample:
         widths = [max(len(row[column]) for row in table) for column in range(5)]
         lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, [*widths, 0], strict=True)) for row in table]
         beginning = self.beginning()
-        head = [self.headline, f"  {beginning}"] if beginning else [self.headline]
+        head = [self.summary, f"  {beginning}"] if beginning else [self.summary]
         return "\n".join([*head, *(f"  {line}".rstrip() for line in lines)])
 
 

@@ -1,4 +1,4 @@
-"""Reads the part of EDN that recorded histories use, with line numbers.
+"""Reads the subset of EDN that recorded histories use, with line numbers.
 
 The only library on PyPI (edn_format) gives no line numbers, and needs a parser generator that is not maintained.
 """
@@ -16,7 +16,7 @@ __all__ = ["EdnError", "Keyword", "Map", "Value", "read_forms", "value_of"]
 class EdnError(ValueError):
     """The text is not EDN.
 
-    :param line: the line of the problem, from 1 on.
+    :param line: the line of the problem, starting at 1.
     """
 
     def __init__(self, line: int, problem: str) -> None:

@@ -23,7 +23,7 @@ class FormatError(ValueError):
     """A file does not hold a history.
 
     :param name: the name of the file.
-    :param line: the line, from 1 on; None if the problem concerns the whole file.
+    :param line: the line, starting at 1; None if the problem concerns the whole file.
     """
 
     def __init__(self, name: str, line: int | None, problem: str) -> None:
@@ -139,10 +139,10 @@ def _jepsen(text: str) -> _Events:
         refused = kind == "fail" and function == "cas" and not lost
         if kind == "fail" and lost and function != "read":
             kind = "info"
-        told = kind in ("invoke", "ok") or refused
+        has_value = kind in ("invoke", "ok") or refused
         yield (
             line,
-            _Event(who, kind, function, None, _jepsen_value(line, function, value) if told else None, refused),
+            _Event(who, kind, function, None, _jepsen_value(line, function, value) if has_value else None, refused),
         )
 
 
@@ -192,14 +192,14 @@ def _kv(text: str) -> _Events:
         if type(key) is not str:
             raise _Problem(line, f":key is not a string: {key!r}")
         value = form.get("value")
-        told = kind == "ok" or (kind == "invoke" and function != "get")
-        if told and type(value) is not str:
+        has_value = kind == "ok" or (kind == "invoke" and function != "get")
+        if has_value and type(value) is not str:
             raise _Problem(line, f":value is not a string: {value!r}")
         yield line, _Event(process, kind, function, key, value)
 
 
 def _entries(text: str) -> Iterator[tuple[int, Map]]:
-    """Yield the maps in a text with their lines. They stand one after the other, or in one vector."""
+    """Yield the maps in a text with their lines. They are at the top level, or in one vector."""
     for line, form in read_forms(text):
         for each in form if isinstance(form, tuple) else (form,):
             if not isinstance(each, Map):

@@ -44,9 +44,9 @@ class History:
         return len(self.operations())
 
     def invoke(self, process: Hashable, function: str, key: Hashable, argument: Any, time: float) -> int:
-        """Begin an operation, and return its handle, which ends it.
+        """Start an operation, and return the handle with which to end it.
 
-        :raises HistoryError: if the process has another operation under way, or had one of unknown outcome, which may
+        :raises HistoryError: if the process has another operation in progress, or had one of unknown outcome, which may
             still take effect. The client has to continue as another process then.
         """
         if process in self._retired:

@@ -5,9 +5,9 @@ search shows that the smaller history is *not* linearizable, which proves the sa
 
 1. One key. Operations on different keys are independent, so a history is linearizable if and only if it is for each
    key (Herlihy and Wing, 1990).
-2. The beginning, up to the return that the search could not pass. Later operations are dropped. Operations that are
-   under way at this time get an unknown outcome, since a dropped operation may explain their results. Any beginning of
-   a linearizable history is linearizable.
+2. A prefix, up to the return that the search could not pass. Later operations are dropped. Operations that are in
+   progress at this time get an unknown outcome, since a dropped operation may explain their results. Any prefix of a
+   linearizable history is linearizable.
 3. A later start. The result of some completed operation shows the state after it. The rest of any linearization after
    this operation is a linearization that begins in this state. Operations that returned before its call are dropped.
    Those that overlap with it may come before or after it, and get an unknown outcome.
@@ -112,7 +112,7 @@ class _Minimizer:
         )
 
     def fails(self, operations: Sequence[Operation], state: Any) -> bool:
-        """Return whether a search proves that the operations are not linearizable. Its steps count for the budget."""
+        """Return whether a search, within the remaining budget, proves the operations not linearizable."""
         search = self._search(operations, state)
         try:
             return search.run() is None
@@ -134,7 +134,7 @@ class _Minimizer:
         return None
 
     def reduce(self, operations: list[Operation], state: Any) -> list[Operation]:
-        """Drop as many operations as possible, in smaller and smaller pieces."""
+        """Drop as many operations as possible, in smaller and smaller chunks."""
         closure = Closure(operations, self._model)
         kept = list(range(len(operations)))
         size = len(kept) // 2

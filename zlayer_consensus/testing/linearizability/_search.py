@@ -1,12 +1,12 @@
 """Searches for an order of the operations on one key that explains their results.
 
 The algorithm is that of Wing and Gong with the cache of Lowe ("Testing for linearizability", 2017), as in Porcupine:
-take the first operation that can come next, remember the set of taken operations together with the state, and step
-back at the return of an operation that could not be taken.
+take the first operation that can come next, remember the set of taken operations together with the state, and backtrack
+at the return of an operation that could not be taken.
 
-The calls and returns are a list that is linked by arrays of integers, the set of taken operations is a single integer,
-and states are numbered, so that the model is asked once for each state and kind of operation. The history is cut where
-no operation is under way: each part has small sets, and earlier parts are searched again only for another final state.
+The calls and returns form a linked list in arrays of integers, the set of taken operations is a bit mask, and states
+are numbered, so that the model is called once for each state and kind of operation. The history is split where no
+operation is in progress: each part has small sets, and earlier parts are searched again only for another final state.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ["BudgetExhausted", "Search"]
 
 
 class BudgetExhausted(Exception):
-    """The search was given up without a result."""
+    """The search has exceeded its budget without a result."""
 
 
 class _Part(NamedTuple):
@@ -43,7 +43,7 @@ class Search:
     :param operations: the operations on one key. Those of unknown outcome need not have taken effect.
     :param initial: the state before all operations.
     :param max_steps: the number of steps after which the search gives up.
-    :param max_states: how many pairs of set and state, and answers of the model, the search may remember.
+    :param max_states: how many pairs of set and state, and results of the model, the search may remember.
     :param bounds: for some operations of unknown outcome, the time by which they must have taken effect.
     :param keep_longest: whether to keep the longest order that was found, which slows the search down.
     """
@@ -107,7 +107,7 @@ class Search:
         return _Part(part, after, before, whose, returns, self._twins(part), [self._answers[i] for i in part], left)
 
     def _make_answers(self) -> list[dict[int, int]]:
-        """Return a cache for the answers of the model to each operation. Equal operations share one."""
+        """Return a cache for the results of the model for each operation. Equal operations share one."""
         kinds: dict[Hashable, dict[int, int]] = {}
         answers: list[dict[int, int]] = []
         for each in self.operations:
@@ -121,7 +121,7 @@ class Search:
         return answers
 
     def _parts(self) -> Iterator[list[int]]:
-        """Yield the parts of the history between moments at which no operation is under way."""
+        """Yield the parts of the history between moments at which no operation is in progress."""
         part: list[int] = []
         latest = -math.inf
         for i in sorted(range(len(self.operations)), key=lambda i: self.operations[i].call_time):
@@ -136,7 +136,7 @@ class Search:
     def _twins(self, part: list[int]) -> list[int]:
         """Return for each operation the equal one of unknown outcome that must be taken before it, as a bit, or 0.
 
-        Such operations are exchangeable, so it is enough to take them in the order of their calls.
+        Such operations are interchangeable, so it is enough to take them in the order of their calls.
         """
         before: dict[int, int] = {}
         twins = []

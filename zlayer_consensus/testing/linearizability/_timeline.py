@@ -71,7 +71,7 @@ _LEGEND = (
 
 def _section(heading: str, counterexample: Counterexample) -> str:
     beginning = counterexample.beginning()
-    parts = [f"<section>\n<h2>{escape(heading)}</h2>", f"<p>{escape(counterexample.headline)}</p>"]
+    parts = [f"<section>\n<h2>{escape(heading)}</h2>", f"<p>{escape(counterexample.summary)}</p>"]
     if beginning:
         parts.append(f"<p>{escape(beginning)}</p>")
     parts += [f'<div class="scroll">{_drawing(counterexample)}</div>', _table(counterexample), "</section>"]
@@ -122,7 +122,7 @@ def _drawing(counterexample: Counterexample) -> str:
     height = _TOP + len(rows) * _ROW + 8
     points = scale.points(counterexample.order, counterexample.start)
     parts = [
-        f'<svg role="img" aria-label="{escape(counterexample.headline)}" width="{scale.width}" height="{height}" '
+        f'<svg role="img" aria-label="{escape(counterexample.summary)}" width="{scale.width}" height="{height}" '
         f'viewBox="0 0 {scale.width} {height}" xmlns="http://www.w3.org/2000/svg">'
     ]
     for process, row in rows.items():

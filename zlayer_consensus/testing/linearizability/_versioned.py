@@ -167,7 +167,7 @@ def _is(revision: _Revision, number: int) -> bool:
 
 
 def _is_not(revision: _Revision, number: int) -> _Revision | None:
-    """Return a revision without a number that it cannot be, or None if it is this number."""
+    """Return a revision with ``number`` excluded from its possible values, or None if it is that number."""
     if isinstance(revision, int):
         return None if revision == number else revision
     lowest, excluded = revision
@@ -189,7 +189,7 @@ def _change(state: _State, value: bytes, result: PutResult | None) -> _State | N
         return None
     if not version:
         return (value, 1, result.revision, result.revision) if result.create_revision == result.revision else None
-    # The changes since the creation had different revisions, up to the present one.
+    # The changes since the creation had different revisions, up to the current one.
     latest = mod if isinstance(mod, int) else result.revision - 1
     if not _is(create, result.create_revision) or result.create_revision + version - 1 > latest:
         return None
@@ -225,7 +225,7 @@ def _read(state: _State, result: KeyValue | RangeResult | None) -> _State | None
 
 
 def _meet(state: _State, function: str, expected: Any) -> _State | None:
-    """Return the state, with all that follows, if the condition of a compare-and-swap holds; else None."""
+    """Return the state, refined by the condition of a compare-and-swap, if that condition holds; else None."""
     value, version, create, mod = state
     if function == "cas":
         return state if value == expected else None
@@ -237,7 +237,7 @@ def _meet(state: _State, function: str, expected: Any) -> _State | None:
 
 
 def _refuse(state: _State, function: str, expected: Any) -> _State | None:
-    """Return the state, with all that follows, if the condition of a compare-and-swap does not hold; else None."""
+    """Return the state, refined by the failed condition of a compare-and-swap, if that can fail; else None."""
     value, version, create, mod = state
     if function == "cas":
         return state if value != expected else None
