@@ -46,7 +46,7 @@ class Cluster:
     leases: dict[str, int] = field(default_factory=dict)
 
     def release(self, name):
-        """Take a container from its machine, on which it does not run any more."""
+        """Unassign a container from its machine, where it no longer runs."""
         self.containers[name].machine = ""
         if self.containers[name].stopping:
             del self.containers[name]
@@ -60,7 +60,7 @@ class Cluster:
             self.release(name)
 
     def placement(self):
-        """Return a container that waits and the machine that runs the fewest, if there are both."""
+        """Return an unassigned container and the least loaded machine, if both exist."""
         machines = [each.machine for each in self.containers.values()]
         waiting = [name for name, each in self.containers.items() if not each.machine]
         return waiting and self.leases and [waiting[0], min(self.leases, key=machines.count)]
@@ -114,7 +114,7 @@ async def work(node, machine, guards):
 
 
 async def main(node):
-    """Take part. After a restart this is another machine, because nobody knows what the old one still runs."""
+    """Run this machine's agent. It has a new name after a restart, since its old containers may still be running."""
     machine, guards = f"{node.node_id}-{uuid4()}", {}
     while True:
         try:

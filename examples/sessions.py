@@ -43,7 +43,7 @@ class Sessions:
         self.reactor = reactor
 
     async def begin(self, request, **data):
-        """Begin a session under a new id. An id that a browser brings may be known to somebody else."""
+        """Start a session with a new id. An id that the browser sent may be known to somebody else."""
         cookie = secrets.token_urlsafe().encode()
         await self.change("begin", cookie, data)
         request.addCookie("session", cookie, path="/", httpOnly=True, sameSite="lax")

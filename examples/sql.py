@@ -18,11 +18,11 @@ import zlayer_consensus as zc
 PLAIN = sqlite3.connect(":memory:")
 DATES = {name: name for name in ("date", "datetime", "julianday", "strftime", "time", "timediff", "unixepoch")}
 DATES |= {"current_date": "date", "current_time": "time", "current_timestamp": "datetime"}
-# What belongs to one connection or one machine, and is not in a snapshot.
+# Functions whose results depend on the connection or the machine, and are not in a snapshot.
 LOCAL = ("changes", "last_insert_rowid", "sqlite_source_id", "sqlite_version", "total_changes")
 FORBIDDEN = {getattr(sqlite3, f"SQLITE_CREATE_TEMP_{kind}") for kind in ("INDEX", "TABLE", "TRIGGER", "VIEW")}
 FORBIDDEN |= {sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_PRAGMA, sqlite3.SQLITE_SAVEPOINT, sqlite3.SQLITE_TRANSACTION}
-# Errors of a statement, which are the same everywhere. All others are a machine's, such as a full disk.
+# Errors that a statement causes on every member. All others, such as a full disk, are local to one machine.
 REFUSALS = {getattr(sqlite3, f"SQLITE_{each}") for each in ("AUTH", "CONSTRAINT", "ERROR", "MISMATCH", "TOOBIG")}
 
 
@@ -33,7 +33,7 @@ def authorize(action, _, name, *rest):
 
 @contextmanager
 def refusing(refusals=REFUSALS):
-    """Make an error of a statement its result. Any other error stops the node, before it differs from the others."""
+    """Turn a statement's error into its result. Any other error stops the node before its state can diverge."""
     try:
         yield
     except (sqlite3.Error, TypeError, ValueError, OverflowError) as error:
@@ -62,7 +62,7 @@ class Database:
         self.db, self.directory = db, directory
 
     def date(self, function, *values):
-        """Call one of SQLite's functions for dates. Now is when the leader received the command."""
+        """Call one of SQLite's date functions, with "now" as the time at which the leader received the command."""
         values = [self.now if str(value).lower() == "now" else value for value in values]
         at = 1 if function == "strftime" else 0
         if len(values) == at or str(values[at]).startswith("subsec"):
@@ -84,7 +84,7 @@ class Database:
                 self.db.set_authorizer(None)
 
     def reader(self):
-        """Return a connection that sees the present state, whatever changes later."""
+        """Return a connection that sees the current state, whatever changes later."""
         reader = sqlite3.connect(f"{self.directory.name}/db", isolation_level=None, check_same_thread=False)
         reader.executescript("PRAGMA query_only = ON; BEGIN; SELECT * FROM sqlite_schema")  # begins when it reads
         reader.set_authorizer(authorize)

@@ -1,4 +1,4 @@
-"""Accounts: an application that refuses what cannot be done."""
+"""Accounts: an application that rejects invalid commands."""
 
 from dataclasses import dataclass
 

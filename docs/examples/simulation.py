@@ -36,7 +36,7 @@ def buy(random, client):
 
 
 def owners(machine):
-    """What the clients read."""
+    """Return what the clients read."""
     return dict(machine.owners)
 
 

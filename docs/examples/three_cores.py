@@ -25,7 +25,7 @@ def execute(node, effects):
     if effects.fatal:
         raise effects.fatal
     for send in effects.send:
-        token = (node, send)  # so that the answer finds its way back
+        token = (node, send)  # routes the reply back to the sender
         inputs.append((send.peer, cores[send.peer].request, (token, node, send.message)))
     for answer in effects.answers:
         asker, send = answer.token

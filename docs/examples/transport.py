@@ -34,9 +34,9 @@ class ServerConnection(Netstrings):
         self.factory.connections.discard(self)
 
     def stringReceived(self, string):
-        Deferred.fromCoroutine(self.answer(string))
+        Deferred.fromCoroutine(self.respond(string))
 
-    async def answer(self, string):
+    async def respond(self, string):
         name, _, body = string.partition(b" ")
         try:
             frame = decode_request(name.decode(), body)
@@ -44,7 +44,7 @@ class ServerConnection(Netstrings):
             status, (_, body) = 200, encode_reply(frame.envelope, reply)
         except Exception as error:
             if not isinstance(error, ConsensusError):
-                log.failure("The node failed to answer a request")
+                log.failure("The node failed to handle a request")
             status, body = encode_error(error)
         self.sendString(b"%d %s" % (status, body))
 
@@ -61,15 +61,15 @@ class NodeFactory(Factory):
 
 class ClientConnection(Netstrings):
     def __init__(self):
-        self.answer = Deferred()
+        self.response = Deferred()
 
     def stringReceived(self, string):
-        if not self.answer.called:
-            self.answer.callback(string)
+        if not self.response.called:
+            self.response.callback(string)
 
     def connectionLost(self, reason):
-        if not self.answer.called:
-            self.answer.errback(reason)
+        if not self.response.called:
+            self.response.errback(reason)
 
 
 @implementer(INetwork)
@@ -97,7 +97,7 @@ class TcpNetwork:
         try:
             await connectProtocol(clientFromString(self.reactor, f"tcp:{address}"), connection)
             connection.sendString(name.encode() + b" " + body)
-            status, _, body = (await connection.answer).partition(b" ")
+            status, _, body = (await connection.response).partition(b" ")
         finally:
             if connection.transport:
                 connection.transport.abortConnection()

@@ -74,7 +74,7 @@ class Members:
         await self._change("DELETE", f"/v1/members/{node_id}", None, lambda roles: node_id not in roles)
         code = await scene.ended(node_id)
         if code != 8:
-            words = scene.cluster.nodes[node_id].last_words()
+            words = scene.cluster.nodes[node_id].last_log_line()
             raise ClusterFailed(f"node {node_id} was removed, and ended with exit code {code}: {words}")
 
     @property

@@ -72,7 +72,7 @@ class Scene:
         for node_id in nodes:
             code = await self.ended(node_id)
             if code != -signal.SIGTERM:
-                words = self.cluster.nodes[node_id].last_words()
+                words = self.cluster.nodes[node_id].last_log_line()
                 raise ClusterFailed(f"node {node_id} was told to stop, and ended with exit code {code}: {words}")
 
     @property
@@ -106,7 +106,7 @@ class Scene:
         for node in self.cluster.nodes.values():
             if node.process is not None and not node.running and node.node_id not in self._down:
                 code = node.process.returncode
-                raise ClusterFailed(f"node {node.node_id} ended with exit code {code}: {node.last_words()}")
+                raise ClusterFailed(f"node {node.node_id} ended with exit code {code}: {node.last_log_line()}")
 
     def expect_end(self, node_id: int) -> None:
         """Let a node end by itself from now on."""

@@ -121,7 +121,7 @@ class ZLayer(HttpCluster):
         def ready() -> bool:
             for node in self.processes.nodes.values():
                 if not node.running:
-                    raise RuntimeError(f"a node has ended: {node.last_words()}")
+                    raise RuntimeError(f"a node has ended: {node.last_log_line()}")
             return all(ask(self.address(node), "/ready", tls=self.tls) for node in range(self.nodes))
 
         wait_for(ready, seconds=600)  # its data may be large

@@ -164,7 +164,7 @@ class BackupCommandTests(CliTestCase):
         tls.verify_mode = ssl.CERT_REQUIRED
         url = self.serve(Answer, tls)
         identity = ("--certificate", f"{alice}/certificate.pem", "--key", f"{alice}/key.pem")
-        self.assertIn("authority of the nodes' certificates in --authority", self.take(exit_code=14, url=url).output)
+        self.assertIn("CA of the nodes' certificates in --authority", self.take(exit_code=14, url=url).output)
         self.assertIn("needs a key", self.take(*identity[:2], exit_code=2, url=url).output)
         self.assertIn("no certificate", self.take("--authority", f"{alice}/key.pem", exit_code=2, url=url).output)
         self.take("--authority", authority, *identity, url=url)

@@ -160,7 +160,7 @@ class AbuseTests(SynchronousTestCase):
         while not (found := condition()):
             node = cls.cluster.nodes[1]
             if not node.running or time.monotonic() > deadline:
-                raise AssertionError(f"it never happens that {what}: {node.last_words()}")
+                raise AssertionError(f"it never happens that {what}: {node.last_log_line()}")
             time.sleep(0.05)
         return found
 

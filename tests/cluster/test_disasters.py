@@ -103,8 +103,8 @@ class CopiedDirectoryTests(DisasterTestCase):
         while process.poll() is None:
             self.assertLess(time.monotonic(), end)
             await cluster.sleep(0.05)
-        self.assertEqual(4, process.returncode, cluster.nodes[number].last_words())
-        return cluster.nodes[number].last_words()
+        self.assertEqual(4, process.returncode, cluster.nodes[number].last_log_line())
+        return cluster.nodes[number].last_log_line()
 
     async def test_copy_beside_the_original(self) -> None:
         """The copy starts first, elsewhere, and leaders are killed in turn: nothing acknowledged is lost."""
@@ -169,7 +169,7 @@ class RepairedNodeTests(DisasterTestCase):
         while process.poll() is None:
             await cluster.sleep(0.05)
         self.assertEqual(5, process.returncode)
-        self.assertIn("zconsensus log repair", cluster.nodes[victim].last_words())
+        self.assertIn("zconsensus log repair", cluster.nodes[victim].last_log_line())
         return victim
 
     async def comes_back(self, cluster: LocalCluster, victim: int, keys: list[str]) -> None:

@@ -76,9 +76,9 @@ class MemberTests(ProcessesTestCase):
         leader = await cluster.leader()
         removed = next(node for node in cluster.nodes.values() if node.node_id != leader)
         await cluster.client().remove_member(removed.node_id)
-        self.assertEqual(await self.ended(cluster, removed), 8, removed.last_words())
+        self.assertEqual(await self.ended(cluster, removed), 8, removed.last_log_line())
         cluster.restart(removed.node_id)
-        self.assertEqual(await self.ended(cluster, removed), 8, removed.last_words())
+        self.assertEqual(await self.ended(cluster, removed), 8, removed.last_log_line())
 
     async def test_addresses_where_a_member_is_not(self) -> None:
         """They are refused, for the leader as well, so that a restart of another member finds a majority."""

@@ -28,13 +28,13 @@ from ._output import Output, at_time, printable
 from .cluster._remote import Remote, cluster_command
 from .log._payload import describe_membership, plain_membership
 
-__all__ = ["backup_command", "verified", "warn_of_one"]
+__all__ = ["backup_command", "stale_warning", "verified"]
 
-_PIECE = 1 << 20
+_CHUNK_BYTES = 1 << 20
 _TICK = 1.0
 """Seconds between two steps of the progress bar while a node takes its snapshot."""
 _WAITING = 16
-"""Pieces that have arrived and wait to be verified."""
+"""The maximum number of chunks that wait to be verified."""
 
 
 # Taking a backup
@@ -43,12 +43,12 @@ _WAITING = 16
 def take(remote: Remote, path: str, out: Output, stale: bool) -> ExitCode:
     """Save the state of a cluster.
 
-    The backup is verified while it arrives. The file gets its name once it is complete and durable. On standard output,
-    an incomplete backup lacks its final digest, so that it does not verify.
+    The backup is verified as it arrives. The file gets its final name once it is complete and durable. On standard
+    output, an incomplete backup lacks its final digest, so that verifying it fails.
 
     :param path: the file, or ``-`` for standard output.
     :param stale: whether to save the state of a single member, without asking the leader.
-    :raises CommandFailed: if the cluster does not answer or refuses, or the backup is incomplete.
+    :raises CommandFailed: if the cluster does not respond or refuses, or the backup is incomplete.
     """
     if path == "-":
         stream = standard_output()
@@ -72,16 +72,16 @@ def _received(remote: Remote, target: BinaryIO, out: Output, stale: bool) -> Bac
     """Write a backup to ``target``, and verify it in another thread."""
     with ThreadPoolExecutor(1) as executor:
         arriving = _Arriving(target)
-        verifying = executor.submit(_follow, arriving, out, remote.patience)
+        verifying = executor.submit(_follow, arriving, out, remote.long_timeout)
         verifying.add_done_callback(arriving.stop)
 
         def save(client: ConsensusClient) -> Deferred[int]:
-            return client.backup(arriving.take, stale=stale, timeout=remote.patience)
+            return client.backup(arriving.take, stale=stale, timeout=remote.long_timeout)
 
         try:
             remote.ask(lambda client: save(client.at(remote.addresses[0]) if stale else client))
         except _Damaged:
-            pass  # the result says how
+            pass  # verifying.result() raises the detailed error
         except CommandFailed as error:
             if not stale and isinstance(error.__cause__, NotLeader | DeadlineExceeded):
                 hint = "without a leader, --stale saves the state of one member"
@@ -92,33 +92,33 @@ def _received(remote: Remote, target: BinaryIO, out: Output, stale: bool) -> Bac
         return verifying.result()
 
 
-def _follow(arriving: _Arriving, out: Output, patience: float) -> BackupFile:
-    """Verify a backup while it arrives, and show the progress of both sides."""
-    with out.progress(round(patience / _TICK), "waiting for the snapshot") as advance:
+def _follow(arriving: _Arriving, out: Output, timeout: float) -> BackupFile:
+    """Verify a backup as it arrives, and show the progress of the snapshot and of the download."""
+    with out.progress(round(timeout / _TICK), "waiting for the snapshot") as advance:
         while not arriving.begun.wait(_TICK):
             advance(1)
-    return verified(io.BufferedReader(arriving, _PIECE), "the backup", out, "saving")
+    return verified(io.BufferedReader(arriving, _CHUNK_BYTES), "the backup", out, "saving")
 
 
 class _Damaged(Exception):
-    """What arrives is no backup."""
+    """The data that arrives is not a valid backup."""
 
 
 class _Arriving(io.RawIOBase):
-    """The bytes of a backup: :meth:`take` gets them, and another thread reads them."""
+    """A backup as a stream: :meth:`take` receives the bytes, and another thread reads them."""
 
     def __init__(self, target: BinaryIO) -> None:
         self._target = target
-        self._pieces: Queue[bytes] = Queue(_WAITING)
+        self._chunks: Queue[bytes] = Queue(_WAITING)
         self._rest = b""
         self._ended = self._stopped = False
         self.begun = threading.Event()
         """Set as soon as there is something to read."""
 
     def take(self, data: bytes) -> None:
-        """Write a piece to the target, and pass it on to the reader.
+        """Write a chunk to the target, and pass it on to the reader.
 
-        :raises _Damaged: if the reader has had enough.
+        :raises _Damaged: if the reader has stopped.
         """
         self._target.write(data)
         self._put(data)
@@ -129,16 +129,16 @@ class _Arriving(io.RawIOBase):
         self.begun.set()
         while not self._stopped:
             try:
-                return self._pieces.put(data, timeout=0.1)
+                return self._chunks.put(data, timeout=0.1)
             except Full:
                 pass
 
     def end(self) -> None:
-        """Tell the reader that nothing more will come."""
+        """Signal the end of the data to the reader."""
         self._put(b"")
 
     def stop(self, _reader: Future[Any]) -> None:
-        """Take note that the reader has ended."""
+        """Record that the reader has stopped."""
         self._stopped = True
 
     def readable(self) -> bool:
@@ -148,7 +148,7 @@ class _Arriving(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         """See :meth:`io.RawIOBase.readinto`."""
         if not self._rest and not self._ended:
-            self._rest = self._pieces.get()
+            self._rest = self._chunks.get()
             self._ended = not self._rest
         size = min(len(buffer), len(self._rest))
         buffer[:size], self._rest = self._rest[:size], self._rest[size:]
@@ -159,7 +159,8 @@ class _Arriving(io.RawIOBase):
 def _made(temporary: str) -> Iterator[BinaryIO]:
     """Create the temporary file, and lock it. Remove it if the block fails.
 
-    An unfinished backup of that name is deleted, not reused: others may own it, read it, or have it open.
+    An unfinished backup of that name is deleted rather than reused, because another user may own it, be able to read
+    it, or have it open.
 
     :raises CommandFailed: if another backup is writing to it, or it is another kind of file.
     """
@@ -191,7 +192,7 @@ def _remove_unfinished(temporary: str) -> None:
 def _lock(temporary: str, file: BinaryIO) -> None:
     """Lock the open temporary file.
 
-    :raises CommandFailed: if another backup has it, or has renamed or deleted it since it was opened here.
+    :raises CommandFailed: if another backup holds the lock, or has renamed or deleted it since it was opened here.
     """
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -262,12 +263,12 @@ def _show(backup: BackupFile, path: str, out: Output) -> None:
         f"  members      {describe_membership(point.membership)}",
     ]
     if header.stale_of is not None:
-        lines.append(f"  {out.warning(warn_of_one(header.stale_of))}")
+        lines.append(f"  {out.warning(stale_warning(header.stale_of))}")
     out.put("backup", fields, "\n".join(lines))
 
 
-def warn_of_one(node_id: int) -> str:
-    """Return what to know about a backup of a single member."""
+def stale_warning(node_id: int) -> str:
+    """Return the warning for a backup that was taken from a single member, with ``--stale``."""
     return f"this is the state of node {node_id} alone, taken without a leader: the newest writes may be missing"
 
 
@@ -287,10 +288,10 @@ def warn_of_one(node_id: int) -> str:
 def backup_command(ctx: click.Context, remote: Remote, out: Output, path: str, stale: bool, verify: bool) -> None:
     """Save the state of a running cluster in FILE, or write it to standard output if FILE is "-".
 
-    The backup has every write that was acknowledged before the command began, and the cluster keeps running. If a
-    majority is lost, there is no leader; --stale then saves the state of one member.
+    The backup contains every write that was acknowledged before the command started, and the cluster keeps running. If
+    a majority is lost, there is no leader; --stale then saves the state of one member.
 
-    Exit codes: 0 complete, 5 FILE is damaged, 14 the cluster does not answer or refuses.
+    Exit codes: 0 complete, 5 FILE is damaged, 14 the cluster does not respond or refuses.
     """
     if verify and stale:
         raise click.UsageError("--stale cannot be combined with --verify")

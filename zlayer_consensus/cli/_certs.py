@@ -1,4 +1,4 @@
-"""``zconsensus certs``: makes an authority and certificates for the nodes and clients of a cluster."""
+"""``zconsensus certs``: creates a certificate authority (CA), and certificates for the nodes and clients."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["certs_command", "check_name", "checked_host"]
 @click.command("certs")
 @click.argument("directory", type=DIRECTORY)
 @click.argument("nodes", nargs=-1, metavar="[NAME=HOST,HOST…]...")
-@click.option("--client", "clients", multiple=True, metavar="NAME", help="Make a certificate for a client, too.")
+@click.option("--client", "clients", multiple=True, metavar="NAME", help="Create a certificate for a client, too.")
 @click.option(
     "--revoke",
     multiple=True,
@@ -30,11 +30,11 @@ __all__ = ["certs_command", "check_name", "checked_host"]
 def certs_command(
     directory: str, nodes: tuple[str, ...], clients: tuple[str, ...], revoke: tuple[str, ...], days: int
 ) -> None:
-    """Make certificates for the nodes of a cluster.
+    """Create certificates for the nodes of a cluster.
 
     DIRECTORY gets a folder for each node with its certificate, its key, and the certificate and revocation list of the
-    authority. NAME is the node's name in the cluster. The HOSTs are the names and IP addresses at which clients reach
-    it; members find each other by name, whatever their address is.
+    certificate authority (CA). NAME is the node's name in the cluster. The HOSTs are the names and IP addresses at
+    which clients reach it; members identify each other by name, whatever their address is.
 
     \b
       zconsensus certs certificates node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3
@@ -52,8 +52,8 @@ def certs_command(
       zconsensus certs certificates --revoke node-3
       scp certificates/node-1/crl.pem 10.0.0.1:/etc/zconsensus/
 
-    The authority is made by the first call, which needs HOSTs, and used by later ones. It stays in DIRECTORY/authority:
-    whoever has its key can join the cluster.
+    The first call, which needs HOSTs, creates the CA, and later calls use it. It is kept in DIRECTORY/authority.
+    Protect it: anyone who has its key can join the cluster.
     """
     members: dict[str, list[str]] = {}
     for node in nodes:
@@ -68,7 +68,8 @@ def certs_command(
         raise click.UsageError("a client is named twice")
     if not (members or clients or revoke):
         raise click.UsageError("name the nodes, such as node-1=10.0.0.1, a --client, or whom to --revoke")
-    # Names alone renew certificates. In the wrong directory, they would come from a new authority that nobody trusts.
+    # Names without hosts mean a renewal. Do not create a CA then: in the wrong directory, that would issue certificates
+    # that no node trusts.
     begins = members and all(hosts or os.path.exists(os.path.join(directory, name)) for name, hosts in members.items())
     authority, lifetime = CertificateAuthority(directory, create=bool(begins) and not revoke), timedelta(days=days)
     replaced = authority.revoke(revoke, lifetime) if revoke else []
@@ -76,8 +77,8 @@ def certs_command(
         click.echo(folder)
     if revoke:
         click.echo(
-            f"note: the revocation takes effect when every node has crl.pem from its folder in {directory}. Whoever "
-            "is to go on working needs its new key.pem and certificate.pem first",
+            f"note: the revocation takes effect when every node has crl.pem from its folder in {directory}. Nodes and "
+            "clients that should keep working need their new key.pem and certificate.pem first",
             err=True,
         )
 

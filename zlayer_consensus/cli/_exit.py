@@ -1,4 +1,4 @@
-"""How a command ends: with a code of :class:`~zlayer_consensus.errors.ExitCode`, and one line if it failed."""
+"""Maps the outcome of a command to an :class:`~zlayer_consensus.errors.ExitCode`, and prints its error."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = ["CommandFailed", "exit_codes"]
 class CommandFailed(click.ClickException):
     """A command cannot do what it was asked to do.
 
-    :param message: says why.
+    :param message: the reason.
     """
 
     def __init__(self, message: str, exit_code: ExitCode) -> None:
@@ -50,7 +50,7 @@ def exit_codes() -> Iterator[None]:
         click.echo("interrupted", err=True)
         raise click.exceptions.Exit(ExitCode.CANCELLED) from None
     except BrokenPipeError:
-        # The interpreter flushes stdout when it ends, and would complain.
+        # Python flushes stdout at exit, which would raise the error again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         raise click.exceptions.Exit(ExitCode.BROKEN_PIPE) from None
     except Exception as error:

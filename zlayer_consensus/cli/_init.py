@@ -87,7 +87,8 @@ SystemCallFilter=@system-service
 WantedBy=multi-user.target
 """
 
-# The node's user may read the files, but not change them. Nor can it write Twisted's cache of plugins, so root does.
+# The node's user may read the files, but not change them. It cannot write Twisted's plugin cache either, so the command
+# runs twistd once as root.
 _START = (
     f"useradd --system zconsensus; mkdir -p {_FILES} && cd {_FILES} && tar -xo && chgrp -R zconsensus . && "
     f"chmod -R g+rX . && {_PROGRAMS}/twistd --help >/dev/null && systemctl enable --now {_FILES}/zconsensus.service"
@@ -121,7 +122,7 @@ _OPERATOR = _Client("operator", [""], [""], administer=True)
 
 
 def _clients(_ctx: click.Context, _param: click.Parameter, given: Sequence[str]) -> list[_Client]:
-    """Read the clients with their rights, ``NAME:RIGHT,…``. A ``NAME`` alone has all rights."""
+    """Parse the ``--token`` options, ``NAME:RIGHT,…``. A ``NAME`` alone has all rights."""
     clients: list[_Client] = []
     for each in given:
         name, colon, rights = each.partition(":")
@@ -142,7 +143,7 @@ def _clients(_ctx: click.Context, _param: click.Parameter, given: Sequence[str])
 
 @attrs.frozen
 class _Node:
-    """A node whose files are made.
+    """A node whose files are written.
 
     :param host: the host name or IP address at which others reach it.
     :param peer, client: its addresses.
@@ -158,7 +159,7 @@ class _Node:
 def members_table(members: Iterable[tuple[int, str, str, str]]) -> str:
     """Return the lines of ``cluster.members`` in a configuration file.
 
-    :param members: id, name, and addresses for members and clients.
+    :param members: the id, name, peer address and client address of each member.
     """
     lines = ["members = ["]
     for node_id, *rest in members:
@@ -176,21 +177,21 @@ def members_table(members: Iterable[tuple[int, str, str, str]]) -> str:
     multiple=True,
     callback=_clients,
     metavar="NAME[:RIGHT,…]",
-    help="Make a token for a client, and let in nobody without one. Without rights, the client may do anything.",
+    help="Create a token for a client, and require tokens. If no rights are given, the client has all of them.",
 )
 @click.option(
     "--peer-port",
     type=click.IntRange(1, 65535),
     show_default="7001, or with --join as for the nodes in DIRECTORY",
-    help="Port for members. On one machine, it is that of node 1, and the others follow.",
+    help="Port for traffic between members. On a single machine, node 1 gets it, and the others the next ones.",
 )
 @click.option(
     "--client-port",
     type=click.IntRange(1, 65535),
     show_default="8001, or with --join as for the nodes in DIRECTORY",
-    help="Port for clients, in the same way.",
+    help="Port for clients, assigned in the same way.",
 )
-@click.option("--compose", is_flag=True, help="The nodes are services of Compose, with these names.")
+@click.option("--compose", is_flag=True, help="The nodes are Docker Compose services with these names.")
 @click.option("--join", multiple=True, metavar="HOST:PORT", help="A running member of the cluster that the nodes join.")
 @click.option(
     "--first-id", type=click.IntRange(1, 1 << 62), metavar="ID", help="With --join: an id that no member has ever had."
@@ -215,15 +216,15 @@ def init_command(
       zconsensus init trial node-1 node-2 node-3
       zconsensus init cluster --join 10.0.0.1:7001 --first-id 4 node-4=10.0.0.4
 
-    A client's rights are read and write for all keys, or read=PREFIX and write=PREFIX for some, and administer. "NAME:"
-    has none, which is enough for monitoring. With HOST or --compose, a new cluster in which no client may administer
-    also gets the client "operator", which may do anything.
+    A client's rights are read and write for all keys, read=PREFIX and write=PREFIX for some keys, and administer.
+    "NAME:" has no rights, which is enough for monitoring. With HOST or --compose, a new cluster in which no client may
+    administer also gets the client "operator", which has all rights.
 
     \b
       --token operator --token shop:read=shop/,read=prices/,write=shop/ --token backups:read --token prometheus:
 
-    The authority of the certificates stays in DIRECTORY/authority: whoever has its key can join the cluster. With
-    --join, name the same DIRECTORY again. No file is overwritten.
+    The certificate authority (CA) is kept in DIRECTORY/authority: anyone who has its key can join the cluster. With
+    --join, use the same DIRECTORY again. No file is overwritten.
     """
     if bool(join) != (first_id is not None):
         raise click.UsageError("--join and --first-id belong together")
@@ -245,7 +246,7 @@ def init_command(
     for node in made:
         if os.path.exists(folder := os.path.join(directory, node.name)):
             raise click.UsageError(f"{folder} exists already; zconsensus certs renews the certificate in it")
-    # Members trust only their own authority, and only its directory has the tokens of the cluster's clients.
+    # A joining node needs the existing directory: members trust only its CA, and only it has the clients' tokens.
     authority = CertificateAuthority(directory, create=not join)
     authority.issue({node.name: [node.host] for node in made}, lifetime=timedelta(days=365))
     for client in clients:
@@ -264,10 +265,10 @@ def init_command(
 
 
 def _lacks_operator(clients: Sequence[_Client], known: str, *, joins: bool) -> bool:
-    """Return whether nodes that other machines can reach need the default client.
+    """Return whether to add the default client, ``operator``, to nodes that other machines can reach.
 
     :param known: the tables of the clients that have a token already.
-    :param joins: whether the cluster exists. Its new nodes get no client that the others lack, if they have any.
+    :param joins: whether the nodes join an existing cluster. If that has clients, none is added.
     """
     if known or joins:
         return not (known or clients)
@@ -315,7 +316,7 @@ def _nodes(arguments: Sequence[str], first_id: int, peer_port: int, client_port:
 
 
 def _ports(path: str) -> dict[str, int]:
-    """Return the ports, ``peer`` and ``client``, with which a cluster was begun, as far as a node's file has them.
+    """Return the ``peer`` and ``client`` ports with which a cluster was set up, if a node's file has them.
 
     :param path: the configuration file of one of its nodes.
     """
@@ -394,9 +395,9 @@ def _configuration(node: _Node, nodes: Sequence[_Node], tables: str, join: Seque
 def _next_steps(
     directory: str, nodes: Sequence[_Node], clients: Sequence[_Client], config: str, join: Sequence[str], compose: bool
 ) -> str:
-    """Return what to do with the files.
+    """Return the instructions that are printed after the files are written.
 
-    :param config: the configuration file of a member, one of the cluster that the nodes join or begin.
+    :param config: the configuration file of a member of the cluster that the nodes join or bootstrap.
     """
     folders = {node.name: shlex.quote(os.path.join(directory, node.name)) for node in nodes}
     tool, config = "zconsensus", shlex.quote(config)
@@ -418,12 +419,12 @@ def _next_steps(
             f"  start='{_START}'",
         ]
         lines += [f'  tar -C {folders[node.name]} -c . | ssh root@{node.host} "$start"' for node in nodes]
-    if almighty := [client.name for client in clients if client.read == client.write == [""] and client.administer]:
-        tokens = ", ".join(os.path.join(directory, "tokens", name) for name in almighty)
+    if unrestricted := [client.name for client in clients if client.read == client.write == [""] and client.administer]:
+        tokens = ", ".join(os.path.join(directory, "tokens", name) for name in unrestricted)
         lines.append(f"With these tokens, a client may do anything (--help shows how to limit it): {tokens}")
     if join:
         lines.append("Then add them to the cluster, with the configuration file of a member:")
         lines += [f"  {tool} member add {node.node_id} {node.peer} --config {config}" for node in nodes]
     else:
-        lines += ["Then see how they are:", f"  {tool} status --config {config}"]
+        lines += ["Then check their status:", f"  {tool} status --config {config}"]
     return "\n".join(lines)

@@ -24,7 +24,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class _Named(click.Path):
-    """A path that is not empty, as from an unset shell variable, and is ``-`` only where the command allows that."""
+    """A path that rejects an empty value, as from an unset shell variable, and ``-`` unless the command allows it."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """See :meth:`click.Path.convert`."""
@@ -35,7 +35,7 @@ class _Named(click.Path):
         return super().convert(value, param, ctx)
 
 
-# Not checked for being readable: that is no error of the command line, and has another exit code.
+# Readability is not checked here: an unreadable path is not a usage error, and has a different exit code.
 DIRECTORY = _Named(readable=False)
 FILE = _Named(exists=True, dir_okay=False)
 NEW_FILE = _Named(dir_okay=False, readable=False)

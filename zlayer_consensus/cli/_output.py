@@ -1,4 +1,4 @@
-"""What the commands print, as text or as one JSON object per line, and the questions they ask."""
+"""The output of the commands, as text or as one JSON object per line, and their confirmation prompts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _UNITS = ("bytes", "kB", "MB", "GB", "TB", "PB")
 
 
 def printable(text: str) -> str:
-    """Return text with its control characters escaped, so that it cannot control the terminal (A-34)."""
+    """Return text with its control characters escaped, so that it cannot control the terminal."""
     if text.isprintable():
         return text
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode("ascii") for each in text)
@@ -178,7 +178,7 @@ class Output:
         return self.style(text, dim=True)
 
     def note(self, text: str) -> None:
-        """Print a remark on standard error."""
+        """Print a note on standard error."""
         click.echo(f"note: {printable(text)}", err=True)
 
     @contextmanager
@@ -197,11 +197,11 @@ class Output:
 
 def _require_terminal() -> None:
     if sys.stdin is None or not sys.stdin.isatty():
-        raise click.UsageError("there is no terminal to ask for confirmation; use --yes to go on without it")
+        raise click.UsageError("there is no terminal to ask for confirmation; use --yes to continue without it")
 
 
 def confirmed(question: str, yes: bool) -> bool:
-    """Ask for confirmation, unless ``--yes`` was given; return whether to go on.
+    """Ask for confirmation, unless ``--yes`` was given; return whether to continue.
 
     :raises click.UsageError: if there is no terminal.
     """
@@ -212,7 +212,7 @@ def confirmed(question: str, yes: bool) -> bool:
 
 
 def typed(question: str, expected: str, yes: bool) -> bool:
-    """Ask the user to type the expected text, unless ``--yes`` was given; return whether to go on.
+    """Ask the user to type the expected text, unless ``--yes`` was given; return whether to continue.
 
     :raises click.UsageError: if there is no terminal.
     """

@@ -14,27 +14,27 @@ __all__ = ["program"]
 
 _COMMANDS: Final = {
     "init": ("_init", "Write the files of a new cluster."),
-    "certs": ("_certs", "Make certificates for the nodes of a cluster."),
+    "certs": ("_certs", "Create certificates for the nodes of a cluster."),
     "status": ("cluster._status", "Show all members: who leads, who lags, who is missing."),
-    "doctor": ("cluster._doctor", "Say what is wrong with a cluster or a node, and what to do."),
+    "doctor": ("cluster._doctor", "Diagnose a cluster or a node, and suggest fixes."),
     "member": ("cluster._member", "Show, add, promote, move, replace and remove members."),
-    "transfer": ("cluster._member", "Hand leadership over to another member."),
+    "transfer": ("cluster._member", "Transfer leadership to another member."),
     "snapshot": ("cluster._member", "Make members save their state now."),
     "get": ("cluster._keys", "Print the value of a key."),
     "put": ("cluster._keys", "Set a key."),
     "del": ("cluster._keys", "Delete keys."),
     "range": ("cluster._keys", "Print all keys that begin with a prefix, and their values."),
-    "txn": ("cluster._keys", "Do several operations in one step, depending on conditions."),
+    "txn": ("cluster._keys", "Run several operations atomically, depending on conditions."),
     "backup": ("_backup", "Save the state of a running cluster in a file."),
     "restore": ("_restore", "Create a new cluster from a backup."),
     "recover": ("_recover", "Create a new cluster from the survivors when a majority is lost."),
     "log": ("log._group", "Inspect and repair the log and the snapshots of a node."),
 }
-"""By name: the module that has the command as ``NAME_command``, and its line in the list of commands."""
+"""For each command: the module that defines it as ``NAME_command``, and its summary in the help."""
 
 
 class _Listed(click.Command):
-    """Stands for a command until it is called, because some of their modules take a second to import."""
+    """A placeholder that imports the real command when it is called, because some modules are slow to import."""
 
     def __init__(self, name: str, module: str, summary: str) -> None:
         super().__init__(name, short_help=summary)

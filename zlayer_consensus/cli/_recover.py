@@ -33,7 +33,7 @@ _DECLINED = "nothing was changed"
 # Survivors
 
 
-def look(directory: DataDirectory, out: Output) -> Survey:
+def read_survivor(directory: DataDirectory, out: Output) -> Survey:
     """Read and verify a survivor's data; return what it holds.
 
     :raises CommandFailed: if the node is running, or its data is damaged.
@@ -214,7 +214,7 @@ def _lost_by_repairs(plan: RecoveryPlan) -> Iterator[str]:
             yield f"{what}; {known} known to be committed"
 
 
-# Carrying it out
+# Applying the plan
 
 
 def apply_plan(plan: RecoveryPlan, directory: DataDirectory, out: Output, *, yes: bool, ask: bool = True) -> ExitCode:
@@ -251,7 +251,7 @@ def recover(
 
     :raises CannotRecover: if a recovery from these survivors is not safe.
     """
-    survivors = [look(directory, out) for directory in directories]
+    survivors = [read_survivor(directory, out) for directory in directories]
     plan = make_plan(survivors, lost, out, repaired=repaired, yes=yes)
     if plan is None:
         out.note(_DECLINED)
@@ -355,7 +355,7 @@ def survey_command(ctx: click.Context, directory: str, snapshots: str | None) ->
     """Verify a survivor's data, and print a summary as JSON. Nothing is changed."""
 
     out = output(True, "never")
-    click.echo(look(DataDirectory(directory, snapshots), out).to_json())
+    click.echo(read_survivor(DataDirectory(directory, snapshots), out).to_json())
     ctx.exit(ExitCode.OK)
 
 

@@ -18,7 +18,7 @@ from ..offline.backup import BackupDamage
 from ..offline.restore import NewMember, restore_backup
 from ..raft import name_rule
 from ..storage import RealFileSystem
-from ._backup import verified, warn_of_one
+from ._backup import stale_warning, verified
 from ._exit import CommandFailed
 from ._files import open_regular, sync_directory_of
 from ._options import DIRECTORY, FILE, common_options, output
@@ -73,7 +73,7 @@ def restore(
     elif backup.header.manifest.files:
         out.note('the backup has its values on disk: set values = "disk" in [storage] on each node before it starts')
     if backup.header.stale_of is not None:
-        out.note(warn_of_one(backup.header.stale_of))
+        out.note(stale_warning(backup.header.stale_of))
     return ExitCode.OK
 
 

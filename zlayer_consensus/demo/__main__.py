@@ -33,7 +33,7 @@ _DEADLINE = 300.0
 # Seconds for a membership change, including the time in which a learner catches up.
 _CHANGE_TIMEOUT = 60.0
 # Seconds within which a removed node must stop.
-_FAREWELL = 20.0
+_REMOVAL_TIMEOUT = 20.0
 
 
 def standard_library(limit: int) -> tuple[dict[str, str], int]:
@@ -70,15 +70,15 @@ class Demo:
 
     async def run(self) -> None:
         """Run all steps."""
-        await self._begin()
+        await self._start()
         await self._store()
         added = await self._grow()
         await self._shrink(besides=added)
         await self._read_back()
         await self._compare_digests()
 
-    async def _begin(self) -> None:
-        with _chapter(f"Starting {_NODES} nodes"):
+    async def _start(self) -> None:
+        with _step(f"Starting {_NODES} nodes"):
             self._cluster.start(_NODES)
             await self._cluster.wait_ready()
             leader = await self._cluster.leader()
@@ -119,13 +119,13 @@ class Demo:
         killed = self._acks.last
         while self._acks.last == killed:
             await self._cluster.sleep(0.05)
-        progress.note(f"writes stood still for {self._acks.longest_gap:.2f} s")
+        progress.note(f"writes paused for {self._acks.longest_gap:.2f} s")
         self._cluster.restart(leader)
         await self._cluster.wait_ready([leader])
-        progress.note(f"node {leader} is back, on the data that it had")
+        progress.note(f"node {leader} is back, with its old data")
 
     async def _grow(self) -> int:
-        with _chapter("Adding a fourth node as learner, and promoting it"):
+        with _step("Adding a fourth node as learner, and promoting it"):
             node = self._cluster.add_node()
             await self._cluster.wait_live([node.node_id])
             await self._client.add_member(
@@ -142,16 +142,16 @@ class Demo:
     async def _shrink(self, besides: int) -> None:
         leader = await self._cluster.leader()
         removed = next(each for each in self._cluster.nodes if each not in (leader, besides))
-        with _chapter(f"Removing node {removed}"):
+        with _step(f"Removing node {removed}"):
             await self._client.remove_member(removed, timeout=_CHANGE_TIMEOUT)
         await self._show_voters()
         node = self._cluster.nodes[removed]
-        deadline = self._now() + _FAREWELL
+        deadline = self._now() + _REMOVAL_TIMEOUT
         while node.running and self._now() < deadline:
             await self._cluster.sleep(0.1)
         if node.running or node.process is None or node.process.returncode != 8:
-            raise ClusterFailed(f"node {removed} was removed, but did not end with exit code 8: {node.last_words()}")
-        print(f"  it ended by itself, with exit code 8: {node.last_words().partition('] ')[2]}")
+            raise ClusterFailed(f"node {removed} was removed, but did not end with exit code 8: {node.last_log_line()}")
+        print(f"  it ended by itself, with exit code 8: {node.last_log_line().partition('] ')[2]}")
 
     def _remaining(self) -> list[int]:
         return [node.node_id for node in self._cluster.nodes.values() if node.running]
@@ -210,7 +210,7 @@ class Countdown:
 
 
 @contextmanager
-def _chapter(title: str) -> Iterator[None]:
+def _step(title: str) -> Iterator[None]:
     print(title, "...", flush=True)
     began = time.monotonic()
     yield
@@ -233,7 +233,7 @@ async def _all(coroutines: list[Any]) -> None:
         first.subFailure.raiseException()
 
 
-async def _tell(cluster: LocalCluster, reactor: Any) -> None:
+async def _run(cluster: LocalCluster, reactor: Any) -> None:
     began = time.monotonic()
     await Demo(cluster).run()
     cluster.stop()
@@ -242,7 +242,7 @@ async def _tell(cluster: LocalCluster, reactor: Any) -> None:
 
 def main() -> int:
     """Run the demo, and return the exit code."""
-    return run_with_cluster("demo", _tell, deadline=_DEADLINE)
+    return run_with_cluster("demo", _run, deadline=_DEADLINE)
 
 
 if __name__ == "__main__":

@@ -65,16 +65,16 @@ class LocalNode:
         """The file with its output."""
         return os.path.join(self.directory, "log.txt")
 
-    def last_words(self) -> str:
+    def last_log_line(self) -> str:
         """Return the last critical line of its output, or else the last line."""
         try:
             with open(self.log_path, encoding="utf-8", errors="replace") as file:
                 lines = file.read().split("\n")
         except OSError:
             return ""
-        told = [line for line in lines if line.strip()]
-        reasons = [line for line in told if "#critical]" in line]
-        return (reasons or told or [""])[-1]
+        written = [line for line in lines if line.strip()]
+        reasons = [line for line in written if "#critical]" in line]
+        return (reasons or written or [""])[-1]
 
 
 class LocalCluster:
@@ -87,7 +87,7 @@ class LocalCluster:
     :param application: the application, as in the configuration file.
     :param token: a token that the nodes ask their clients for; empty if they ask for none. :meth:`request` sends it.
     :param encrypted: whether the nodes use TLS between them.
-    :param environment: of the nodes' processes; by default one in which they find this very package.
+    :param environment: the environment of the nodes' processes; by default :func:`child_environment`.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class LocalCluster:
         self.nodes: dict[int, LocalNode] = {}
         self.directory = directory
         self.certificates = os.path.join(directory, "certificates")
-        """The directory with the authority and the certificates of all nodes."""
+        """The directory with the CA and the certificates of all nodes."""
         self._reactor = reactor
         self._tables = {"raft": dict(raft or {}), "storage": dict(storage or {})}
         self._application = application
@@ -164,7 +164,7 @@ class LocalCluster:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                # Ctrl-C must reach this program only, which then stops the nodes in order.
+                # Ctrl-C must reach only this program, which then stops the nodes cleanly.
                 start_new_session=True,
             )
 
@@ -221,7 +221,7 @@ class LocalCluster:
     ) -> tuple[int, dict[str, str], bytes]:
         """Send one request to a node's client interface; return status, headers and body.
 
-        :raises Exception: the error of treq if there is no answer.
+        :raises Exception: the error of treq if there is no response.
         """
         # Not treq's own timeout, whose error is the same as for a cancellation by the caller.
         asked = self.http.request(
@@ -243,11 +243,11 @@ class LocalCluster:
     async def status(self, node_id: int, timeout: float = 5.0) -> dict[str, Any]:
         """Return a node's status.
 
-        :raises ClusterFailed: if it answers with an error.
+        :raises ClusterFailed: if it responds with an error.
         """
         code, _, body = await self.request(node_id, "GET", "/v1/status", timeout=timeout)
         if code != 200:
-            raise ClusterFailed(f"node {node_id} answered {code}: {body.decode(errors='replace')}")
+            raise ClusterFailed(f"node {node_id} responded with {code}: {body.decode(errors='replace')}")
         status: dict[str, Any] = json.loads(body)
         return status
 
@@ -268,7 +268,7 @@ class LocalCluster:
     async def _wait_for(self, path: str, node_ids: Iterable[int] | None, timeout: float) -> None:
         deadline = self._reactor.seconds() + timeout
         for node_id in list(self.nodes if node_ids is None else node_ids):
-            answer = "nothing"
+            response = "nothing"
             while True:
                 self._expect_running(node_id)
                 try:
@@ -276,20 +276,20 @@ class LocalCluster:
                 except CancelledError:
                     raise
                 except Exception as error:
-                    # Not listening yet, or anything else that a starting process does to a connection.
-                    answer = type(error).__name__
+                    # The process is still starting, so any connection error is possible.
+                    response = type(error).__name__
                 else:
                     if code == 200:
                         break
-                    answer = f"{code} {body.decode(errors='replace')}"
+                    response = f"{code} {body.decode(errors='replace')}"
                 if self._reactor.seconds() > deadline:
-                    raise ClusterFailed(f"node {node_id}: no 200 at {path} within {timeout:g} s; last: {answer}")
+                    raise ClusterFailed(f"node {node_id}: no 200 at {path} within {timeout:g} s; last: {response}")
                 await self.sleep(0.1)
 
     async def leader(self, timeout: float = 30.0, besides: int | None = None) -> int:
         """Wait until a running node leads, and return its id.
 
-        :param besides: a node that is not meant: a leader of before may not know yet that it is none any more.
+        :param besides: a node to ignore, such as a former leader that may not know yet that it was replaced.
         :raises ClusterFailed: if there is none in time.
         """
         deadline = self._reactor.seconds() + timeout
@@ -314,7 +314,7 @@ class LocalCluster:
             await self.sleep(0.1)
 
     def peer_tls(self, node_id: int) -> PeerTls:
-        """Return the TLS of a node, to call others in its place."""
+        """Return the TLS settings of a node, to call other nodes in its name."""
         return PeerTls(*self._certificate_files(node_id).values())
 
     def sleep(self, seconds: float) -> Deferred[None]:
@@ -325,7 +325,7 @@ class LocalCluster:
         node = self.nodes[node_id]
         if not node.running:
             code = node.process.poll() if node.process else None
-            raise ClusterFailed(f"node {node_id} ended with exit code {code}; its last line: {node.last_words()}")
+            raise ClusterFailed(f"node {node_id} ended with exit code {code}; its last line: {node.last_log_line()}")
 
     def _make(self, node_id: int, peer: int, client: int) -> LocalNode:
         directory = os.path.join(self.directory, f"node{node_id}")
@@ -369,15 +369,15 @@ class LocalCluster:
 
 
 def child_environment() -> dict[str, str]:
-    """Return an environment in which a child finds this very package, and thereby the plugin."""
+    """Return an environment in which a child process imports this copy of the package, and so finds the plugin."""
     return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, [_ROOT, os.environ.get("PYTHONPATH")]))}
 
 
 def free_ports(count: int) -> list[int]:
     """Return ports that nothing listens on.
 
-    They lie below the range from which the kernel takes the ports of outgoing connections: a node that is killed and
-    started again would else sometimes find its port taken by a client's connection.
+    They are below the kernel's ephemeral port range. Otherwise a node that is killed and restarted would sometimes find
+    its port taken by an outgoing connection.
     """
     try:
         with open("/proc/sys/net/ipv4/ip_local_port_range", encoding="ascii") as file:

@@ -22,7 +22,7 @@ __all__ = ["run_with_cluster"]
 
 def run_with_cluster(
     name: str,
-    story: Callable[[LocalCluster, Any], Coroutine[Any, Any, None]],
+    main: Callable[[LocalCluster, Any], Coroutine[Any, Any, None]],
     *,
     raft: Mapping[str, Any] | None = None,
     storage: Mapping[str, Any] | None = None,
@@ -35,7 +35,7 @@ def run_with_cluster(
     The nodes' directory is removed. If the coroutine fails, it is kept, and its path is printed.
 
     :param name: part of the directory's name.
-    :param story: the coroutine function. It is called with the cluster, whose nodes are not started yet, and the
+    :param main: the coroutine function. It is called with the cluster, whose nodes are not started yet, and the
         reactor.
     :param raft, storage: settings for these tables in every node's configuration file.
     :param application: the application, as in the configuration file.
@@ -43,7 +43,7 @@ def run_with_cluster(
     :param until_interrupted: whether the program runs until Ctrl-C, which is then no failure.
     """
     directory = tempfile.mkdtemp(prefix=f"zconsensus-{name}-")
-    told: list[str] = []
+    outcome: list[str] = []
 
     async def run(reactor: Any) -> None:
         token = os.environ.get("ZCONSENSUS_TOKEN", "")
@@ -53,38 +53,38 @@ def run_with_cluster(
         reactor.addSystemEventTrigger("before", "shutdown", cluster.stop)
         signal.signal(signal.SIGHUP, lambda *_: reactor.callFromThread(reactor.stop))
         try:
-            await _within(deadline, Deferred.fromCoroutine(story(cluster, reactor)), reactor)
+            await _within(deadline, Deferred.fromCoroutine(main(cluster, reactor)), reactor)
         except Exception as error:
-            told.append(str(error) if isinstance(error, ClusterFailed) else f"{type(error).__name__}: {error}")
+            outcome.append(str(error) if isinstance(error, ClusterFailed) else f"{type(error).__name__}: {error}")
         else:
-            told.append("")
+            outcome.append("")
         await cluster.close()
 
     try:
         react(run)
     except SystemExit as leaving:
-        if leaving.code not in (0, None) and not told:
-            told.append(f"exit code {leaving.code}")
-    if told and told[0]:
-        print(f"FAILED: {told[0]}\nThe nodes are stopped, their directories are in {directory}", file=sys.stderr)
+        if leaving.code not in (0, None) and not outcome:
+            outcome.append(f"exit code {leaving.code}")
+    if outcome and outcome[0]:
+        print(f"FAILED: {outcome[0]}\nThe nodes are stopped, their directories are in {directory}", file=sys.stderr)
         return ExitCode.UNAVAILABLE
     shutil.rmtree(directory)
-    if not told and not until_interrupted:
+    if not outcome and not until_interrupted:
         print("interrupted; the nodes are stopped", file=sys.stderr)
         return ExitCode.CANCELLED
     return ExitCode.OK
 
 
-def _within(seconds: float | None, story: Deferred[None], reactor: Any) -> Deferred[None]:
+def _within(seconds: float | None, main: Deferred[None], reactor: Any) -> Deferred[None]:
     """Return a Deferred for the result, which fails after the deadline even if the coroutine ignores cancellation."""
     ended: Deferred[None] = Deferred()
     timer = None
 
     def late() -> None:
         ended.errback(ClusterFailed(f"not done after {seconds:g} s"))
-        story.cancel()
+        main.cancel()
 
-    def told(result: Any) -> None:
+    def finished(result: Any) -> None:
         if not ended.called:
             if timer is not None:
                 timer.cancel()
@@ -92,5 +92,5 @@ def _within(seconds: float | None, story: Deferred[None], reactor: Any) -> Defer
 
     if seconds is not None:
         timer = reactor.callLater(seconds, late)
-    _ = story.addBoth(told)
+    _ = main.addBoth(finished)
     return ended

@@ -1,4 +1,4 @@
-"""What the demo measures and shows of its progress."""
+"""The demo's measurements and progress display."""
 
 from __future__ import annotations
 

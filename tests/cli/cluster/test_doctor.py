@@ -24,7 +24,7 @@ from zlayer_consensus.cli.cluster import _doctor_node
 from zlayer_consensus.cli.cluster._doctor_cluster import examine_cluster, works
 from zlayer_consensus.cli.cluster._doctor_node import examine_node, load_node, silent_process
 from zlayer_consensus.cli.cluster._finding import Finding, show_findings
-from zlayer_consensus.cli.cluster._survey import Answer
+from zlayer_consensus.cli.cluster._survey import Response
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.config._model import NodeConfig
 from zlayer_consensus.demo._local_cluster import free_ports
@@ -37,20 +37,20 @@ from zlayer_consensus.tls import CertificateAuthority
 class ClusterTests(NodeTestCase):
     """Three members say how they are; one of them is changed."""
 
-    def answers(self, *, silent: tuple[int, ...] = (), ids: tuple[int, ...] = ()) -> dict[int, Answer]:
+    def answers(self, *, silent: tuple[int, ...] = (), ids: tuple[int, ...] = ()) -> dict[int, Response]:
         found = {}
         for node_id in ids or self.ids:
             if node_id in silent:
-                found[node_id] = Answer(f"client{node_id}:8000", error=ClusterUnreachable({"": "refused"}))
+                found[node_id] = Response(f"client{node_id}:8000", error=ClusterUnreachable({"": "refused"}))
                 continue
             http: Any = StubTreq(client_resource(self.cluster.nodes[node_id], None, clock=self.cluster.clock))
             asked = http.get("http://127.0.0.1/v1/status")
             http.flush()
             status = json.loads(self.successResultOf(self.successResultOf(asked).content()))
-            found[node_id] = Answer(f"client{node_id}:8000", status, now_ms=status["time_ms"])
+            found[node_id] = Response(f"client{node_id}:8000", status, now_ms=status["time_ms"])
         return found
 
-    def with_view_of(self, node: Any, answers: dict[int, Answer]) -> dict[int, Answer]:
+    def with_view_of(self, node: Any, answers: dict[int, Response]) -> dict[int, Response]:
         """Adds which members a node reaches."""
         http: Any = StubTreq(client_resource(node, None, clock=self.cluster.clock))
         asked = http.get("http://127.0.0.1/v1/cluster")
@@ -60,7 +60,7 @@ class ClusterTests(NodeTestCase):
         members = json.loads(self.successResultOf(self.successResultOf(asked).content()))["members"]
         return {**answers, node.node_id: attrs.evolve(answers[node.node_id], others=members)}
 
-    def findings(self, answers: Mapping[int, Answer]) -> list[str]:
+    def findings(self, answers: Mapping[int, Response]) -> list[str]:
         """Returns code, subject and problem of each finding."""
         found = examine_cluster([*answers.values()])
         return [f"{each.exit_code.name} {each.subject} {each.problem}" for each in found]
@@ -134,7 +134,7 @@ class ClusterTests(NodeTestCase):
         self.assertEqual(
             [first, remedy, more], ["error    The cluster has no leader", f"{'':9}-> wait", f"{'':12}more"]
         )
-        self.assertTrue(second.startswith("warning  node-1 (client1:8000) stood still"))
+        self.assertTrue(second.startswith("warning  node-1 (client1:8000) stalled"))
         self.assertEqual(alike.strip(), "The same holds for node-2 (client2:8000), node-3 (client3:8000).")
 
     def test_a_member_does_not_know_the_token(self) -> None:
@@ -153,7 +153,7 @@ class ClusterTests(NodeTestCase):
             self.cluster.stop(node_id)
         self.cluster.run(20)
         found = self.findings(self.answers(silent=others))
-        self.assertEqual(found[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters answer")
+        self.assertEqual(found[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters respond")
         self.assertEqual(len(found), 3)
 
     def test_a_majority_that_has_just_died(self) -> None:
@@ -168,7 +168,7 @@ class ClusterTests(NodeTestCase):
         self.assertFalse(works([*answers.values()]), "also if the survivor does not say whom it reaches")
         answers = self.with_view_of(survivor, answers)
         self.assertFalse(works([*answers.values()]))
-        self.assertEqual(self.findings(answers)[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters answer")
+        self.assertEqual(self.findings(answers)[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters respond")
 
     def test_a_leader_that_has_just_died(self) -> None:
         self.cluster.run(5)
@@ -210,7 +210,7 @@ class ClusterTests(NodeTestCase):
             status["open"] = node_id == 2
         [found] = self.findings(answers)
         self.assertTrue(
-            found.startswith("CONFIGURATION node-2 (client2:8000) carries out requests of everybody"), found
+            found.startswith("CONFIGURATION node-2 (client2:8000) accepts requests without authentication"), found
         )
 
     def test_a_member_that_refuses_the_token(self) -> None:
@@ -245,7 +245,7 @@ class ClusterTests(NodeTestCase):
     def test_an_address_that_no_member_has_any_more(self) -> None:
         """The node's configuration still names it, for example after a recovery without this member."""
         self.cluster.run(5)
-        former = Answer("client9:8000", error=ClusterUnreachable({"": "refused"}))
+        former = Response("client9:8000", error=ClusterUnreachable({"": "refused"}))
         self.assertEqual(self.findings({**self.answers(), 9: former}), [])
 
     def test_a_cluster_that_waits_for_its_first_start(self) -> None:
@@ -253,7 +253,7 @@ class ClusterTests(NodeTestCase):
         for each in answers.values():
             status: Any = each.status
             status.update(members=[], leader_id=None, role="learner", not_ready="the node is not a member yet")
-        self.assertEqual(self.findings(answers), ["UNAVAILABLE The cluster has not begun"])
+        self.assertEqual(self.findings(answers), ["UNAVAILABLE The cluster is not bootstrapped"])
 
     def test_nobody_answers(self) -> None:
         self.assertEqual(len(self.findings(self.answers(silent=(1, 2, 3)))), 3)
@@ -318,10 +318,10 @@ class ClusterTests(NodeTestCase):
                 f"HARMLESS {who} has 150 MB free",
                 lambda status: status.update(free_bytes=150 * 10**6, needed_bytes=10**8),
             ),
-            (f"HARMLESS {who} has a certificate in [tls.peer] to replace: ends at", ends(9)),
-            (f"CONFIGURATION {who} has a certificate in [tls.peer] to replace: ended at", ends(-9)),
+            (f"HARMLESS {who} has a certificate in [tls.peer] to replace: expires at", ends(9)),
+            (f"CONFIGURATION {who} has a certificate in [tls.peer] to replace: expired at", ends(-9)),
             (
-                f"HARMLESS {who} has a certificate in [tls.peer] and [tls.client] to replace: ends at",
+                f"HARMLESS {who} has a certificate in [tls.peer] and [tls.client] to replace: expires at",
                 lambda status: status.update(
                     certificates={
                         kind: {"ends_ms": status["time_ms"] + 60_000, "revoked": None} for kind in ("peer", "client")
@@ -506,14 +506,14 @@ class NodeTests(CliTestCase):
         addresses = {"peer_address": "127.0.0.1:1", "client_address": client}
         return {"id": node_id, "name": name, "incarnation": incarnation(1).hex(), **addresses}
 
-    def answer(self, *members: Mapping[str, Any], ready: bool = True, cluster: bytes = CLUSTER) -> Answer:
+    def answer(self, *members: Mapping[str, Any], ready: bool = True, cluster: bytes = CLUSTER) -> Response:
         rest = {"cluster_id": cluster.hex(), "role": "leader", "term": 1, "commit": 9}
-        return Answer("127.0.0.1:1", {"id": 9, "ready": ready, "members": members, **rest})
+        return Response("127.0.0.1:1", {"id": 9, "ready": ready, "members": members, **rest})
 
     def test_a_node_that_does_not_run(self) -> None:
         """Its data is intact. What the cluster lacks comes after this."""
         make_log(self.folder / "data", membership=Membership())
-        self.doctor("This node, node-1, does not run", ExitCode.UNAVAILABLE)
+        self.doctor("This node, node-1, is not running", ExitCode.UNAVAILABLE)
 
     def test_a_node_that_was_removed(self) -> None:
         """Its log says so, or the others do, if it did not run at that time."""
@@ -530,13 +530,13 @@ class NodeTests(CliTestCase):
             )
         for answer in (self.answer(other, ready=False), self.answer(other, cluster=b"another")):
             found, _ = examine_node(config, lambda _, answer=answer: [answer])  # type: ignore[misc]
-            self.assertEqual(found[-1].problem, "does not run", "who says so may know too little")
+            self.assertEqual(found[-1].problem, "is not running", "who says so may know too little")
 
     def test_a_node_that_does_not_answer(self) -> None:
         (self.folder / "data").mkdir(mode=0o700)
         held = RealFileSystem().lock(str(self.folder / "data" / "LOCK"))
         self.addCleanup(held.release)
-        self.doctor(f"Process {os.getpid()} is this node, and does not answer", ExitCode.UNAVAILABLE)
+        self.doctor(f"Process {os.getpid()} is this node, and does not respond", ExitCode.UNAVAILABLE)
 
     def test_a_suspended_process(self) -> None:
         process = subprocess.Popen(["sleep", "60"])
@@ -556,4 +556,4 @@ class CommandTests(CliTestCase):
     def test_nobody_answers(self) -> None:
         address = f"127.0.0.1:{free_ports(1)[0]}"
         found = self.run_program("doctor", "--endpoints", address, exit_code=ExitCode.UNAVAILABLE)
-        self.assertIn(f"{address} does not answer", found.stdout)
+        self.assertIn(f"{address} does not respond", found.stdout)

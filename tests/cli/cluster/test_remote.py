@@ -143,7 +143,7 @@ class ClusterCommandTests(RemoteTestCase):
         shown = self.run_program("status").stdout
         self.assertRegex(shown, r"(?m)^1 .* leader +3 +0 +1 to 1,234 +1,000 ")
         self.assertRegex(shown, r"(?m)^2 +node-2 +\?$")
-        self.assertRegex(shown, rf"(?m)^error    node-2 \({TWO}\) does not answer: .*[Rr]efused")
+        self.assertRegex(shown, rf"(?m)^error    node-2 \({TWO}\) does not respond: .*[Rr]efused")
         rows = [row for row in self.run_json("status") if row["kind"] == "member"]
         self.assertEqual([(row["id"], "term" in row) for row in rows], [(1, True), (2, False), (3, True)])
 
@@ -185,7 +185,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.cluster.down = {"127.0.0.1:8001"}
         with patch.object(_status, "deferLater", later):
             found = self.run_program("status", "--wait")
-        self.assertRegex(found.stderr, "(?s)waiting for an answer: .*waiting for node-1: its log lacks entries\n$")
+        self.assertRegex(found.stderr, "(?s)waiting for a response: .*waiting for node-1: its log lacks entries\n$")
         self.assertIn("leader", found.stdout)
 
     def test_status_when_nobody_answers(self) -> None:
@@ -212,7 +212,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.node.leader_id, self.node.not_ready, self.cluster.down = None, "no leader is known", {TWO, THREE}
         for arguments in (("add", 4, "a:1"), ("replace", 3), ("remove", 3), ("promote", 3), ("move", 3, "a:1")):
             refused = self.run_program("member", *arguments, exit_code=14).stderr
-            self.assertIn("The cluster has no majority: 1 of 3 voters answer; this request has done nothing", refused)
+            self.assertIn("The cluster has no majority: 1 of 3 voters respond; this request has done nothing", refused)
         self.cluster.down = {"127.0.0.1:8001"}
         self.assertIn("are the nodes running", self.run_program("member", "add", 4, "a:1", exit_code=14).stderr)
 
@@ -220,11 +220,11 @@ class ClusterCommandTests(RemoteTestCase):
         """It asks those whom the first answers name."""
         self.cluster.down = {TWO}
         shown = self.run_program("doctor", "--endpoints", ONE, exit_code=14).stdout
-        self.assertRegex(shown, rf"(?m)^error    node-2 \({TWO}\) does not answer: .*[Rr]efused")
+        self.assertRegex(shown, rf"(?m)^error    node-2 \({TWO}\) does not respond: .*[Rr]efused")
         moved = replace(member(3), client_address=TUNNEL)
         self.node.membership = Membership.initial([member(1), member(2), moved])
         shown = self.run_program("doctor", "--endpoints", ONE, exit_code=14).stdout
-        self.assertIn(f"{TUNNEL} is the address of node-3 ({TUNNEL}), but node-1 ({ONE}) answers there", shown)
+        self.assertIn(f"{TUNNEL} is the address of node-3 ({TUNNEL}), but node-1 ({ONE}) responds there", shown)
 
     def test_transfer_and_snapshot(self) -> None:
         self.assertEqual(self.run_program("transfer", 2).stdout, "node 2 leads\n")
@@ -279,7 +279,7 @@ class TunnelTests(RemoteTestCase):
         self.assertEqual(self.cluster.statuses, 1)
         del self.node.statuses[3]
         shown = self.run_program("status", *options).stdout
-        self.assertIn(f"node-3 ({THREE}) does not answer: the other members do not reach it", shown)
+        self.assertIn(f"node-3 ({THREE}) does not respond: the other members do not reach it", shown)
 
     def test_member_with_a_failing_task_is_not_said_to_be_unready(self) -> None:
         self.node.statuses[3] = replace(self.node.statuses[3], problem="reloading [tls.peer] fails")
@@ -364,21 +364,21 @@ class AdviceTests(RemoteTestCase):
                 return fail(MembershipRefused("unreachable", f"node 4 does not answer at 10.0.0.4:7000: {reason}"))
             return add(*arguments, **options)
 
-        with patch.object(self.node, "add_voter", add_voter), patch.object(_member, "_AGAIN", 0.01):
+        with patch.object(self.node, "add_voter", add_voter), patch.object(_member, "_RETRY_DELAY", 0.01):
             found = self.run_program("member", "add", 4, "10.0.0.4:7000")
             self.assertEqual(found.stderr.count("Connection refused; waiting up to 30 s for it to start"), 1)
             attempts = iter(["the certificate of its authority is none of those that are trusted here"])
             found = self.run_program("member", "add", 5, "10.0.0.5:7000", exit_code=14)
             self.assertIn("in the directory with the files of the other nodes", found.stderr)
             attempts = iter(["Connection refused"])
-            with patch.object(_member, "_START", 0.0):
+            with patch.object(_member, "_STARTUP_TIMEOUT", 0.0):
                 found = self.run_program("member", "add", 5, "10.0.0.5:7000", exit_code=14)
             self.assertIn("start the node first", found.stderr)
 
     def test_unknown_outcome(self) -> None:
         self.cluster.forgetful = {ONE}
         found = self.run_program("transfer", exit_code=14)
-        self.assertIn("look whether it has happened before you try again", found.stderr)
+        self.assertIn("check whether it has taken effect before you try again", found.stderr)
 
 
 class OptionsTests(RemoteTestCase):

@@ -456,7 +456,7 @@ class RunningTests(CliTestCase):
         """Scans the newest segment as ``dump`` does."""
         path = segments(self.data)[-1]
         header = decode_header(path.read_bytes()[:SEGMENT_HEADER])
-        found = scan_records(directory.files, str(path), header, again=directory.look_again)
+        found = scan_records(directory.files, str(path), header, again=directory.should_reread)
         return [each.problem for each in found if each.problem]
 
 

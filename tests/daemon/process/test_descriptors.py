@@ -250,7 +250,7 @@ class NodeTests(ProcessesTestCase):
         for each in crowd:
             each.close()
         await writing
-        self.assertTrue(cluster.nodes[1].running, cluster.nodes[1].last_words())
+        self.assertTrue(cluster.nodes[1].running, cluster.nodes[1].last_log_line())
 
     async def write(self, client: ConsensusClient) -> None:
         """Writes more than the log's first file can take."""

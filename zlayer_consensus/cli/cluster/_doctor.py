@@ -1,4 +1,4 @@
-"""``zconsensus doctor``: says what is wrong with a cluster or a node, and what to do about it."""
+"""``zconsensus doctor``: diagnoses a cluster or a node, and suggests fixes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ._doctor_cluster import examine_cluster, works
 from ._doctor_node import examine_node, load_node
 from ._finding import Finding, show_findings
 from ._remote import cluster_options, remote_from
-from ._survey import Answer, ask_everybody, check_writes
+from ._survey import Response, check_writes, query_members
 
 __all__ = ["doctor_command"]
 
@@ -26,11 +26,11 @@ __all__ = ["doctor_command"]
 @common_options
 @click.pass_context
 def doctor_command(ctx: click.Context, /, as_json: bool, color: str, config: str | None, **given: Any) -> None:
-    """Say what is wrong with a cluster or a node, and what to do about it.
+    """Diagnose a cluster or a node, and suggest fixes.
 
-    This asks all members of the cluster, and has each write an entry that changes nothing. With --config, it first
-    examines the node of this machine: whether it runs, its settings, files, disk, ports and certificates, and whether
-    it reaches the other members.
+    This queries all members of the cluster, and has each write an entry that changes nothing. With --config, it first
+    examines the node on this machine: whether it is running, its settings, files, disk, ports and certificates, and
+    whether it can reach the other members.
 
     \b
       zconsensus doctor --config /etc/zconsensus/node.toml
@@ -39,14 +39,14 @@ def doctor_command(ctx: click.Context, /, as_json: bool, color: str, config: str
     The exit code is that of the first error, or 1 if there are only warnings, or else 0. Notes do not change it.
     """
 
-    def ask(more: Iterable[str] = ()) -> list[Answer]:
+    def ask(more: Iterable[str] = ()) -> list[Response]:
         remote = remote_from(config=config, **given)
         if remote.discover:
             remote = attrs.evolve(remote, addresses=tuple(dict.fromkeys([*remote.addresses, *more])))
 
-        async def examine(client: ConsensusClient) -> list[Answer]:
-            answers = await ask_everybody(client, remote)
-            return await check_writes(client, remote, answers) if works(answers) else answers
+        async def examine(client: ConsensusClient) -> list[Response]:
+            responses = await query_members(client, remote)
+            return await check_writes(client, remote, responses) if works(responses) else responses
 
         return remote.ask(examine)
 
@@ -55,8 +55,8 @@ def doctor_command(ctx: click.Context, /, as_json: bool, color: str, config: str
     elif isinstance(node := load_node(config), Finding):
         findings = [node]
     else:
-        findings, answers = examine_node(node, ask)
-        findings += examine_cluster(answers)
+        findings, responses = examine_node(node, ask)
+        findings += examine_cluster(responses)
     out = output(as_json, color)
     show_findings(findings, out)
     ctx.exit(_verdict(findings, out))
@@ -67,6 +67,6 @@ def _verdict(findings: Sequence[Finding], out: Output) -> ExitCode:
     errors = [each.exit_code for each in findings if each.severity == "error"]
     warnings = sum(each.severity == "warning" for each in findings)
     code = errors[0] if errors else ExitCode.HARMLESS if warnings else ExitCode.OK
-    told = f"{amount(len(errors), 'error')}, {amount(warnings, 'warning')}" if code else out.good("nothing is wrong")
-    out.put("verdict", {"errors": len(errors), "warnings": warnings, "exit_code": code}, told)
+    summary = f"{amount(len(errors), 'error')}, {amount(warnings, 'warning')}" if code else out.good("nothing is wrong")
+    out.put("verdict", {"errors": len(errors), "warnings": warnings, "exit_code": code}, summary)
     return code

@@ -1,6 +1,6 @@
-"""What is wrong with a running cluster, as the statuses of its members show it.
+"""Finds the problems of a running cluster in the statuses of its members.
 
-Each check is a function with one subject. To add one, write it, and name it in the list at the end of this file.
+Each check is a function. To add one, write it and add it to one of the lists at the end of this file.
 """
 
 from __future__ import annotations
@@ -17,66 +17,66 @@ from ...errors import ClusterUnreachable, ExitCode, OutOfSpace, RequestRefused, 
 from .._output import amount, at_time, size
 from ._finding import NEW_MEMBER, Finding, clocks_differ
 from ._remote import advice_on
-from ._survey import Answer, best_informed, heard_from_others
+from ._survey import Response, best_informed, peer_reports
 
 __all__ = ["examine_cluster", "lost_majority", "works"]
 
 _SOON_MS: Final = 30 * 86_400_000
 _CLOCKS_APART_MS: Final = 5000
 _LONG_STALL_MS: Final = ConsensusConfig().election_timeout_min_ms
-"""Shorter pauses cost no leader its leadership, and are usual on a busy machine."""
+"""Shorter stalls do not cause an election, and are normal on a busy machine."""
 _LAG: Final = 1000
-"""Entries that a member may lack; as many as for a learner that counts as caught up."""
+"""The number of entries that a member may lag behind; the same as for a learner that counts as caught up."""
 _NEARLY_FULL: Final = 0.8
-"""The part of its quota from which on a store is nearly full."""
+"""The fraction of its quota at which a store counts as nearly full."""
 _BUSY: Final = 0.8
-"""The part of its client connections from which on a node is nearly out of them."""
+"""The fraction of its client connection limit above which a node gets a warning."""
 
 
-def examine_cluster(answers: Sequence[Answer]) -> Iterator[Finding]:
-    """Yield what is wrong with a cluster.
+def examine_cluster(responses: Sequence[Response]) -> Iterator[Finding]:
+    """Yield the problems of a cluster.
 
-    :param answers: one for each address that the user has given, and for each member that one of the answers names.
+    :param responses: one for each address that the user gave, and for each member that any response lists.
     """
-    best = best_informed(answers)
+    best = best_informed(responses)
     if best is None:
-        for each in answers:
-            yield _silent(each, each.address)
+        for each in responses:
+            yield _no_response(each, each.address)
         return
-    cluster = _Cluster(answers, best)
+    cluster = _Cluster(responses, best)
     for check in _OF_CLUSTER:
         yield from check(cluster)
-    for member in cluster.heard:
+    for member in cluster.responding:
         for examine in _OF_MEMBER:
             yield from examine(member)
 
 
-def lost_majority(answers: Sequence[Answer]) -> Finding | None:
-    """Return the finding for a cluster that stands still because no majority of its voters answers, or None."""
-    best = best_informed(answers)
+def lost_majority(responses: Sequence[Response]) -> Finding | None:
+    """Return the finding for a cluster in which no majority of the voters responds, or None."""
+    best = best_informed(responses)
     if best is None:
         return None
-    cluster = _Cluster(answers, best)
+    cluster = _Cluster(responses, best)
     is_lost = cluster.voters and cluster.spare < 0 and not cluster.is_uncertain
-    return next(_standstill(cluster), None) if is_lost else None
+    return next(_unavailable(cluster), None) if is_lost else None
 
 
-def works(answers: Sequence[Answer]) -> bool:
+def works(responses: Sequence[Response]) -> bool:
     """Return whether a leader and a majority of the voters have responded just now, and the leader is ready."""
-    best = best_informed(answers)
-    if best is None or (cluster := _Cluster(answers, best)).stands:
+    best = best_informed(responses)
+    if best is None or (cluster := _Cluster(responses, best)).is_unavailable:
         return False
-    # Followers stay ready while a leader cannot commit, because they have all that is committed.
-    leaders = [each.status for each in cluster.heard if each.status["role"] == "leader"]
+    # Check the leader itself: followers stay ready while it cannot commit, because they have all committed entries.
+    leaders = [each.status for each in cluster.responding if each.status["role"] == "leader"]
     return not leaders or any(status["ready"] for status in leaders)
 
 
 @attrs.frozen
 class _Member:
-    """A member that has answered.
+    """A member that has responded.
 
-    :param name: its name, and its address for clients.
-    :param now_ms: the time of this machine when the answer came.
+    :param name: its name and client address, for messages.
+    :param now_ms: the time on this machine when the response arrived.
     """
 
     name: str
@@ -86,12 +86,12 @@ class _Member:
 
 @attrs.define(slots=False)  # for the cached properties
 class _Cluster:
-    """What the answers say about the cluster as a whole.
+    """The state of the whole cluster, derived from the responses.
 
     :param best: the status of the best informed member.
     """
 
-    answers: Sequence[Answer]
+    responses: Sequence[Response]
     best: Mapping[str, Any]
 
     @cached_property
@@ -101,23 +101,23 @@ class _Cluster:
 
     @cached_property
     def owners(self) -> dict[str, int]:
-        """The ids of the members, by their addresses for clients."""
+        """The ids of the members, by client address."""
         return {member["client_address"]: node_id for node_id, member in self.members.items()}
 
     @cached_property
-    def heard(self) -> list[_Member]:
-        """The members that have answered, each once."""
+    def responding(self) -> list[_Member]:
+        """The members that have responded, without duplicates."""
         found = {
             each.status["id"]: _Member(self.name(each.status["id"]), each.status, each.now_ms)
-            for each in self.answers
+            for each in self.responses
             if each.status is not None and each.status["cluster_id"] == self.best["cluster_id"]
         }
         return list(found.values())
 
     @cached_property
     def reports(self) -> dict[int, Mapping[str, Any]]:
-        """What members tell the others, by id."""
-        return heard_from_others(self.answers)
+        """The statuses that members reported to their peers, by id."""
+        return peer_reports(self.responses)
 
     @cached_property
     def voters(self) -> set[int]:
@@ -126,9 +126,9 @@ class _Cluster:
 
     @cached_property
     def alive(self) -> set[int]:
-        """The ids of the members that work, as far as anybody can tell."""
-        found = {each.status["id"] for each in self.heard if not each.status["stopped"]} | self.reports.keys()
-        return found | {self.owners.get(each.address, 0) for each in self.answers if each.refused}
+        """The ids of the members that are known to be running, directly or through a peer."""
+        found = {each.status["id"] for each in self.responding if not each.status["stopped"]} | self.reports.keys()
+        return found | {self.owners.get(each.address, 0) for each in self.responses if each.refused}
 
     @property
     def spare(self) -> int:
@@ -137,26 +137,26 @@ class _Cluster:
 
     @property
     def is_uncertain(self) -> bool:
-        """Whether the members that are missing may only be out of this machine's reach, and nobody could say."""
+        """Whether the missing members may merely be unreachable from here, because no peer has reported on them."""
         return self.spare < 0 and not self.reports and bool(self.best["ready"])
 
     @property
-    def stands(self) -> bool:
-        """Whether no leader with a majority responds, which explains why no member is ready.
+    def is_unavailable(self) -> bool:
+        """Whether the cluster is unavailable: no leader with a majority responds.
 
-        Readiness is no proof of the opposite: it lasts for two election timeouts after the majority is gone.
+        Readiness does not prove availability: it lasts for two election timeouts after the majority is gone.
         """
-        statuses = {each.status["id"]: each.status for each in self.heard} | self.reports
+        statuses = {each.status["id"]: each.status for each in self.responding} | self.reports
         connected = self.reports.keys() or self.alive
         leads = any(status["role"] == "leader" for node_id, status in statuses.items() if node_id in connected)
         return not (leads and 2 * len(self.voters & connected) > len(self.voters))
 
     @property
     def outlook(self) -> str:
-        """What it means that a member is missing."""
-        if self.stands:
+        """The consequence of a missing member, as a sentence."""
+        if self.is_unavailable:
             return ""
-        return f"The others go on, and can lose {self.spare} more." if self.spare else _LAST
+        return f"The others keep working, and can lose {self.spare} more." if self.spare else _LAST
 
     def name(self, node_id: int) -> str:
         """Return a member's name and address."""
@@ -175,25 +175,25 @@ _VOLUME: Final = (
 # The cluster
 
 
-def _standstill(cluster: _Cluster) -> Iterator[Finding]:
-    """A cluster that can neither read nor write."""
+def _unavailable(cluster: _Cluster) -> Iterator[Finding]:
+    """Report a cluster that can neither read nor write."""
     voters, stops = len(cluster.voters), "It can neither read nor write."
-    if not cluster.stands or _waits_outside(cluster.best):  # only a node that is no member answers
+    if not cluster.is_unavailable or _awaits_membership(cluster.best):  # or only a non-member responds
         return
     if not voters:
-        problem, stops = "has not begun", "It begins when all of its initial members run at the same time."
+        problem, stops = "is not bootstrapped", "That happens when all of its initial members run at the same time."
         remedy = "start the others; the log of each node names those that it waits for"
     elif cluster.is_uncertain:
-        problem = f"cannot be judged from here: {len(cluster.voters & cluster.alive)} of {voters} voters answer"
-        stops = "They have not said in time whether they reach the others."
+        problem = f"cannot be judged from here: {len(cluster.voters & cluster.alive)} of {voters} voters respond"
+        stops = "They did not report in time whether they reach the others."
         remedy = "try again, with a --timeout of at least 3 seconds"
     elif cluster.spare < 0:
         missing = sorted(cluster.voters - cluster.alive)
-        problem = f"has no majority: {voters - len(missing)} of {voters} voters answer"
+        problem = f"has no majority: {voters - len(missing)} of {voters} voters respond"
         recover = f"zconsensus recover DIRECTORY... --lost {','.join(map(str, missing))}"
-        remedy = f"start the others; only if their data is lost for good: {recover}"
+        remedy = f"start the others; only if their data is lost permanently: {recover}"
     else:
-        problem = "has no leader, although a majority answers"
+        problem = "has no leader, although a majority responds"
         remedy = (
             "wait a few seconds for an election; if there is none, the members do not reach each other: see their logs"
         )
@@ -201,68 +201,68 @@ def _standstill(cluster: _Cluster) -> Iterator[Finding]:
 
 
 def _missing(cluster: _Cluster) -> Iterator[Finding]:
-    """Members that do not answer."""
-    for each in cluster.answers:
+    """Report members that do not respond."""
+    for each in cluster.responses:
         owner = cluster.owners.get(each.address)
         if each.status is not None:
             continue
         if owner is None:
-            # Configuration files may have addresses of former members, which do no harm.
+            # Configuration files may list the addresses of former members, which is harmless.
             if each.error and (not isinstance(each.error, ClusterUnreachable) or not cluster.members):
-                yield _silent(each, each.address, cluster.outlook)
+                yield _no_response(each, each.address, cluster.outlook)
         elif owner in cluster.reports and not each.refused:
-            problem = "" if cluster.stands else cluster.reports[owner]["problem"]
+            problem = "" if cluster.is_unavailable else cluster.reports[owner]["problem"]
             if each.error:
                 yield _out_of_reach(each, cluster.name(owner), problem)
-            elif problem:  # it may be ready all the same, which only its own address could tell
+            elif problem:  # it may still be ready; only a direct request would show that
                 remedy = "ask it at its own address, or see its log: journalctl -u zconsensus"
                 what = f"reports a problem: {problem}"
                 yield Finding(ExitCode.UNAVAILABLE, cluster.name(owner), what, "It may not be ready.", remedy)
         elif each.error or owner not in cluster.alive:
-            yield _silent(each, cluster.name(owner), cluster.outlook)
+            yield _no_response(each, cluster.name(owner), cluster.outlook)
 
 
-def _silent(answer: Answer, subject: str, follows: str = "") -> Finding:
-    if isinstance(answer.error, WrongCluster):
-        return Finding(ExitCode.CONFIGURATION, subject, f"does not answer: {answer.error}", follows, _ADDRESS)
-    if answer.refused:
-        remedy = advice_on(answer.error) or "see its log: journalctl -u zconsensus"
-        return Finding(ExitCode.UNAVAILABLE, subject, f"does not say how it is: {answer.error}", "", remedy)
+def _no_response(response: Response, subject: str, follows: str = "") -> Finding:
+    if isinstance(response.error, WrongCluster):
+        return Finding(ExitCode.CONFIGURATION, subject, f"does not respond: {response.error}", follows, _ADDRESS)
+    if response.refused:
+        remedy = advice_on(response.error) or "see its log: journalctl -u zconsensus"
+        return Finding(ExitCode.UNAVAILABLE, subject, f"refuses to report its status: {response.error}", "", remedy)
     remedy = "on its machine: zconsensus doctor --config /etc/zconsensus/node.toml, and journalctl -u zconsensus"
-    if is_loopback(answer.address):
+    if is_loopback(response.address):
         remedy = "with the configuration file of this node: zconsensus doctor --config FILE; and see its log"
-    return Finding(ExitCode.UNAVAILABLE, subject, f"does not answer: {_reason(answer)}", follows, remedy)
+    return Finding(ExitCode.UNAVAILABLE, subject, f"does not respond: {_reason(response)}", follows, remedy)
 
 
-def _out_of_reach(answer: Answer, name: str, problem: str) -> Finding:
+def _out_of_reach(response: Response, name: str, problem: str) -> Finding:
     """Return the finding for a member that the others reach, and this machine does not.
 
-    :param problem: what the member says is wrong with it, or an empty string.
+    :param problem: the problem that the member reports, or an empty string.
     """
     return Finding(
         ExitCode.UNAVAILABLE if problem else ExitCode.HARMLESS,
         name,
-        f"cannot be reached from here: {_reason(answer)}",
+        f"cannot be reached from here: {_reason(response)}",
         f"The other members reach it, and it says: {problem}." if problem else "The other members reach it.",
         "if clients should reach it from here, compare its [advertise], [listen] and [tls.client] with the others'",
     )
 
 
-def _reason(answer: Answer) -> str:
-    if isinstance(answer.error, ClusterUnreachable):
-        return "; ".join(answer.error.reasons.values())
-    return str(answer.error or "the other members do not reach it")
+def _reason(response: Response) -> str:
+    if isinstance(response.error, ClusterUnreachable):
+        return "; ".join(response.error.reasons.values())
+    return str(response.error or "the other members do not reach it")
 
 
-def _waits_outside(status: Mapping[str, Any]) -> bool:
-    """Return whether a node waits to become a member: a new one, or one without its data."""
+def _awaits_membership(status: Mapping[str, Any]) -> bool:
+    """Return whether a node is waiting to become a member, because it is new or has lost its data."""
     return bool(status["remedy"] and not status["members"])
 
 
-def _outsiders(cluster: _Cluster) -> Iterator[Finding]:
-    """Nodes that wait to become members."""
-    for each in cluster.answers:
-        if each.status is None or not _waits_outside(each.status):
+def _non_members(cluster: _Cluster) -> Iterator[Finding]:
+    """Report nodes that are waiting to become members."""
+    for each in cluster.responses:
+        if each.status is None or not _awaits_membership(each.status):
             continue
         owner = cluster.owners.get(each.address)
         name = f"{each.status['name']} ({each.address})" if owner is None else cluster.name(owner)
@@ -274,11 +274,11 @@ def _outsiders(cluster: _Cluster) -> Iterator[Finding]:
             yield Finding(ExitCode.DATA_DIRECTORY, name, f"has no data: {problem}", cluster.outlook, remedy)
 
 
-def _strangers(cluster: _Cluster) -> Iterator[Finding]:
-    """Nodes that are not the member that belongs at their address."""
-    for each in cluster.answers:
+def _wrong_nodes(cluster: _Cluster) -> Iterator[Finding]:
+    """Report addresses at which the wrong node responds: another member, or a node of another cluster."""
+    for each in cluster.responses:
         status, owner = each.status, cluster.owners.get(each.address)
-        if status is None or _waits_outside(status):
+        if status is None or _awaits_membership(status):
             continue
         if status["cluster_id"] != cluster.best["cluster_id"]:
             yield Finding(
@@ -292,25 +292,25 @@ def _strangers(cluster: _Cluster) -> Iterator[Finding]:
             yield Finding(
                 ExitCode.CONFIGURATION,
                 each.address,
-                f"is the address of {cluster.name(owner)}, but {cluster.name(status['id'])} answers there",
+                f"is the address of {cluster.name(owner)}, but {cluster.name(status['id'])} responds there",
                 "Clients that look for one find the other.",
                 "correct advertise.client in the configuration of both",
             )
 
 
 def _unready(cluster: _Cluster) -> Iterator[Finding]:
-    """Members that have not caught up, or that the others do not find."""
-    for each in cluster.heard:
+    """Report members that have not caught up, or that the others cannot reach."""
+    for each in cluster.responding:
         status = each.status
-        if not status["not_ready"] or status["full"] or _waits_outside(status):
+        if not status["not_ready"] or status["full"] or _awaits_membership(status):
             continue
-        if status["remedy"] or not cluster.stands:
+        if status["remedy"] or not cluster.is_unavailable:
             yield _not_ready(each.name, status["not_ready"], status["remedy"])
 
 
 def _writes(cluster: _Cluster) -> Iterator[Finding]:
-    """Members at which an entry has not gone through the log."""
-    for each in cluster.answers:
+    """Report members at which the test write has failed."""
+    for each in cluster.responses:
         if each.status is None or (error := each.write_error) is None:
             continue
         name = cluster.name(each.status["id"])
@@ -335,21 +335,21 @@ def _not_ready(name: str, problem: str, remedy: str = "") -> Finding:
 
 
 def _open_members(cluster: _Cluster) -> Iterator[Finding]:
-    """Members that let in everybody, although others ask for tokens or certificates."""
-    exposed = [each.name for each in cluster.heard if each.status["open"]]
-    if exposed and len(exposed) < len(cluster.heard):
+    """Report members that require no authentication, although others require tokens or certificates."""
+    exposed = [each.name for each in cluster.responding if each.status["open"]]
+    if exposed and len(exposed) < len(cluster.responding):
         yield Finding(
             ExitCode.CONFIGURATION,
             ", ".join(exposed),
-            "carries out requests of everybody, unlike the other members",
+            "accepts requests without authentication, unlike the other members",
             "Whoever reaches its port for clients can change all data of the cluster.",
             "copy the tables [clients.NAME] and the tokens of another member, and restart the node",
         )
 
 
 def _rights(cluster: _Cluster) -> Iterator[Finding]:
-    """Clients that may do more at one member than at another."""
-    known = {each.name: each.status["rights"] for each in cluster.heard if each.status["rights"] is not None}
+    """Report clients whose rights differ between members."""
+    known = {each.name: each.status["rights"] for each in cluster.responding if each.status["rights"] is not None}
     for client in sorted(set().union(*known.values())):
         places: dict[str, list[str]] = {}
         for name, clients in known.items():
@@ -366,9 +366,9 @@ def _rights(cluster: _Cluster) -> Iterator[Finding]:
 
 
 def _revocations(cluster: _Cluster) -> Iterator[Finding]:
-    """Members that accept certificates which others have revoked."""
+    """Report members that accept certificates that others have revoked."""
     for kind in ("peer", "client"):
-        listeners = {each.name: each.status["certificates"].get(kind) for each in cluster.heard}
+        listeners = {each.name: each.status["certificates"].get(kind) for each in cluster.responding}
         counts = {name: tls["revoked"] or 0 for name, tls in listeners.items() if tls is not None}
         most = max(counts.values(), default=0)
         for name, count in counts.items():
@@ -391,8 +391,8 @@ def _as_text(rights: Mapping[str, Any] | None) -> str:
 
 
 def _versions(cluster: _Cluster) -> Iterator[Finding]:
-    """An upgrade that is not finished."""
-    versions = {each.status["version"] for each in cluster.heard}
+    """Report an unfinished upgrade."""
+    versions = {each.status["version"] for each in cluster.responding}
     if len(versions) > 1:
         yield Finding(
             ExitCode.HARMLESS,
@@ -404,7 +404,7 @@ def _versions(cluster: _Cluster) -> Iterator[Finding]:
 
 
 def _few_voters(cluster: _Cluster) -> Iterator[Finding]:
-    """A cluster that survives no loss."""
+    """Report a cluster that cannot tolerate the loss of a voter."""
     voters = len(cluster.voters)
     if voters in (1, 2):
         yield Finding(
@@ -417,7 +417,7 @@ def _few_voters(cluster: _Cluster) -> Iterator[Finding]:
 
 
 def _followers(cluster: _Cluster) -> Iterator[Finding]:
-    """Members whose log is not as the leader expects."""
+    """Report followers that have lost entries, are being repaired, or lag behind."""
     for peer in cluster.best["replication"] if cluster.best["role"] == "leader" else ():
         name = cluster.name(peer["id"])
         if peer["alarmed"]:
@@ -425,12 +425,12 @@ def _followers(cluster: _Cluster) -> Iterator[Finding]:
                 ExitCode.BROKEN_INVARIANT,
                 name,
                 "has lost entries that it had acknowledged",
-                "It counts for nothing any more.",
+                "It no longer counts towards a majority.",
                 "its disk loses writes or was restored: start it with an empty data directory, and then: "
                 f"zconsensus member replace {peer['id']}",
             )
         elif peer["id"] not in cluster.alive:
-            pass  # which is said already
+            pass  # reported by _missing
         elif peer["repair"]:
             yield Finding(
                 ExitCode.HARMLESS,
@@ -450,7 +450,7 @@ def _followers(cluster: _Cluster) -> Iterator[Finding]:
 
 
 def _agreement(cluster: _Cluster) -> Iterator[Finding]:
-    """Members whose state differs from the others'."""
+    """Report members whose states have diverged."""
     agreement = cluster.best["agreement"] if cluster.best["role"] == "leader" else None
     if agreement and agreement["alarm"]:
         yield Finding(
@@ -463,7 +463,7 @@ def _agreement(cluster: _Cluster) -> Iterator[Finding]:
 
 
 def _feature_levels(cluster: _Cluster) -> Iterator[Finding]:
-    """Members that do not understand new commands."""
+    """Report members that hold back the cluster's feature levels."""
     levels = cluster.best["feature_levels"]
     if cluster.best["role"] == "leader" and levels["held_back_by"]:
         yield Finding(
@@ -566,14 +566,14 @@ def _certificates(member: _Member) -> Iterator[Finding]:
     for ends_ms, tables in places.items():
         left = ends_ms - member.now_ms
         if left < _SOON_MS:
-            problem = f"{'ended' if left < 0 else 'ends'} at {at_time(ends_ms)}"
+            problem = f"{'expired' if left < 0 else 'expires'} at {at_time(ends_ms)}"
             yield Finding(
                 ExitCode.HARMLESS if left > 0 else ExitCode.CONFIGURATION,
                 member.name,
                 f"has a certificate in {' and '.join(tables)} to replace: {problem}",
-                "After its end, new connections fail.",
-                f"where the authority is: zconsensus certs DIRECTORY {name}; then copy {name}/certificate.pem to the "
-                "node, which needs no restart",
+                "Once it has expired, new connections fail.",
+                f"on the machine with the CA: zconsensus certs DIRECTORY {name}; then copy {name}/certificate.pem "
+                "to the node, which needs no restart",
             )
 
 
@@ -601,17 +601,17 @@ def _stalls(member: _Member) -> Iterator[Finding]:
         yield Finding(
             ExitCode.HARMLESS,
             member.name,
-            f"stood still for more than {_LONG_STALL_MS / 1000:g} s within the last minute",
-            "Its heartbeats and answers were late, which can cost it the leadership.",
+            f"stalled for more than {_LONG_STALL_MS / 1000:g} s within the last minute",
+            "Its heartbeats and responses were late, which can cost it the leadership.",
             "look for other programs that use the processor or memory: vmstat 1",
         )
 
 
 _OF_CLUSTER: Final[Sequence[Callable[[_Cluster], Iterator[Finding]]]] = (
-    _standstill,
+    _unavailable,
     _missing,
-    _outsiders,
-    _strangers,
+    _non_members,
+    _wrong_nodes,
     _unready,
     _writes,
     _open_members,

@@ -1,4 +1,4 @@
-"""What keeps a node from starting, or from working well, as its own machine shows it."""
+"""Checks on a node's own machine for anything that keeps it from starting or from working well."""
 
 from __future__ import annotations
 
@@ -41,21 +41,21 @@ from ..log._directory import DataDirectory, as_owner, logs_in
 from ..log._verdict import fit, judge, refusal
 from ._finding import NEW_MEMBER, Finding, clocks_differ
 from ._remote import run
-from ._survey import Answer, best_informed
+from ._survey import Response, best_informed
 
 __all__ = ["examine_node", "load_node", "member_clocks", "silent_process"]
 
 _SLOW_SECONDS = 0.01
-"""A write that takes longer makes itself felt: every write to the cluster waits for it on a majority."""
+"""A slower disk write is noticeable, because every write to the cluster waits for the disks of a majority."""
 _WRITES = 20
 _FEW_FILES = 4096
-_PATIENCE = 3.0
+_PEER_TIMEOUT = 3.0
 _CLOCKS_APART = 5.0
 _NO_START = "The node does not start."
 
 
 def load_node(path: str) -> NodeConfig | Finding:
-    """Return the configuration with which a node would start, or what prevents that.
+    """Return the configuration with which a node would start, or the finding that prevents its start.
 
     :param path: the node's configuration file.
     """
@@ -83,41 +83,41 @@ def load_node(path: str) -> NodeConfig | Finding:
 
 
 def _data_dir(path: str, directory: str) -> str:
-    """Return how findings name the setting, which may be what is wrong."""
+    """Return the subject for findings about the data directory. It names the setting, which may be the mistake."""
     return f'{path}: node.data_dir = "{directory}"'
 
 
 def examine_node(
-    config: NodeConfig, ask: Callable[[Iterable[str]], list[Answer]]
-) -> tuple[list[Finding], list[Answer]]:
-    """Return what is wrong with the node on this machine, and what the members of its cluster answer.
+    config: NodeConfig, ask: Callable[[Iterable[str]], list[Response]]
+) -> tuple[list[Finding], list[Response]]:
+    """Return the problems of the node on this machine, and the responses of its cluster's members.
 
-    :param ask: asks the cluster. It gets the client addresses of the members that the node's log names.
+    :param ask: queries the cluster. It is called with the client addresses of the members in the node's log.
     """
     directory = DataDirectory(config.data_dir)
     known, damage = _data(directory)
     findings = [*_configuration(config), *damage, *_disk(config), *_open_files()]
-    answers = ask([each.client_address for each in known.members.values() if each.client_address])
-    best = best_informed(answers)
-    findings += _old_addresses(config, [each.status for each in answers if each.status])
-    own = next((each for each in answers if each.address == config.client_address), None)
+    responses = ask([each.client_address for each in known.members.values() if each.client_address])
+    best = best_informed(responses)
+    findings += _old_addresses(config, [each.status for each in responses if each.status])
+    own = next((each for each in responses if each.address == config.client_address), None)
     if own is not None and isinstance(own.error, ClusterUnreachable):
-        answers.remove(own)
+        responses.remove(own)
         if directory.process:
             findings.append(silent_process(directory.process, own.address, "; ".join(own.error.reasons.values())))
-    # The lock of a node in another container is invisible, but the node answers.
+    # The lock of a node in another container is not visible here, so a response also shows that it is running.
     if directory.process or (own and own.status and own.status["id"] == config.node_id):
-        return findings, answers
-    silent = [each.address for each in answers if isinstance(each.error, ClusterUnreachable)]
+        return findings, responses
+    silent = [each.address for each in responses if isinstance(each.error, ClusterUnreachable)]
     others = [each for each in best["members"] if each["client_address"] not in silent] if best else []
     findings += [*_lost_data(config, best, findings), *_ports(config), *_others(config, others)]
     findings += [*_removed(config, known, best)] or [*_stopped(config, findings)]
-    # If nobody answers, the findings name those that this node does not reach.
-    return findings, answers if best else [each for each in answers if each.refused]
+    # If no member responds, the findings already list those that this node cannot reach.
+    return findings, responses if best else [each for each in responses if each.refused]
 
 
 def _removed(config: NodeConfig, known: Membership, best: Mapping[str, Any] | None) -> Iterator[Finding]:
-    """Say so if the cluster has removed this node.
+    """Report that the cluster has removed this node, if it has.
 
     :param known: the last configuration that the node knows as committed.
     """
@@ -125,7 +125,7 @@ def _removed(config: NodeConfig, known: Membership, best: Mapping[str, Any] | No
     missing = (
         identity is not None
         and best is not None
-        and best["ready"]  # otherwise it may know too little
+        and best["ready"]  # otherwise its member list may be outdated
         and best["cluster_id"] == identity.cluster_id.hex()
         and config.node_id in known.members
         and config.node_id not in [each["id"] for each in best["members"]]
@@ -141,22 +141,22 @@ def _removed(config: NodeConfig, known: Membership, best: Mapping[str, Any] | No
 
 
 def _stopped(config: NodeConfig, findings: Iterable[Finding]) -> Iterator[Finding]:
-    """Say so if nothing keeps this node from running. Before its first start, nothing is wrong with that."""
+    """Report a node that is not running although it could. That is no problem before its first start."""
     starts = all(each.severity != "error" for each in findings)
     if starts and os.path.exists(f"{config.data_dir}/identity"):
         yield Finding(
             ExitCode.UNAVAILABLE,
             f"This node, {config.name or config.node_id},",
-            "does not run",
+            "is not running",
             "Its log says why it ended.",
             f"systemctl start zconsensus; or: twistd -n --pidfile= zconsensus --config {config.sources.path}",
         )
 
 
 def silent_process(process: int, address: str, reason: str) -> Finding:
-    """Return the finding for a node that runs on this machine, and does not answer.
+    """Return the finding for a node that is running on this machine but does not respond.
 
-    :param address: where it was asked.
+    :param address: the address that was tried.
     """
     problem, remedy = "", f"see what it does: journalctl -u zconsensus; top -p {process}"
     try:
@@ -168,7 +168,7 @@ def silent_process(process: int, address: str, reason: str) -> Finding:
     return Finding(
         ExitCode.UNAVAILABLE,
         f"Process {process}",
-        f"is this node, and does not answer at {address}{problem}: {reason}",
+        f"is this node, and does not respond at {address}{problem}: {reason}",
         "For the other members, it is down.",
         remedy,
     )
@@ -177,7 +177,7 @@ def silent_process(process: int, address: str, reason: str) -> Finding:
 def _configuration(config: NodeConfig) -> Iterator[Finding]:
     for line in filter(None, (config.exposure, *config.warnings)):
         subject, _, problem = line.partition(": ")
-        yield Finding(ExitCode.HARMLESS, f"{subject}:", problem, "", "change the setting, if this is not meant")
+        yield Finding(ExitCode.HARMLESS, f"{subject}:", problem, "", "change the setting, unless this is intended")
     # Both listeners usually have the same certificate.
     for tls in {each.certificate: each for each in config.certificates.values() if each.warning}.values():
         code = ExitCode.HARMLESS if tls.valid else ExitCode.CONFIGURATION
@@ -185,14 +185,14 @@ def _configuration(config: NodeConfig) -> Iterator[Finding]:
         remedy = f"zconsensus certs {folder} {name}"
         if not os.path.exists(f"{folder}/authority"):
             remedy = (
-                f"where the authority is: zconsensus certs DIRECTORY {name}; then copy {name}/certificate.pem to "
+                f"on the machine with the CA: zconsensus certs DIRECTORY {name}; then copy {name}/certificate.pem to "
                 f"{tls.certificate}"
             )
         yield Finding(code, f"{config.sources.path}:", tls.warning, "", remedy)
 
 
 def _data(directory: DataDirectory) -> tuple[Membership, list[Finding]]:
-    """Judge log and snapshots as a start of the node would; also return the last configuration known as committed."""
+    """Check log and snapshots as a starting node would; return the last committed configuration and the findings."""
     known = Membership()
     if not os.path.exists(f"{directory.path}/identity"):
         return known, []  # the first start creates them
@@ -219,9 +219,9 @@ def _membership(directory: DataDirectory, index: LogIndex, manifest: Manifest | 
 
 
 def _lost_data(config: NodeConfig, best: Mapping[str, Any] | None, findings: Iterable[Finding]) -> Iterator[Finding]:
-    """Say so if the node has no data although it belongs to the cluster.
+    """Report a node that has no data although it is a member of the cluster.
 
-    :param findings: what is known already. A directory that cannot be used explains that it has no data.
+    :param findings: the findings so far. If the directory is unusable, its missing data is not reported too.
     """
     subject = _data_dir(config.sources.path, config.data_dir)
     identity = read_identity(RealFileSystem(), config.data_dir)
@@ -248,7 +248,7 @@ def _lost_data(config: NodeConfig, best: Mapping[str, Any] | None, findings: Ite
 
 
 def _data_of(incarnation: str, config: NodeConfig) -> str:
-    """Return the directory with a member's data if it is beside the configured one or the configuration file."""
+    """Search beside the data directory and the configuration file for a member's data; return its path, or ""."""
     for path in (config.data_dir, os.path.abspath(config.sources.path)):
         for found in logs_in(os.path.dirname(path)):
             with suppress(StorageError):  # another program may have such a file
@@ -259,9 +259,9 @@ def _data_of(incarnation: str, config: NodeConfig) -> str:
 
 
 def _old_addresses(config: NodeConfig, statuses: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
-    """Say so if the configuration has addresses that no member has any more.
+    """Report addresses in the configuration file that no member has any more.
 
-    :param statuses: those of the members that answer.
+    :param statuses: the statuses of the members that responded.
     """
     # A member that is not ready may have moved, and the file may know its new address before the others do.
     if not statuses or not all(each["ready"] for each in statuses):
@@ -281,8 +281,8 @@ def _old_addresses(config: NodeConfig, statuses: Sequence[Mapping[str, Any]]) ->
             ExitCode.OK,
             f"{config.sources.path}: cluster.members",
             f"has old addresses of {', '.join(old)}",
-            "The node knows the present ones, but commands with this file may not find the cluster.",
-            f"write the present ones:\n{members_table(rows)}",
+            "The node knows the current ones, but commands with this file may not find the cluster.",
+            f"write the current ones:\n{members_table(rows)}",
         )
 
 
@@ -375,35 +375,35 @@ def _open_files() -> Iterator[Finding]:
 
 
 def _others(config: NodeConfig, members: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
-    """Call the other members as the node does, and see who answers."""
+    """Connect to the other members as the node would, and report those that do not respond."""
     own = config.peer_address.lower()
     names = {each.peer_address: each.name for each in config.members} | dict.fromkeys(config.join, "")
     if members:  # the configuration may have old addresses, which do no harm
         names = {each["peer_address"]: each["name"] for each in members if each["name"] != config.name}
         names[config.peer_address] = config.name
     others = {address: name for address, name in names.items() if address.lower() != own}
-    answers = run(lambda reactor: member_clocks(reactor, others, config.peer_tls)) if others else {}
-    for address, answer in answers.items():
+    responses = run(lambda reactor: member_clocks(reactor, others, config.peer_tls)) if others else {}
+    for address, response in responses.items():
         subject = f"{others[address] or 'The member'} at {address}"
-        if isinstance(answer, Failure):
+        if isinstance(response, Failure):
             remedy = (
                 "on its machine: zconsensus doctor --config /etc/zconsensus/node.toml; if its node runs, look for a "
                 "firewall between the two"
             )
-            if isinstance(cause_of(answer), SSL.Error):
+            if isinstance(cause_of(response), SSL.Error):
                 both = f"{config.name} {others[address]}".strip()
-                remedy = f"both need valid certificates from the same authority: zconsensus certs DIRECTORY {both}"
-            yield Finding(ExitCode.HARMLESS, subject, f"cannot be reached: {reason_of(answer)}", "", remedy)
-        elif abs(answer) > _CLOCKS_APART:
-            yield clocks_differ(subject, answer)
-    reached = sum(not isinstance(answer, Failure) for answer in answers.values())
+                remedy = f"both need valid certificates from the same CA: zconsensus certs DIRECTORY {both}"
+            yield Finding(ExitCode.HARMLESS, subject, f"cannot be reached: {reason_of(response)}", "", remedy)
+        elif abs(response) > _CLOCKS_APART:
+            yield clocks_differ(subject, response)
+    reached = sum(not isinstance(response, Failure) for response in responses.values())
     if not members and not config.join and 2 * (len(names) - len(others) + reached) <= len(names):
         yield Finding(
             ExitCode.UNAVAILABLE,
             "This node",
             f"has no majority: it reaches {reached} of the {len(others)} others in its configuration",
             "It can neither read nor write without one.",
-            "start the other nodes, or mend what keeps this one from reaching them",
+            "start the other nodes, or fix what keeps this one from reaching them",
         )
 
 
@@ -411,9 +411,9 @@ async def member_clocks(reactor: Any, others: Mapping[str, str], tls: PeerTls | 
     """Make a request to the peer listener of each member.
 
     :param others: the members' names by address.
-    :return: by address, how many seconds the member's clock is ahead of this machine's, or why it does not answer.
+    :return: by address, how many seconds the member's clock is ahead of this machine's, or why it did not respond.
     """
-    endpoints = Endpoints(reactor, _PATIENCE, tls)
+    endpoints = Endpoints(reactor, _PEER_TIMEOUT, tls)
 
     def ahead(response: IResponse) -> float:
         date = response.headers.getRawHeaders("date")
@@ -423,8 +423,8 @@ async def member_clocks(reactor: Any, others: Mapping[str, str], tls: PeerTls | 
         agent = Agent.usingEndpointFactory(reactor, endpoints.towards(name))
         url = f"{'http' if tls is None else 'https'}://{address}/raft/vote"
         asked: Deferred[Any] = agent.request(b"HEAD", url.encode())
-        return asked.addTimeout(_PATIENCE, reactor).addCallback(ahead)
+        return asked.addTimeout(_PEER_TIMEOUT, reactor).addCallback(ahead)
 
-    answers = await DeferredList([ask(*each) for each in others.items()], consumeErrors=True)
+    responses = await DeferredList([ask(*each) for each in others.items()], consumeErrors=True)
     endpoints.abort()
-    return {address: answer for address, (_, answer) in zip(others, answers, strict=True)}
+    return {address: response for address, (_, response) in zip(others, responses, strict=True)}

@@ -1,4 +1,4 @@
-"""What ``zconsensus doctor`` and ``status`` find, and how it is printed."""
+"""The findings of ``zconsensus doctor`` and ``status``, and their output."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ _SEVERITIES: Final = ("error", "warning", "note")
 class Finding:
     """A problem of a node or a cluster.
 
-    :param exit_code: of the command; ``HARMLESS`` for a warning, with which everything still works, and ``OK`` for a
-        note, which may wait.
+    :param exit_code: the command's exit code: ``HARMLESS`` for a warning (everything still works), and ``OK`` for a
+        note.
     :param subject: the node, file or address that has the problem.
     :param problem: the problem, as a clause about the subject.
-    :param consequence: what it leads to, as a sentence; empty if the problem says so.
+    :param consequence: the effect, as a sentence; empty if that is obvious from the problem.
     :param remedy: what to do about it; may have several lines.
     """
 
@@ -55,7 +55,7 @@ def clocks_differ(subject: str, seconds: float) -> Finding:
 
 
 def show_findings(findings: Iterable[Finding], out: Output) -> None:
-    """Print the findings, errors first. Those that differ only in their subjects share their lines."""
+    """Print the findings, errors first. Findings that differ only in their subject are printed together."""
     styles = {"error": out.bad, "warning": out.warning, "note": out.faint}
     alike: dict[Finding, list[Finding]] = {}
     for each in sorted(findings, key=lambda each: _SEVERITIES.index(each.severity)):

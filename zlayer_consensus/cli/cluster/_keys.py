@@ -18,7 +18,7 @@ from ._remote import Remote, cluster_command, completions
 __all__ = ["del_command", "get_command", "put_command", "range_command", "txn_command"]
 
 _COMPLETED: Final = 100
-"""The most keys that the shell is offered."""
+"""The maximum number of keys that shell completion offers."""
 
 
 def text_of(data: bytes) -> str:
@@ -42,7 +42,7 @@ class _Key(click.types.StringParamType):
         return os.fsencode(value)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        """Return the keys that begin like this."""
+        """Return the keys that start with ``incomplete``."""
 
         async def read(client: ConsensusClient) -> list[str]:
             page = await client.range(os.fsencode(incomplete), limit=_COMPLETED, stale=True)
@@ -55,7 +55,7 @@ _KEY = _Key()
 _REVISION = click.option(
     "--revision", type=int, default=0, help="Read as of this revision of the store, not the newest."
 )
-_STALE = click.option("--stale", is_flag=True, help="Read what one member has, which may be old, but needs no leader.")
+_STALE = click.option("--stale", is_flag=True, help="Read from one member, without a leader. The data may be stale.")
 
 
 def _show(out: Output, kv: KeyValue) -> None:
@@ -72,10 +72,10 @@ def _show(out: Output, kv: KeyValue) -> None:
 def get_command(ctx: click.Context, remote: Remote, out: Output, key: bytes, revision: int, stale: bool) -> None:
     """Print the value of KEY.
 
-    Into a file or a pipe, it prints exactly the bytes of the value. On a terminal, a binary value is shown in
-    Python's notation, b'...'.
+    To a file or a pipe, this writes the exact bytes of the value. On a terminal, a binary value is shown in Python's
+    notation, b'...'.
 
-    Exit codes: 0 printed, 1 there is no such key, 14 the cluster does not answer or refuses.
+    Exit codes: 0 printed, 1 there is no such key, 14 the cluster does not respond or refuses.
     """
     found = remote.ask(lambda client: client.get(key, revision=revision, stale=stale))
     if found is None:
@@ -123,7 +123,7 @@ def put_command(remote: Remote, out: Output, key: bytes, value: str | None) -> N
 def del_command(ctx: click.Context, remote: Remote, out: Output, keys: tuple[bytes, ...]) -> None:
     """Delete each KEY.
 
-    Exit codes: 0 deleted, 1 some did not exist, 14 the cluster does not answer or refuses.
+    Exit codes: 0 deleted, 1 some did not exist, 14 the cluster does not respond or refuses.
     """
 
     async def delete(client: ConsensusClient) -> bool:
@@ -141,7 +141,7 @@ def del_command(ctx: click.Context, remote: Remote, out: Output, keys: tuple[byt
 
 @click.command("range")
 @click.argument("prefix", default="")
-@click.option("--start", default="", help="Begin with this key.")
+@click.option("--start", default="", help="Start at this key.")
 @click.option("--end", default="", help="Stop before this key. It cannot be combined with PREFIX.")
 @click.option("--limit", type=click.IntRange(1), help="Print at most this many keys.")
 @click.option("--keys-only", is_flag=True, help="Print no values.")
@@ -161,8 +161,8 @@ def range_command(
 ) -> None:
     """Print all keys that begin with PREFIX, and their values, in byte order.
 
-    All of them are as of the same revision. Binary data is shown in Python's notation, b'...', and --json has all
-    bytes exactly.
+    All keys are read at the same revision. Binary data is shown in Python's notation, b'...'; --json has the exact
+    bytes.
     """
     if prefix and end:
         raise click.UsageError("--end cannot be combined with PREFIX")
@@ -207,7 +207,7 @@ def _compare(text: str) -> Compare:
     if target == "value":
         return Compare(os.fsencode(words[1]), target, result, os.fsencode(words[3]))
     if not words[3].isdecimal():
-        raise click.BadParameter(f"{text!r} compares {target} with {words[3]!r}, which is no number")
+        raise click.BadParameter(f"{text!r} compares {target} with {words[3]!r}, which is not a number")
     return Compare(os.fsencode(words[1]), target, result, int(words[3]))
 
 
@@ -249,7 +249,7 @@ def txn_command(
     success: list[Put | Get | Delete],
     failure: list[Put | Get | Delete],
 ) -> None:
-    """Do several operations in one step, depending on conditions.
+    """Run several operations atomically, depending on conditions.
 
     \b
       zconsensus txn --if 'version lock = 0' --then 'put lock anna' --else 'get lock'
@@ -258,7 +258,7 @@ def txn_command(
     does not exist has the version 0. An OPERATION is put KEY VALUE, get KEY or del KEY. Each option may be repeated.
     Words with spaces need quotes of their own.
 
-    Exit codes: 0 all conditions hold, 1 some do not, 14 the cluster does not answer or refuses.
+    Exit codes: 0 all conditions hold, 1 some do not, 14 the cluster does not respond or refuses.
     """
     if not success and not failure:
         raise click.UsageError("there is nothing to do; name an operation in --then or --else")

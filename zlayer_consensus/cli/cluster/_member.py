@@ -18,14 +18,14 @@ from .._exit import CommandFailed
 from .._output import Output, confirmed, printable
 from ._doctor_cluster import lost_majority
 from ._remote import Remote, cluster_command, completions, is_distrusted
-from ._survey import Answer, ask_everybody
+from ._survey import Response, query_members
 
 __all__ = ["member_command", "snapshot_command", "transfer_command"]
 
 _T = TypeVar("_T")
-_START: Final = 30.0
-"""Seconds that a node which was just started has until it answers."""
-_AGAIN: Final = 0.5
+_STARTUP_TIMEOUT: Final = 30.0
+"""Seconds to wait for a newly started node to respond."""
+_RETRY_DELAY: Final = 0.5
 
 
 class _MemberId(click.types.StringParamType):
@@ -73,21 +73,21 @@ async def _find(client: ConsensusClient, wanted: str) -> Member:
     return found
 
 
-def _change(remote: Remote, story: Callable[[ConsensusClient], Awaitable[_T]]) -> _T:
-    """Call ``remote.ask`` with a coroutine function that changes the cluster.
+def _change(remote: Remote, action: Callable[[ConsensusClient], Awaitable[_T]]) -> _T:
+    """Like ``remote.ask``, for a coroutine function that changes the cluster.
 
-    :raises CommandFailed: at once if the cluster has no majority. The change itself would wait for one.
+    :raises CommandFailed: immediately if the cluster has no majority, for which the change would wait.
     """
 
     async def change(client: ConsensusClient) -> _T:
-        answers = await ask_everybody(client, remote)
-        silent = [each.error for each in answers if each.error and not each.refused]
-        if len(silent) == len(answers):
+        responses = await query_members(client, remote)
+        silent = [each.error for each in responses if each.error and not each.refused]
+        if len(silent) == len(responses):
             raise silent[0]
-        if finding := lost_majority(answers):
+        if finding := lost_majority(responses):
             problem = f"{finding.subject} {finding.problem}; this request has done nothing"
             raise CommandFailed(f"{problem}\n{finding.remedy}", finding.exit_code)
-        return await story(client)
+        return await action(client)
 
     return remote.ask(change)
 
@@ -107,11 +107,11 @@ def _show(membership: Membership, out: Output) -> None:
 async def _with_progress(
     client: ConsensusClient, wanted: int, change: Awaitable[Membership], out: Output
 ) -> Membership:
-    """Wait for a change of the membership, and show meanwhile how far the new member has caught up."""
+    """Wait for a membership change, and show how far the new member has caught up."""
     with out.progress(100, f"node {wanted} catches up") as advance:
         shown = 0
 
-        async def look() -> None:
+        async def poll() -> None:
             nonlocal shown
             try:
                 status = await client.status(timeout=1)
@@ -123,39 +123,39 @@ async def _with_progress(
                 advance(max(0, percent - shown))
                 shown = max(shown, percent)
 
-        looking = LoopingCall(look)
-        looking.clock = client.clock
-        ended = looking.start(0.5)
+        polling = LoopingCall(poll)
+        polling.clock = client.clock
+        ended = polling.start(0.5)
         try:
             membership = await change
             advance(100 - shown)
             return membership
         finally:
-            if looking.running:  # else it has raised an exception, which follows
-                looking.stop()
+            if polling.running:  # otherwise it has failed, and the await raises its error
+                polling.stop()
             await ended
 
 
-async def _once_it_answers(
+async def _once_it_responds(
     client: ConsensusClient, change: Callable[[], Awaitable[Membership]], remote: Remote, out: Output
 ) -> Membership:
-    """Change the membership. If the node does not answer yet, give it some time to start.
+    """Change the membership, and retry for a while if the node does not respond yet.
 
     :param change: makes an attempt.
     """
-    patience = min(_START, remote.patience)
-    end = client.clock.seconds() + patience
-    told = False
+    wait = min(_STARTUP_TIMEOUT, remote.long_timeout)
+    end = client.clock.seconds() + wait
+    noted = False
     while True:
         try:
             return await change()
         except MembershipRefused as error:
             if error.reason != "unreachable" or is_distrusted(error) or client.clock.seconds() >= end:
                 raise
-            if not told:
-                out.note(f"{error.detail}; waiting up to {patience:g} s for it to start")
-            told = True
-        await deferLater(client.clock, _AGAIN)
+            if not noted:
+                out.note(f"{error.detail}; waiting up to {wait:g} s for it to start")
+            noted = True
+        await deferLater(client.clock, _RETRY_DELAY)
 
 
 @click.group("member")
@@ -166,7 +166,7 @@ def member_command() -> None:
 @member_command.command("list")
 @cluster_command
 def list_command(remote: Remote, out: Output) -> None:
-    """Show the members as the configuration has them. zconsensus status also shows how they are."""
+    """List the members in the cluster's configuration. zconsensus status also shows their health."""
     _show(remote.ask(lambda client: client.members()), out)
 
 
@@ -181,8 +181,8 @@ def add_command(
 ) -> None:
     """Add a node as a member, and wait until it has caught up and votes.
 
-    The node must already run, with the addresses of members in cluster.join. PEER is its address for the other members,
-    and CLIENT that for clients, host:port each. A removed id can never be used again.
+    The node must already be running, with the addresses of members in cluster.join. PEER is its address for the other
+    members, and CLIENT its address for clients, both as host:port. A removed id can never be used again.
 
     \b
       zconsensus member add 4 10.0.0.4:7001
@@ -191,10 +191,10 @@ def add_command(
     async def add(client: ConsensusClient) -> Membership:
         def change() -> Deferred[Membership]:
             return client.add_member(
-                node_id, peer_address, client_address, voter=not learner, wait=learner, timeout=remote.patience
+                node_id, peer_address, client_address, voter=not learner, wait=learner, timeout=remote.long_timeout
             )
 
-        return await _with_progress(client, node_id, _once_it_answers(client, change, remote, out), out)
+        return await _with_progress(client, node_id, _once_it_responds(client, change, remote, out), out)
 
     _show(_change(remote, add), out)
 
@@ -207,7 +207,7 @@ def promote_command(remote: Remote, out: Output, member: str) -> None:
 
     async def promote(client: ConsensusClient) -> Membership:
         found = await _find(client, member)
-        return await _with_progress(client, found.id, client.promote_member(found.id, timeout=remote.patience), out)
+        return await _with_progress(client, found.id, client.promote_member(found.id, timeout=remote.long_timeout), out)
 
     _show(_change(remote, promote), out)
 
@@ -223,7 +223,7 @@ def move_command(remote: Remote, out: Output, member: str, peer_address: str, cl
 
     async def move(client: ConsensusClient) -> Membership:
         found = await _find(client, member)
-        return await _once_it_answers(
+        return await _once_it_responds(
             client, lambda: client.move_member(found.id, peer_address, client_address, force=force), remote, out
         )
 
@@ -235,7 +235,7 @@ def move_command(remote: Remote, out: Output, member: str, peer_address: str, cl
 @click.argument("peer_address", metavar="[PEER]", required=False, callback=_address)
 @cluster_command
 def replace_command(remote: Remote, out: Output, member: str, peer_address: str) -> None:
-    """Give a new id to a member that runs, but has lost its data. MEMBER is an id or a name.
+    """Give a new id to a member that is running but has lost its data. MEMBER is an id or a name.
 
     The node gets the data from the others. If the member had a vote, the command waits until it has one again. The old
     id can never be used again. PEER is its address for the other members, host:port, if that has changed.
@@ -243,20 +243,20 @@ def replace_command(remote: Remote, out: Output, member: str, peer_address: str)
 
     async def replace(client: ConsensusClient) -> Membership:
         found = await _find(client, member)
-        membership = await _once_it_answers(
-            client, lambda: client.replace_member(found.id, peer_address, timeout=remote.patience), remote, out
+        membership = await _once_it_responds(
+            client, lambda: client.replace_member(found.id, peer_address, timeout=remote.long_timeout), remote, out
         )
         new = next(each for each in membership.members if each.name == found.name)
         if not new.auto_promote:
             return membership
-        return await _with_progress(client, new.id, client.promote_member(new.id, timeout=remote.patience), out)
+        return await _with_progress(client, new.id, client.promote_member(new.id, timeout=remote.long_timeout), out)
 
     _show(_change(remote, replace), out)
 
 
 @member_command.command("remove")
 @click.argument("member", type=_MEMBER)
-@click.option("--retain", is_flag=True, help="Only take away its vote: it stays as a learner.")
+@click.option("--retain", is_flag=True, help="Only demote it: it stays as a learner.")
 @click.option("--force", is_flag=True, help="Remove it even if no majority of the others can be reached.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @cluster_command
@@ -264,18 +264,18 @@ def replace_command(remote: Remote, out: Output, member: str, peer_address: str)
 def remove_command(
     ctx: click.Context, remote: Remote, out: Output, member: str, retain: bool, force: bool, yes: bool
 ) -> None:
-    """Remove a member for ever. MEMBER is an id or a name.
+    """Remove a member permanently. MEMBER is an id or a name.
 
     Its id can never be used again, and its node stops. Then revoke its certificate: zconsensus certs --revoke.
     """
     found = _change(remote, lambda client: _find(client, member))
-    question = f"Remove node {found.id} ({printable(found.name)}, {found.peer_address}) for ever?"
+    question = f"Remove node {found.id} ({printable(found.name)}, {found.peer_address}) permanently?"
     if not retain and not confirmed(question, yes):
         ctx.exit(ExitCode.CANCELLED)
     _show(remote.ask(lambda client: client.remove_member(found.id, retain=retain, force=force)), out)
     if not retain:
         name = found.name.partition("~")[0]  # its name may have passed to a successor
-        successor = f"; the present {name} then needs the new key" if name != found.name else ""
+        successor = f"; the current {name} then needs the new key" if name != found.name else ""
         out.note(
             "if the members use TLS, its certificate can still control the cluster. Next, run zconsensus certs "
             f"DIRECTORY --revoke {name}, and copy crl.pem to every node{successor}. If its files may be in the "
@@ -287,9 +287,9 @@ def remove_command(
 @click.argument("member", type=_MEMBER, required=False)
 @cluster_command
 def transfer_command(remote: Remote, out: Output, member: str | None) -> None:
-    """Hand leadership over to MEMBER, an id or a name, or to the most up-to-date voter.
+    """Transfer leadership to MEMBER, an id or a name, or to the most up-to-date voter.
 
-    Do this before you stop the leader's machine. Writes wait for a moment.
+    Do this before you stop the leader's machine. Writes pause briefly.
     """
 
     async def transfer(client: ConsensusClient) -> int:
@@ -313,22 +313,22 @@ def snapshot_command(ctx: click.Context, remote: Remote, out: Output, members: t
 
     async def save(client: ConsensusClient) -> bool:
         wanted = [await _find(client, each) for each in members] or (await client.members()).members
-        answers = await ask_everybody(client, remote)
-        return all([await _snapshot(client, each, answers, remote, out) for each in wanted])
+        responses = await query_members(client, remote)
+        return all([await _snapshot(client, each, responses, remote, out) for each in wanted])
 
     if not remote.ask(save):
         ctx.exit(ExitCode.UNAVAILABLE)
 
 
 async def _snapshot(
-    client: ConsensusClient, member: Member, answers: Sequence[Answer], remote: Remote, out: Output
+    client: ConsensusClient, member: Member, responses: Sequence[Response], remote: Remote, out: Output
 ) -> bool:
     """Make a member take a snapshot, at an address where it has just responded; return whether it has."""
-    address = next((each.address for each in answers if each.status and each.status["id"] == member.id), None)
-    error = next((each.error for each in answers if each.address == member.client_address), None)
+    address = next((each.address for each in responses if each.status and each.status["id"] == member.id), None)
+    error = next((each.error for each in responses if each.address == member.client_address), None)
     if address is not None:
         try:
-            position = await client.at(address).snapshot(member.id, timeout=remote.patience)
+            position = await client.at(address).snapshot(member.id, timeout=remote.long_timeout)
         except ConsensusError as failure:
             error = failure
         else:

@@ -1,4 +1,4 @@
-"""What the commands for running clusters share: how to reach the cluster, and what to do when that fails."""
+"""Shared code of the commands for a running cluster: connection options, the event loop, and advice on errors."""
 
 from __future__ import annotations
 
@@ -45,17 +45,17 @@ _T = TypeVar("_T")
 _DEFAULT = "127.0.0.1:8001"
 _TOKEN = "ZCONSENSUS_TOKEN"
 _TIMEOUT = 10.0
-_PATIENCE = 300.0
-"""The longest time that a node waits for a change of the cluster."""
+_LONG_TIMEOUT = 300.0
+"""The timeout for long operations in seconds, which is also the longest that a node accepts."""
 _COMPLETION_TIMEOUT = 1.0
-_FAREWELL = 2.0
+_CLOSE_TIMEOUT = 2.0
 """Seconds that an interrupted command has to close its connections."""
 
 
-def run(story: Callable[[Any], Awaitable[_T]]) -> _T:
+def run(action: Callable[[Any], Awaitable[_T]]) -> _T:
     """Run a coroutine function in an event loop of its own, and return the result.
 
-    :param story: gets the reactor. Ctrl-C and SIGTERM cancel it, and it can still close what it has opened.
+    :param action: called with the reactor. Ctrl-C and SIGTERM cancel it, and give it time to close its connections.
     :raises KeyboardInterrupt: after a signal.
     """
     # Not the global reactor, which runs only once in a process. Not poll, which some Pythons of macOS lack.
@@ -65,13 +65,13 @@ def run(story: Callable[[Any], Awaitable[_T]]) -> _T:
     results: list[Any] = []
     interrupted: list[Deferred[None]] = []
 
-    async def tell() -> _T:
-        return await story(reactor)
+    async def call() -> _T:
+        return await action(reactor)
 
     def begin() -> None:
-        telling = Deferred.fromCoroutine(tell())
-        reactor.addSystemEventTrigger("before", "shutdown", interrupt, telling)
-        _ = telling.addBoth(end)
+        running = Deferred.fromCoroutine(call())
+        reactor.addSystemEventTrigger("before", "shutdown", interrupt, running)
+        _ = running.addBoth(end)
 
     def end(result: Any) -> None:
         results.append(result)
@@ -80,15 +80,15 @@ def run(story: Callable[[Any], Awaitable[_T]]) -> _T:
         else:
             reactor.stop()
 
-    def interrupt(telling: Deferred[Any]) -> Deferred[None] | None:
+    def interrupt(running: Deferred[Any]) -> Deferred[None] | None:
         if results:
             return None
         interrupted.append(Deferred())
-        telling.cancel()
-        return interrupted[0].addTimeout(_FAREWELL, reactor, onTimeoutCancel=lambda *_: None)
+        running.cancel()
+        return interrupted[0].addTimeout(_CLOSE_TIMEOUT, reactor, onTimeoutCancel=lambda *_: None)
 
     reactor.callWhenRunning(begin)
-    with _signals_lent():
+    with _signals_restored():
         reactor.run(installSignalHandlers=threading.current_thread() is threading.main_thread())
     if interrupted:
         raise KeyboardInterrupt
@@ -99,8 +99,8 @@ def run(story: Callable[[Any], Awaitable[_T]]) -> _T:
 
 
 @contextmanager
-def _signals_lent() -> Iterator[None]:
-    """Take the signals back from an event loop that has ended. It would ignore them from then on."""
+def _signals_restored() -> Iterator[None]:
+    """Restore the signal handlers after a reactor has run. Its own handlers would ignore signals from then on."""
     handlers = {each: signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM)}
     try:
         yield
@@ -115,8 +115,8 @@ class Remote:
     """A cluster, as the options of a command describe it.
 
     :param addresses: client addresses of members.
-    :param doubt: what may be wrong with them, if nobody answers.
-    :param timeout: seconds for each request, if the user has said so.
+    :param address_hint: a hint about what may be wrong with the addresses, shown if no member responds.
+    :param timeout: the timeout of each request in seconds; None for the defaults.
     :param discover, cluster_id: see :class:`ConsensusClient`.
     """
 
@@ -124,16 +124,16 @@ class Remote:
     tls: ClientTls | None
     token: str
     timeout: float | None
-    doubt: str
+    address_hint: str
     discover: bool = True
     cluster_id: str = ""
 
     @property
-    def patience(self) -> float:
-        """The seconds for requests that may take long."""
-        return self.timeout or _PATIENCE
+    def long_timeout(self) -> float:
+        """The timeout in seconds for long operations."""
+        return self.timeout or _LONG_TIMEOUT
 
-    def ask(self, story: Callable[[ConsensusClient], Awaitable[_T]]) -> _T:
+    def ask(self, action: Callable[[ConsensusClient], Awaitable[_T]]) -> _T:
         """Run a coroutine function with a client, and return the result.
 
         :raises CommandFailed: if a request fails. The text says what to do next.
@@ -142,7 +142,7 @@ class Remote:
         async def ask(reactor: Any) -> _T:
             client = self.client(reactor)
             try:
-                return await story(client)
+                return await action(client)
             finally:
                 await client.close()
 
@@ -171,18 +171,18 @@ class Remote:
             raise click.UsageError(f"--endpoints {shown}: {error}") from None
 
     def _advice(self, error: ConsensusError) -> str:
-        """Return what the user can do about an error, as the end of a sentence."""
+        """Return advice on an error, as text to append to its message."""
         if isinstance(error, ClusterUnreachable):
             reasons = " ".join(error.reasons.values())
             if "certificate" in reasons:
-                return "\nname the authority of the nodes' certificates in --authority, and your own in --certificate"
+                return "\nname the CA of the nodes' certificates in --authority, and your own in --certificate"
             if self.tls is None and "Connection" in reasons and "refused" not in reasons.lower():
-                return "\nif the nodes use TLS, name the authority of their certificates in --authority"
-            return f"\nare the nodes running? {self.doubt}"
+                return "\nif the nodes use TLS, name the CA of their certificates in --authority"
+            return f"\nare the nodes running? {self.address_hint}"
         if isinstance(error, NotLeader):
             return "\nno majority of the voters can reach each other: zconsensus status shows who is missing"
         if isinstance(error, OutcomeUnknown):
-            return "\nlook whether it has happened before you try again"
+            return "\ncheck whether it has taken effect before you try again"
         advice = advice_on(error)
         return f"\n{advice}" if advice else ""
 
@@ -197,10 +197,10 @@ _ADVICE = {
     "not_caught_up": "it is a learner now, and zconsensus member promote gives it a vote later",
     "tombstoned": "start the node with an empty data directory and an id that no member has ever had",
     "unreachable": "start the node first, with the addresses of members in cluster.join",
-    "quorum_at_risk": "bring another member back first; --force does it all the same",
+    "quorum_at_risk": "bring another member back first; --force does it anyway",
     "unknown_member": "zconsensus status shows all members",
 }
-"""What to do, by the reason of a refusal."""
+"""Advice by the reason of a refusal."""
 
 
 def is_distrusted(error: MembershipRefused) -> bool:
@@ -214,7 +214,7 @@ def advice_on(error: ConsensusError | None) -> str:
         return "check --endpoints and --cluster-id; restore and recover give a cluster a new id"
     if isinstance(error, MembershipRefused) and is_distrusted(error):
         return (
-            "its certificate must come from the cluster's authority: write its files with zconsensus init --join, in "
+            "its certificate must come from the cluster's CA: write its files with zconsensus init --join, in "
             "the directory with the files of the other nodes"
         )
     return _ADVICE.get(error.reason, "") if isinstance(error, RequestRefused | MembershipRefused) else ""
@@ -242,8 +242,8 @@ def cluster_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _seconds(_ctx: click.Context, _param: click.Parameter, value: float | None) -> float | None:
-    if value is not None and not 0.1 <= value <= _PATIENCE:  # which is false for nan, too
-        raise click.BadParameter(f"{value} is not from 0.1 to {_PATIENCE:g}")
+    if value is not None and not 0.1 <= value <= _LONG_TIMEOUT:  # which is false for nan, too
+        raise click.BadParameter(f"{value} is not from 0.1 to {_LONG_TIMEOUT:g}")
     return value
 
 
@@ -290,9 +290,9 @@ _OPTIONS = (
         "--authority",
         type=FILE,
         envvar="ZCONSENSUS_AUTHORITY",
-        help="Certificate of the authority that issued the nodes' certificates.",
+        help="Certificate of the CA that issued the nodes' certificates.",
     ),
-    click.option("--crl", type=FILE, envvar="ZCONSENSUS_CRL", help="The revocation list of this authority."),
+    click.option("--crl", type=FILE, envvar="ZCONSENSUS_CRL", help="The revocation list of this CA."),
     click.option(
         "--certificate",
         type=FILE,
@@ -311,7 +311,7 @@ _OPTIONS = (
         type=float,
         callback=_seconds,
         metavar="SECONDS",
-        help=f"How long a request may take; by default {_TIMEOUT:g}, or {_PATIENCE:g} for long operations.",
+        help=f"How long a request may take; by default {_TIMEOUT:g}, or {_LONG_TIMEOUT:g} for long operations.",
     ),
 )
 
@@ -330,16 +330,16 @@ _NAMES = (
 )
 
 
-def completions(ctx: click.Context, story: Callable[[ConsensusClient], Awaitable[list[str]]]) -> list[CompletionItem]:
-    """Return what a shell offers for an argument, or nothing if the cluster does not answer at once.
+def completions(ctx: click.Context, action: Callable[[ConsensusClient], Awaitable[list[str]]]) -> list[CompletionItem]:
+    """Return the shell completions for an argument; none if the cluster does not respond quickly.
 
-    :param story: asks the cluster for it.
+    :param action: fetches them from the cluster.
     """
     try:
         remote = attrs.evolve(
             remote_from(**{name: ctx.params.get(name) for name in _NAMES}), timeout=_COMPLETION_TIMEOUT
         )
-        return [CompletionItem(each) for each in remote.ask(story)]
+        return [CompletionItem(each) for each in remote.ask(action)]
     except (ConsensusError, click.ClickException, OSError):
         return []
 
@@ -356,47 +356,51 @@ def remote_from(
     token_file: str | None,
     timeout: float | None,
 ) -> Remote:
-    """Combine the options. What is given by itself takes precedence over the configuration file."""
+    """Combine the options into a :class:`Remote`. Explicit options take precedence over the configuration file."""
     addresses = [each.strip() for each in (endpoints or "").split(",") if each.strip()]
-    doubt = "And is --endpoints right? It takes their addresses for clients"
+    address_hint = "And is --endpoints right? It takes their addresses for clients"
     tls = None
     has_identity = bool(token_file or certificate) or _TOKEN in os.environ
     if config is not None:
-        from ...daemon.config._parser import load_config  # which takes longer than most requests
+        from ...daemon.config._parser import load_config  # slow to import
 
         node = load_config(config, with_keys=False)
         if not addresses:
             known = (node.client_address, *(each.client_address for each in node.members))
             addresses = [each for each in dict.fromkeys(known) if each]
-            doubt = f"Their addresses come from {config}, and may be old: name a present one with --endpoints HOST:PORT"
+            address_hint = (
+                f"Their addresses come from {config}, and may be old: name a current one with --endpoints HOST:PORT"
+            )
         if node.client_tls is not None:
             trusted = node.peer_tls or node.client_tls
             tls = node.client_tls.for_callers(trusted.authority, trusted.crl)
-        # A token counts for more than a certificate, so the operator's would override any identity of the user's own.
+        # A token takes precedence over a certificate, so the operator's token would override the user's own identity.
         if not has_identity and node.clients is not None:
             token_file = node.clients.operators_token() or None
     if not addresses:
         addresses = [_DEFAULT]
-        doubt = "Name their addresses for clients with --endpoints, or a node's configuration file with --config"
+        address_hint = "Name their addresses for clients with --endpoints, or a node's configuration file with --config"
     if authority or crl or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
         configured = tls.files if tls else ("", "", "", "")
         own = (certificate or "", key_file or "") if certificate or key_file else configured[1:3]
-        # The configured list need not be that of another authority.
+        # The configured revocation list belongs to the configured CA, so it is not used with --authority.
         tls = ClientTls(authority or configured[0], *own, crl=crl or ("" if authority else configured[3]))
-    return Remote(tuple(addresses), tls, _token(token_file), timeout, doubt, not only_endpoints, cluster_id or "")
+    return Remote(
+        tuple(addresses), tls, _token(token_file), timeout, address_hint, not only_endpoints, cluster_id or ""
+    )
 
 
 def _token(path: str | None) -> str:
-    """Return the client's token, or an empty string. It is never an argument, which other users could see.
+    """Return the client's token, or an empty string. There is no option for it, since other users can see arguments.
 
-    :param path: of a file or a pipe with the token; None to look into the environment.
+    :param path: a file or a pipe with the token; None to read it from the environment.
     """
     if path is None:
         source, text = _TOKEN, os.environ.get(_TOKEN, "")
     else:
         with open(path, "rb") as file:
             source, text = path, file.read(4096).decode("latin-1")
-    words = text.split()[:1]  # while tokens are exchanged, the file has two
+    words = text.split()[:1]  # the file has two during a token rotation
     if words and not (words[0].isascii() and words[0].isprintable()):
         raise click.UsageError(f"{source} has characters that no token can have")
     return "".join(words)

@@ -14,12 +14,12 @@ from .._output import Output, printable, size
 from ._doctor_cluster import examine_cluster, works
 from ._finding import show_findings
 from ._remote import Remote, cluster_command
-from ._survey import Answer, ask_everybody, best_informed, heard_from_others
+from ._survey import Response, best_informed, peer_reports, query_members
 
 __all__ = ["status_command"]
 
-_EVERY: Final = 1.0
-"""Seconds between two looks with ``--watch``."""
+_POLL_INTERVAL: Final = 1.0
+"""Seconds between two polls, with ``--watch`` and ``--wait``."""
 _CLEAR: Final = "\x1b[H\x1b[J"
 _HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", "APP", "VERSION")
 
@@ -33,27 +33,27 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
     """Show all members of the cluster: who leads, who lags, what is wrong.
 
     LAG is the number of committed entries that a member has not applied yet. LOG shows its first and last entry, and
-    SNAPSHOT the entry up to which it has saved its state. If this machine does not reach a member, the row shows what
-    the others hear from it, without its version.
+    SNAPSHOT the entry up to which it has saved its state. If this machine cannot reach a member, its row shows the
+    status that it reported to its peers, without its version.
 
     Below are the problems that zconsensus doctor finds in the cluster.
 
     Exit codes: 0 a leader and a majority of the voters respond, 14 they do not.
     """
 
-    async def tell(client: ConsensusClient) -> bool:
+    async def report(client: ConsensusClient) -> bool:
         if wait:
             await _all_ready(client, remote, out)
         while watch:
             try:
-                await _look(client, remote, out, clear=out.is_terminal)
+                await _poll(client, remote, out, clear=out.is_terminal)
             except ConsensusError as error:
                 out.note(str(error))
-            await deferLater(client.clock, _EVERY)
-        return await _look(client, remote, out)
+            await deferLater(client.clock, _POLL_INTERVAL)
+        return await _poll(client, remote, out)
 
     try:
-        is_working = remote.ask(tell)
+        is_working = remote.ask(report)
     except KeyboardInterrupt:
         if not watch:
             raise
@@ -62,75 +62,75 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
         ctx.exit(ExitCode.UNAVAILABLE)
 
 
-async def _look(client: ConsensusClient, remote: Remote, out: Output, *, clear: bool = False) -> bool:
-    """Ask all members, and show how they are; return whether the cluster works.
+async def _poll(client: ConsensusClient, remote: Remote, out: Output, *, clear: bool = False) -> bool:
+    """Query all members, and print their status; return whether the cluster works.
 
     :param clear: whether to clear the terminal first.
-    :raises ConsensusError: if nobody answers.
+    :raises ConsensusError: if no member responds.
     """
-    answers = await ask_everybody(client, remote)
-    best = best_informed(answers)
+    responses = await query_members(client, remote)
+    best = best_informed(responses)
     if best is None:
-        raise next(each.error for each in answers if each.error)
+        raise next(each.error for each in responses if each.error)
     if clear:
         out.text(_CLEAR)
-    if best["members"]:  # otherwise the cluster has not begun
-        _show(answers, best, out)
-    show_findings(examine_cluster(answers), out)
-    return works(answers)
+    if best["members"]:  # otherwise the cluster is not bootstrapped yet
+        _show(responses, best, out)
+    show_findings(examine_cluster(responses), out)
+    return works(responses)
 
 
 async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> None:
-    """Wait until all members are ready, and tell the user for whom.
+    """Wait until all members are ready, and print which ones are not.
 
-    Each member has to say so itself: the others may not have noticed yet that it was restarted.
+    Each member has to report that itself: the others may not have noticed yet that it was restarted.
 
-    :raises RequestRefused: if a member does not know the client, which waiting does not change.
+    :raises RequestRefused: if a member rejects the client's credentials, which waiting would not fix.
     :raises WrongCluster: if all addresses lead to another cluster.
     """
-    told = ""
+    noted = ""
     while True:
-        answers = await ask_everybody(client, remote)
-        for each in answers:
+        responses = await query_members(client, remote)
+        for each in responses:
             if isinstance(each.error, RequestRefused) and each.error.reason == "unauthorized":
                 raise each.error
-        if all(isinstance(each.error, WrongCluster) for each in answers):
+        if all(isinstance(each.error, WrongCluster) for each in responses):
             raise WrongCluster(client.cluster_id)
-        awaited = _awaited(answers)
+        awaited = _awaited(responses)
         if not awaited:
             return
-        if awaited != told:
+        if awaited != noted:
             out.note(f"waiting for {awaited}")
-        told = awaited
-        await deferLater(client.clock, _EVERY)
+        noted = awaited
+        await deferLater(client.clock, _POLL_INTERVAL)
 
 
-def _awaited(answers: Sequence[Answer]) -> str:
+def _awaited(responses: Sequence[Response]) -> str:
     """Return which members are not ready, and why; an empty string if all are."""
-    best = best_informed(answers)
+    best = best_informed(responses)
     if best is None:
-        return f"an answer: {answers[0].error}"
+        return f"a response: {responses[0].error}"
     if not best["members"]:
         return f"{best['name']}: {best['not_ready']}"
-    problems = {node_id: status["problem"] for node_id, status in heard_from_others(answers).items()}
-    problems |= {each.status["id"]: each.status["not_ready"] for each in answers if each.status is not None}
-    errors = {each.address: each.error for each in answers}
+    problems = {node_id: status["problem"] for node_id, status in peer_reports(responses).items()}
+    problems |= {each.status["id"]: each.status["not_ready"] for each in responses if each.status is not None}
+    errors = {each.address: each.error for each in responses}
     found = {
-        member["name"]: problems.get(member["id"], errors.get(member["client_address"]) or "it does not answer")
+        member["name"]: problems.get(member["id"], errors.get(member["client_address"]) or "it does not respond")
         for member in best["members"]
     }
     return "; ".join(f"{name}: {problem}" for name, problem in found.items() if problem)
 
 
-def _show(answers: Sequence[Answer], best: Mapping[str, Any], out: Output) -> None:
-    """Print a table of the members that the best informed one names."""
-    statuses = {node_id: _as_own(status) for node_id, status in heard_from_others(answers).items()}
-    statuses |= {each.status["id"]: each.status for each in answers if each.status is not None}
+def _show(responses: Sequence[Response], best: Mapping[str, Any], out: Output) -> None:
+    """Print a table of the members that ``best`` lists."""
+    statuses = {node_id: _as_own(status) for node_id, status in peer_reports(responses).items()}
+    statuses |= {each.status["id"]: each.status for each in responses if each.status is not None}
     rows = []
     for member in best["members"]:
         status = statuses.get(member["id"])
         if status is not None and status.get("incarnation", member["incarnation"]) != member["incarnation"]:
-            status = {**status, "role": "no data"}  # it calls itself a learner, as any node outside a cluster does
+            status = {**status, "role": "no data"}  # like any non-member, it reports the role "learner"
         out.put("member", {"id": member["id"], "name": member["name"], **(status or {})})
         rows.append([str(member["id"]), printable(member["name"]), *_cells(status, best["commit"], out)])
     widths = [max(len(click.unstyle(row[at])) for row in [_HEAD, *rows]) for at in range(len(_HEAD))]
@@ -146,7 +146,7 @@ def _show(answers: Sequence[Answer], best: Mapping[str, Any], out: Output) -> No
 
 
 def _as_own(status: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a member tells the others, with the fields that it has in its own status."""
+    """Convert the status that a member reports to its peers to the form of its own status."""
     return {
         **{
             name: status[name]

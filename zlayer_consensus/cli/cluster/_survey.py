@@ -1,7 +1,7 @@
-"""Asks all members of a cluster how they are.
+"""Queries the status of all members of a cluster.
 
-This machine may not reach all of them: the names of a container network mean nothing outside of it, and a tunnel leads
-to one node. So a member that answers says how it finds the others.
+This machine may not reach all of them: the names in a container network do not resolve outside it, and a tunnel leads
+to only one node. So one member that responds is also asked for its view of the others.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from ...client import ConsensusClient
 from ...errors import ClusterUnreachable, ConsensusError, WrongCluster
 from ._remote import Remote
 
-__all__ = ["Answer", "ask_everybody", "best_informed", "check_writes", "heard_from_others"]
+__all__ = ["Response", "best_informed", "check_writes", "peer_reports", "query_members"]
 
-_PATIENCE: Final = 3.0
-"""Seconds for a member's status. One that is well answers within a few milliseconds."""
+_STATUS_TIMEOUT: Final = 3.0
+"""The timeout for a member's status, in seconds. A healthy member responds within a few milliseconds."""
 
 
 @attrs.frozen
-class Answer:
-    """What came back from a node's client address.
+class Response:
+    """The result of querying a node's client address.
 
-    :param address: as it was asked.
+    :param address: the address that was queried.
     :param status: the node's status; None if there is none.
-    :param error: why there is none. Only :exc:`ClusterUnreachable` means that nobody has answered. None if the address
-        was not asked, because only the given endpoints may be used.
-    :param now_ms: the time of this machine when the answer came.
-    :param others: how this node finds the members, if it was asked; see ``GET /v1/cluster``.
+    :param error: why there is no status. Only :exc:`ClusterUnreachable` means that there was no response. None if the
+        address was not queried, because only the given endpoints may be used.
+    :param now_ms: the time on this machine when the response arrived.
+    :param others: this node's view of the members, if it was asked for it; see ``GET /v1/cluster``.
     :param write_error: why a write at this node has failed, if one was tried.
     """
 
@@ -50,75 +50,75 @@ class Answer:
 
     @property
     def refused(self) -> bool:
-        """Whether a node of this cluster has answered, but refused the request."""
+        """Whether a node of this cluster has responded, but refused the request."""
         return self.error is not None and not isinstance(self.error, ClusterUnreachable | WrongCluster)
 
 
-async def ask_everybody(client: ConsensusClient, remote: Remote) -> list[Answer]:
-    """Ask the addresses that the user has given for their status, and then all members that the answers name.
+async def query_members(client: ConsensusClient, remote: Remote) -> list[Response]:
+    """Query the status at the addresses that the user gave, and then at all members that the responses list.
 
-    Then ask the best informed one which of them it reaches now. Its own status can be several seconds behind.
+    Then ask the best informed member which of them it can reach right now, since its status may be seconds old.
     """
-    timeout = min(_PATIENCE, remote.timeout or _PATIENCE)
+    timeout = min(_STATUS_TIMEOUT, remote.timeout or _STATUS_TIMEOUT)
 
-    async def ask(address: str) -> Answer:
+    async def ask(address: str) -> Response:
         try:
             status = await client.at(address).status(timeout=timeout)
         except ConsensusError as error:
-            return Answer(address, error=error)
-        return Answer(address, status.plain, now_ms=int(time.time() * 1000))
+            return Response(address, error=error)
+        return Response(address, status.plain, now_ms=int(time.time() * 1000))
 
-    answers: dict[str, Answer] = {}
-    # One after the other, so that their order decides which cluster is meant, and not their speed.
+    responses: dict[str, Response] = {}
+    # Query them in sequence, so that their order selects the cluster, rather than which one responds first.
     for address in remote.addresses:
         if not client.cluster_id:
-            answers[address] = await ask(address)
+            responses[address] = await ask(address)
     while True:
-        named = {member["client_address"] for each in answers.values() for member in each.members} - {""}
-        unknown = {*remote.addresses, *(named if remote.discover else ())} - answers.keys()
+        named = {member["client_address"] for each in responses.values() for member in each.members} - {""}
+        unknown = {*remote.addresses, *(named if remote.discover else ())} - responses.keys()
         if not unknown:
             break
         asked = [Deferred.fromCoroutine(ask(address)) for address in sorted(unknown)]
-        answers |= {each.address: each for each in await gatherResults(asked, consumeErrors=True)}
-    answers |= {address: Answer(address) for address in named - answers.keys()}
-    best = best_informed(answers.values())
+        responses |= {each.address: each for each in await gatherResults(asked, consumeErrors=True)}
+    responses |= {address: Response(address) for address in named - responses.keys()}
+    best = best_informed(responses.values())
     if best is not None and best["members"]:
-        asked_one = next(each for each in answers.values() if each.status is best)
+        asked_one = next(each for each in responses.values() if each.status is best)
         try:
             state = await client.at(asked_one.address).cluster(timeout=timeout)
         except ConsensusError:
-            pass  # what is known from here has to do
+            pass  # make do with the direct responses
         else:
-            answers[asked_one.address] = attrs.evolve(asked_one, others=state["members"])
-    return [answers[address] for address in sorted(answers)]
+            responses[asked_one.address] = attrs.evolve(asked_one, others=state["members"])
+    return [responses[address] for address in sorted(responses)]
 
 
-async def check_writes(client: ConsensusClient, remote: Remote, answers: Sequence[Answer]) -> list[Answer]:
-    """Send an entry through the log from each member that is ready. Heartbeats alone prove too little."""
+async def check_writes(client: ConsensusClient, remote: Remote, responses: Sequence[Response]) -> list[Response]:
+    """Make a test write at each member that is ready. Working heartbeats do not prove that writes commit."""
 
-    async def check(answer: Answer) -> Answer:
-        if answer.status is not None and answer.status["ready"] and not answer.status["full"]:
+    async def check(response: Response) -> Response:
+        if response.status is not None and response.status["ready"] and not response.status["full"]:
             try:
-                await client.at(answer.address).check_writes(timeout=remote.timeout)
+                await client.at(response.address).check_writes(timeout=remote.timeout)
             except ConsensusError as error:
-                return attrs.evolve(answer, write_error=error)
-        return answer
+                return attrs.evolve(response, write_error=error)
+        return response
 
-    return await gatherResults([Deferred.fromCoroutine(check(each)) for each in answers], consumeErrors=True)
+    return await gatherResults([Deferred.fromCoroutine(check(each)) for each in responses], consumeErrors=True)
 
 
-def heard_from_others(answers: Iterable[Answer]) -> dict[int, Mapping[str, Any]]:
-    """Return what the members that answer another one say, by id: the status between members."""
-    members = (member for each in answers for member in each.others)
+def peer_reports(responses: Iterable[Response]) -> dict[int, Mapping[str, Any]]:
+    """Return the statuses that members reported to their peers, by id, for those that currently respond."""
+    members = (member for each in responses for member in each.others)
     return {member["id"]: member["status"] for member in members if member["status"] and not member["silence"]}
 
 
-def best_informed(answers: Iterable[Answer]) -> Mapping[str, Any] | None:
-    """Return the status of the leader, or without one, of whoever has heard the latest; None if nobody answers.
+def best_informed(responses: Iterable[Response]) -> Mapping[str, Any] | None:
+    """Return the status of the leader or, failing that, of the most up-to-date member; None if none responds.
 
-    A member that is ready comes first: a majority has confirmed its leader within the last seconds.
+    A member that is ready takes precedence: a majority has confirmed its leader within the last few seconds.
     """
-    heard = [each.status for each in answers if each.status is not None]
+    heard = [each.status for each in responses if each.status is not None]
     return max(
         heard,
         key=lambda status: (status["ready"], status["role"] == "leader", status["term"], status["commit"]),

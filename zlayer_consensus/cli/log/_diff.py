@@ -64,7 +64,7 @@ def diff(a: DataDirectory, b: DataDirectory, out: Output, payloads: Payloads) ->
     for side in sides:
         _show_side(out, side)
     one, other = sides
-    if _are_strangers(one, other):
+    if _different_clusters(one, other):
         return _nothing(out, "A and B belong to different clusters")
     first, last = max(one.first, other.first), min(one.last, other.last)
     boundary = first - 1
@@ -86,11 +86,11 @@ def _compared(
     """Return both sides, and the first pair of entries that differ, if any."""
     one, other = _side("A", a), _side("B", b)
     first, last = max(one.first, other.first), min(one.last, other.last)
-    comparable = first <= last and not _are_strangers(one, other)
+    comparable = first <= last and not _different_clusters(one, other)
     return (one, other), _first_difference(out, one, other, first, last) if comparable else None
 
 
-def _are_strangers(one: _Side, other: _Side) -> bool:
+def _different_clusters(one: _Side, other: _Side) -> bool:
     """Return whether the logs belong to different clusters.
 
     A node that has not joined a cluster yet may belong to the other's. After a recovery, the old and the new cluster
@@ -192,8 +192,9 @@ def _difference(out: Output, sides: tuple[_Side, _Side], payloads: Payloads, min
 def _judged(out: Output, sides: tuple[_Side, _Side], index: int, text: str, *, same_term: bool) -> ExitCode:
     """Report whether a difference is legal.
 
-    A node may have a different entry where it knows of no commit, since its leader will replace it. Two nodes that know
-    an index as committed must have the same entry. And a leader never creates two entries with the same index (§5.3).
+    An entry that a node does not know to be committed may differ, since its leader will replace it. Two nodes that know
+    an index as committed must have the same entry there. And a leader never creates two entries with the same index
+    (Raft paper, §5.3).
     """
     committed = [side.name for side in sides if index <= side.committed]
     fields = {"index": index, "committed_at": committed, "same_term": same_term}

@@ -23,8 +23,8 @@ __all__ = ["DataDirectory", "as_owner", "lock_holder", "logs_in", "with_snapshot
 
 _T = TypeVar("_T")
 _PAUSE = 0.05
-_PATIENCE = 20
-"""How often data with a wrong checksum is read again while the node is running. No write takes a second."""
+_REREADS = 20
+"""How many times data with a wrong checksum is reread while the node is running: for a second in total."""
 
 
 def lock_holder(path: str, locks: str = "/proc/locks") -> int | None:
@@ -68,9 +68,9 @@ def _holder(path: str) -> str:
 
 @contextmanager
 def as_owner(path: str) -> Iterator[None]:
-    """Use files as the user who owns a directory, if root asks and the directory exists.
+    """When running as root, switch to the user who owns a directory, if the directory exists.
 
-    The node could not use files of root.
+    Otherwise, new files would belong to root, and the node could not use them.
     """
     try:
         owner = pwd.getpwuid(os.stat(path).st_uid)
@@ -181,17 +181,17 @@ class DataDirectory:
 
     def _tries(self) -> Iterator[bool]:
         # The lock of a node in another container is invisible, so there is always a second try.
-        count = _PATIENCE if self.running else 1
+        count = _REREADS if self.running else 1
         for _ in range(count):
             yield False
         yield True
 
-    def look_again(self, offset: int) -> bool:
+    def should_reread(self, offset: int) -> bool:
         """Return whether to read bytes with a wrong checksum again, after waiting a moment for a write to finish."""
         spot, count = self._spot
         count = count + 1 if spot == offset else 1
         self._spot = offset, count
-        if count > (_PATIENCE if self.running else 1):
+        if count > (_REREADS if self.running else 1):
             return False
         self._sleep(_PAUSE)
         return True
@@ -202,7 +202,7 @@ class DataDirectory:
 
     @contextmanager
     def purging(self, note: Callable[[str], None]) -> Iterator[None]:
-        """Leave the block with a note if a running node purges a file before it is read."""
+        """Exit the block with a note, instead of an error, if a running node purges a file before it is read."""
         try:
             yield
         except StorageFailed as error:
@@ -211,10 +211,10 @@ class DataDirectory:
             note(f"{self.name(error.path)} was purged meanwhile")
 
     def again(self, attempt: Callable[[], _T], *, contradicts: bool = False) -> _T:
-        """Call a function, again if a running node purges a file before the function reads it; return its result.
+        """Call a function and return its result. Retry if a running node purges a file before it is read.
 
-        :param contradicts: whether to call it again after it found damage, too. That is for functions that compare
-            files which a running node changes one after the other.
+        :param contradicts: whether to also retry if it finds damage. Use this for functions that compare files which a
+            running node changes one after the other.
         :raises StorageError: if it fails each time.
         """
         for last_try in self._tries():

@@ -88,7 +88,7 @@ class Selection:
 def first_of_newest(directory: DataDirectory, count: int) -> int:
     """Return the index of the first of the ``count`` newest entries.
 
-    A damaged log counts up to its last valid record.
+    For a damaged log, the count starts at its last valid record.
 
     :raises NoLog: if there is no log.
     """
@@ -100,7 +100,7 @@ def first_of_newest(directory: DataDirectory, count: int) -> int:
             if each.header is None:
                 continue
             last = each.header.last.index
-            for record in scan_records(directory.files, each.path, each.header, again=directory.look_again):
+            for record in scan_records(directory.files, each.path, each.header, again=directory.should_reread):
                 if record.header is not None and record.payload is not None:
                     last = record.header.last
             break
@@ -112,8 +112,8 @@ def first_of_newest(directory: DataDirectory, count: int) -> int:
 def dump(directory: DataDirectory, out: Output, payloads: Payloads, selection: Selection) -> ExitCode:
     """Print the records of all segments; return the exit code for the log's condition.
 
-    This is the verdict of a start of the node, which reads only headers and seals of older segments, or a worse one if
-    this command read other damage.
+    The code is the one that starting the node would give, or a worse one if the dump found more damage: at startup, the
+    node reads only the headers and seals of older segments.
 
     :raises NoLog: if there is no log.
     """
@@ -177,7 +177,7 @@ class _Dump:
             self._damage(name, 0, each.size, each.problem)
         if each.header is None or start is None:
             return
-        files, again = self._directory.files, self._directory.look_again
+        files, again = self._directory.files, self._directory.should_reread
         records = scan_records(files, each.path, each.header, start, again)
         try:
             for record in counted(records, start, each.size, advance):

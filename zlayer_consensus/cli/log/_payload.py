@@ -19,7 +19,7 @@ MODES = ("masked", "none", "hex", "text", "decoded")
 _DIGEST_DIGITS = 12
 """Enough to distinguish payloads."""
 _SHOWN = 160
-"""Most characters of a payload in text output. JSON output has the whole payload."""
+"""The maximum number of characters of a payload in text output. JSON output has the whole payload."""
 
 
 def kind_name(entry: Entry) -> str:
@@ -84,7 +84,7 @@ class Payloads:
         self._mode = mode
         self._reads_own = mode in ("masked", "decoded")
         self.hidden = mode == "none"
-        """Whether not even a digest of payloads is shown."""
+        """Whether payloads are hidden completely, without even a digest."""
         self._guess = application is None
         self._decode = _decoder(application or "kv") if mode == "decoded" else None
 

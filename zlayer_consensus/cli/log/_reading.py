@@ -78,7 +78,7 @@ def read_segments(directory: DataDirectory, out: Output, stretches: list[Stretch
 def _read(directory: DataDirectory, stretch: Stretch, advance: Callable[[int], None]) -> Reading:
     header, found = stretch.header, Reading()
     last = header.last.index
-    records = scan_records(directory.files, stretch.path, header, again=directory.look_again)
+    records = scan_records(directory.files, stretch.path, header, again=directory.should_reread)
     for record in counted(records, 0, header.size, advance):
         if stretch.end is not None and record.offset >= stretch.end:
             # A running node has appended this since the log was examined.

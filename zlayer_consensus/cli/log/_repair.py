@@ -34,7 +34,7 @@ def repair(
     yes: bool = False,
     files: IFileSystem | None = None,
 ) -> ExitCode:
-    """Plan a repair, show it, ask for confirmation, and carry it out; return the directory's condition afterwards.
+    """Plan a repair, show it, ask for confirmation, and execute it; return the directory's condition afterwards.
 
     :param cluster_id: the cluster's id, needed only if no file in the directory has it.
     :param dry_run: show the repair, and change nothing.
@@ -55,7 +55,7 @@ def repair(
 
 def _require_own(files: IFileSystem, directory: DataDirectory) -> None:
     """Check that the directory belongs to this user, and that the log can be replaced."""
-    # This refuses another user's directory, in which the node could not use the files that a repair creates.
+    # mkdir rejects another user's directory, where the node could not use the files that a repair creates.
     files.mkdir(directory.path)
     wal = directory.layout.wal
     if os.path.islink(wal) or os.path.ismount(wal):
@@ -75,7 +75,7 @@ class _Repair:
         self._details = directory.command("verify")
 
     def show(self) -> ExitCode:
-        """Show the repair without carrying it out."""
+        """Show the repair without executing it."""
         if interrupted(self.files, self._directory.path):
             self._out.note("a repair was interrupted here; the next one completes it")
             return ExitCode.DATA_DAMAGED
@@ -86,7 +86,7 @@ class _Repair:
         return ExitCode.DATA_DAMAGED
 
     def run(self, yes: bool) -> ExitCode:
-        """Carry out the repair."""
+        """Execute the repair."""
         if interrupted(self.files, self._directory.path):
             finish_interrupted(self.files, self._directory.path)
             self._out.note("completed an interrupted repair")
@@ -128,10 +128,10 @@ class _Repair:
             raise CommandFailed(f"this damage cannot be repaired. For details: {self._details}", code)
         identity, _, verdict = judge(self._directory)
         mark = identity.repair.hex() if identity is not None else ""
-        told = "a torn tail, which the next start removes by itself" if verdict.verdict == "torn" else "no damage"
+        found = "a torn tail, which the next start removes by itself" if verdict.verdict == "torn" else "no damage"
         marked = f"; it was repaired before, with the repair id {mark}" if mark else ""
         fields = {"needed": False, "verdict": verdict.verdict, "repair_id": mark}
-        self._out.put("repair", fields, f"{self._out.heading('repair')}  nothing to do: {told}{marked}")
+        self._out.put("repair", fields, f"{self._out.heading('repair')}  nothing to do: {found}{marked}")
         return verdict.exit_code
 
     # Showing the plan

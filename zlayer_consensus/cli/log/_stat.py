@@ -1,4 +1,4 @@
-"""``zconsensus log stat``: summarise a data directory, from headers and seals unless all entries are to be read."""
+"""``zconsensus log stat``: summarises a data directory. Without ``--full``, it reads only headers and seals."""
 
 from __future__ import annotations
 
@@ -97,8 +97,8 @@ def _identity(directory: DataDirectory, out: Output, identity: Identity | None) 
     fields: dict[str, Any] = {"directory": directory.path, "running": directory.running}
     running = {True: "running", False: "stopped", None: "running or stopped, which cannot be seen"}[directory.running]
     if identity is None:
-        told = out.bad("BAD" if state == "bad" else "not readable")
-        out.put("identity", {**fields, "identity": state}, f"{out.heading('identity')}  {told}, {running}")
+        text = out.bad("BAD" if state == "bad" else "not readable")
+        out.put("identity", {**fields, "identity": state}, f"{out.heading('identity')}  {text}, {running}")
         return
     cluster, incarnation = identity.cluster_id.hex(), identity.incarnation.hex()
     former, mark = [each.hex() for each in identity.former], identity.repair.hex()
@@ -139,9 +139,9 @@ def _hard_state(directory: DataDirectory, out: Output, index: LogIndex) -> None:
 
 
 def _origin(directory: DataDirectory, active: Segment) -> tuple[str, int, str]:
-    """Return the file, the offset and the kind of place at which term, vote and commit were last written."""
+    """Return where term, vote and commit were last written: the file, the offset, and ``header`` or ``record``."""
     place = active.path, _HARD_STATE_AT, "header"
-    for record in scan_records(directory.files, active.path, active.header, again=directory.look_again):
+    for record in scan_records(directory.files, active.path, active.header, again=directory.should_reread):
         # A running node may have appended more since the log was examined.
         if record.offset >= active.end or record.header is None or record.payload is None:
             break
@@ -184,7 +184,7 @@ def _log(directory: DataDirectory, out: Output, index: LogIndex) -> StorageCorru
     out.text(f"  purged     up to {index.purged.index} (term {index.purged.term})")
     if oldest and newest:
         out.text(f"  time       {at_time(oldest.time_ms)} to {at_time(newest.time_ms)}")
-        out.text(f"  elapsed    {passed(newest.elapsed_ms)} since the cluster began")
+        out.text(f"  elapsed    {passed(newest.elapsed_ms)} since the cluster was bootstrapped")
     shown = ", ".join(f"{term} from {begin}" for begin, term in runs[-_RUNS_SHOWN:])
     if shown:
         earlier = f" (and {len(runs) - _RUNS_SHOWN} earlier)" if len(runs) > _RUNS_SHOWN else ""
@@ -394,13 +394,13 @@ def _snapshot(
 def _other_files(directory: DataDirectory, out: Output, found: Findings | None) -> None:
     files, layout = directory.files, directory.layout
     reserve = files.size(layout.reserve) if files.exists(layout.reserve) else 0
-    told = (
+    text = (
         amount(reserve, "byte") if reserve else out.warning("none: the disk is full, or the node has not started yet")
     )
     out.put(
         "reserve",
         {"bytes": reserve},
-        f"{out.heading('reserve')}  {told}",
+        f"{out.heading('reserve')}  {text}",
     )
     for path in _files_below(directory, layout.quarantine):
         size, name = files.size(path), directory.name(path)

@@ -36,11 +36,11 @@ class Verdict:
 
     :param verdict: ``clean``, ``torn``, ``rot`` or ``unreadable``.
     :param opening: what a start of the node would do: ``opens``, ``cuts the torn tail`` or ``refuses``.
-    :param rule: the rule that decided.
+    :param rule: the rule on which the verdict is based.
     :param file, offset: where the problem is.
     :param first_index, last_index: the entries at risk, up to the end of the log if ``last_index`` is None.
     :param advice: what the operator should do.
-    :param exit_code: of the command, and of a node that refuses to start for this reason.
+    :param exit_code: the exit code of the command, and of a node that refuses to start for this reason.
     """
 
     verdict: str
@@ -55,7 +55,9 @@ class Verdict:
 
 
 def judge(directory: DataDirectory) -> tuple[Identity | None, Findings | None, Verdict]:
-    """Return what the log store finds when opening the directory, and the verdict; only the verdict if it would refuse.
+    """Examine a directory as the log store would; return identity, findings and verdict.
+
+    Identity and findings are None if the store would refuse to open.
 
     :raises NoLog: if there is no log.
     """
@@ -86,13 +88,13 @@ def fit(directory: DataDirectory, identity: Identity) -> tuple[bool, Manifest | 
     :raises StorageCorrupt, WrongIdentity: if the node would refuse to start.
     """
 
-    def look() -> tuple[bool, Manifest | None]:
+    def read() -> tuple[bool, Manifest | None]:
         snapshots, _ = list_snapshots(directory.files, directory.snapshots)
         manifest = snapshots[-1].manifest if snapshots else None
         return log_needs_reset(start_of(directory.examine()[1].index), manifest, f"{directory.path}/wal"), manifest
 
     # A running node may take a snapshot and purge the log between the two reads.
-    yields, manifest = directory.again(look, contradicts=True)
+    yields, manifest = directory.again(read, contradicts=True)
     check_owner(identity, manifest)
     return yields, manifest
 

@@ -53,8 +53,8 @@ class _Part:
     following: SegmentHeader | None
 
 
-def _gravity(verdict: Verdict) -> tuple[int, bool]:
-    """Return the sort key of a finding: the worst is the greatest."""
+def _severity(verdict: Verdict) -> tuple[int, bool]:
+    """Return the sort key of a finding, by which worse ones sort higher."""
     return ("clean", "torn", "rot", "unreadable").index(verdict.verdict), verdict.opening == "refuses"
 
 
@@ -98,12 +98,12 @@ class _Verification:
         self._out.put("check", fields, lambda: f"{self._out.good('OK ')} {file}  {detail}")
 
     def _finding(self, verdict: Verdict) -> None:
-        """Report a problem, once for each place."""
+        """Report a problem, once for each file and offset."""
         place = verdict.file, -1 if verdict.offset is None else verdict.offset
         if place in self._seen:
             return
         self._seen.add(place)
-        if self._worst is None or _gravity(verdict) > _gravity(self._worst):
+        if self._worst is None or _severity(verdict) > _severity(self._worst):
             self._worst = verdict
         show_finding(self._out, verdict)
 
