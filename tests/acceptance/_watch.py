@@ -55,8 +55,10 @@ class Watch:
                 raise Violation(f"term {status['term']} has two leaders, {other} and {leader}, says node {node_id}")
         if status["term"] < term:
             raise Violation(f"node {node_id} fell back from term {term} to {status['term']}")
-        if not status["applied"] <= status["commit"] <= status["last"]["index"]:
-            raise Violation(f"node {node_id}: {status['applied']} applied, {status['commit']} committed, {status}")
+        if not status["last_applied"] <= status["commit_index"] <= status["last"]["index"]:
+            raise Violation(
+                f"node {node_id}: {status['last_applied']} applied, {status['commit_index']} committed, {status}"
+            )
         digest = status["digest"]
         if digest is not None:  # else a snapshot is taking the place of its state
             owner, value = self._digests.setdefault(digest["index"], (node_id, digest["value"]))

@@ -238,7 +238,7 @@ class Wiped:
 
     async def _cluster(self, leader: int) -> dict[str, Any]:
         status = await self._scene.watch.status(leader)
-        return {name: status[name] for name in ("role", "term", "members", "joint", "last", "commit", "digest")}
+        return {name: status[name] for name in ("role", "term", "members", "joint", "last", "commit_index", "digest")}
 
 
 async def run(scene: Scene) -> None:

@@ -112,7 +112,7 @@ class CatchUp:
         status: dict[str, Any] = {}
         while True:
             leading = await scene.watch.status(await scene.leader())
-            goal = goal or leading["commit"]
+            goal = goal or leading["commit_index"]
             states |= {peer["state"] for peer in leading["replication"] if peer["id"] == node_id}
             await self._write(10)
             scene.all_well()
@@ -121,8 +121,8 @@ class CatchUp:
             except Exception as error:
                 problem = str(error)
             else:
-                problem = f"{status['applied']} applied"
-                if status["applied"] >= goal:
+                problem = f"{status['last_applied']} applied"
+                if status["last_applied"] >= goal:
                     break
             if time.monotonic() - began > 300:
                 raise ClusterFailed(f"node {node_id} has not caught up with index {goal} within 300 s: {problem}")

@@ -216,7 +216,7 @@ class FullDisks:
         await self._delete_oldest(len(self._there) * 3 // 4)
         while True:
             found = [await scene.watch.status(node_id) for node_id in scene.running]
-            if not any(each["full"] for each in found) and len({each["applied"] for each in found}) == 1:
+            if not any(each["full"] for each in found) and len({each["last_applied"] for each in found}) == 1:
                 return
             if time.monotonic() > end:
                 raise Violation("a disk stays full though next to nothing is left")

@@ -238,7 +238,11 @@ class SnapshotLoad:
             if down not in self._phases:
                 memory = self._memory(down)
                 self._phases[down] = Phase(down, before=memory, peak=memory)
-            if status["snapshot"] is not None and status["snapshot"]["index"] >= index and status["applied"] >= index:
+            if (
+                status["snapshot"] is not None
+                and status["snapshot"]["index"] >= index
+                and status["last_applied"] >= index
+            ):
                 return
             await scene.sleep(0.1)
         raise ClusterFailed(f"node {down} has not installed the snapshot of index {index}")

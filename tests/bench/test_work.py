@@ -26,8 +26,8 @@ from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.node_cluster import DiskCluster
 from tests.network.stream import test_streams
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.kv import TYPES, KeyValueMachine, Put, encode
 from zlayer_consensus.network import Envelope, _codec
 from zlayer_consensus.node import ConsensusNode
@@ -130,7 +130,7 @@ class Clients:
     def __init__(self, cluster: DiskCluster, node: ConsensusNode, count: int) -> None:
         self._cluster = cluster
         site = client_site(parse(BOOTSTRAP), cluster.clock, 400, node._node.turns)
-        client_resource(node, node.machine, cluster.clock, around=Surroundings(site=site)).serve_at(site)
+        client_resource(node, node.machine, cluster.clock, components=Components(site=site)).serve_at(site)
         self._wires = [StringTransport() for _ in range(count)]
         self._channels: list[Any] = [site.buildProtocol(None) for _ in range(count)]
         for channel, wire in zip(self._channels, self._wires, strict=True):

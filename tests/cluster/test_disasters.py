@@ -64,7 +64,7 @@ class DisasterTestCase(ProcessesTestCase):
                 seen = [await cluster.status(node_id) for node_id in node_ids]
             except ClusterFailed:  # a node that has just started speaks to the others first
                 seen = []
-            if len({(each["applied"], each["last"]["index"]) for each in seen}) == 1:
+            if len({(each["last_applied"], each["last"]["index"]) for each in seen}) == 1:
                 self.assertEqual(1, len({each["digest"]["value"] for each in seen}))
                 return seen[0]
             self.assertLess(time.monotonic(), end, seen)

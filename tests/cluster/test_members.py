@@ -87,7 +87,7 @@ class MemberTests(ProcessesTestCase):
         one, other = (node for node in cluster.nodes.values() if node.node_id != leader)
         wrong = (
             ("refused", f"127.0.0.1:{free_ports(1)[0]}"),
-            (f'"node-{other.node_id}" answers there', other.peer_address),
+            (f'"node-{other.node_id}" responds there', other.peer_address),
             ("does not answer", other.client_address),
         )
         for node_id in (one.node_id, leader):

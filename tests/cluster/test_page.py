@@ -89,7 +89,7 @@ class PageTests(ProcessesTestCase):
 
         def member(node_id: int, role: str = "follower", votes: bool = True, **status: Any) -> dict[str, Any]:
             followers = [
-                {"node_id": each, "match": 9, "state": "replicate"} for each in (1, 2, 3, 4) if each != node_id
+                {"node_id": each, "match_index": 9, "state": "replicate"} for each in (1, 2, 3, 4) if each != node_id
             ]
             status = {
                 "role": role,
@@ -108,15 +108,15 @@ class PageTests(ProcessesTestCase):
         lead, two, three = member(1, "leader"), member(2), member(3)
         for members, health, verdict, remarks in (
             ([lead, two, three], "good", "Healthy", []),
-            ([lead, two, silent(3)], "warn", "Degraded", ["n3 does not answer"]),
-            ([lead, silent(2), silent(3)], "bad", "No quorum", ["n2 does not answer", "n3 does not answer"]),
+            ([lead, two, silent(3)], "warn", "Degraded", ["n3 does not respond"]),
+            ([lead, silent(2), silent(3)], "bad", "No quorum", ["n2 does not respond", "n3 does not respond"]),
             ([member(1), two, three], "warn", "Electing a leader", []),
             ([member(1, votes=False, problem="its data directory is empty")], "warn", "Not in a cluster", []),
             ([lead, two, {**silent(3), "data_lost": True}], "warn", "Degraded",
              ["n3 runs without its data: see its log"]),
             ([lead, two, member(3, full=True)], "warn", "Degraded", ["The disk of n3 is full"]),
             ([lead, member(2, full=True), silent(3)], "bad", "Disks full",
-             ["The disk of n2 is full", "n3 does not answer"]),
+             ["The disk of n2 is full", "n3 does not respond"]),
             ([lead, two, three, member(4, votes=False, problem="it is late")], "good", "Healthy", ["n4: it is late"]),
         ):  # fmt: skip
             voters = [each["id"] for each in members if each["votes"]]
@@ -136,7 +136,9 @@ class PageTests(ProcessesTestCase):
 
     def counts_lag(self) -> None:
         """A new leader knows nothing of a dead member's log."""
-        followers = [{"node_id": each, "match": 650 if each in (2, 5) else 0, "state": "probe"} for each in range(2, 7)]
+        followers = [
+            {"node_id": each, "match_index": 650 if each in (2, 5) else 0, "state": "probe"} for each in range(2, 7)
+        ]
         members = [
             {"id": 1, "status": {"role": "leader", "last": 700, "followers": followers}},
             {"id": 2, "status": {"last": 600}},
@@ -193,7 +195,7 @@ class PageTests(ProcessesTestCase):
         self.assertNotIn(self.cluster.nodes[leader].client_address, self.text("source"))
         sent = [json.loads(line["message"])["message"]["params"] for line in self.browser.get_log("performance")]
         self.assertTrue(any("X-ZLayer-Cluster" in each.get("request", {}).get("headers", ()) for each in sent))
-        self.assertIn(f"node-{leader} does not answer", self.text("remarks"))
+        self.assertIn(f"node-{leader} does not respond", self.text("remarks"))
         # The dead member lacks the new leader's first entry. The node may have forgotten its last status by now.
         self.open(self.leader(), "Degraded")
         self.until(lambda: self.text("lag").split()[-1] not in ("0", "–", "leader"))

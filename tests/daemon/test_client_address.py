@@ -48,7 +48,7 @@ class WhoServesTests(SynchronousTestCase):
         clients.add(Client("somebody", {}), certificate="somebody")
         token = clients.issue_token(Client("this node", {}))
         incarnation = node.metrics().incarnation.hex()
-        for run_id, problem in ((incarnation, ""), ("bb", "node 1 answers there")):
+        for run_id, problem in ((incarnation, ""), ("bb", "node 1 responds there")):
             agent: Any = RequestTraversalAgent(client_resource(node, node.machine, Clock(), clients=clients))
             with capturedLogs() as logs:
                 asked = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", run_id, Clock(), token))
@@ -57,11 +57,11 @@ class WhoServesTests(SynchronousTestCase):
 
     def test_another_node(self) -> None:
         body = json.dumps({"id": 2, "incarnation": "bb"}).encode()
-        self.assertEqual(self.found(200, body), "node 2 answers there")
+        self.assertEqual(self.found(200, body), "node 2 responds there")
 
     def test_no_client_interface(self) -> None:
         """A node's listener for peers, for example."""
-        self.assertEqual(self.found(404, b"nothing here"), "another kind of server answers there")
+        self.assertEqual(self.found(404, b"nothing here"), "another kind of server responds there")
 
     def test_a_proxy_is_not_judged(self) -> None:
         for status in (301, 401, 403, 429, 503):

@@ -28,7 +28,7 @@ class Case(SynchronousTestCase):
         return write(self.folder, chain, authorities or [self.root])
 
     def days_left(self, tls: ListenerTls) -> int:
-        return round((tls.ends - in_days(0)).total_seconds() / 86400)
+        return round((tls.expires - in_days(0)).total_seconds() / 86400)
 
 
 class TrialTests(Case):
@@ -101,7 +101,7 @@ class ExpiryTests(Case):
         for kind in (PeerTls, ListenerTls):
             tls = kind(*self.write(self.node, authorities=[self.root, self.signer]))
             self.assertEqual(self.days_left(tls), 1)
-            self.assertIn('depends on the authority "CN=signer", which ends in 0 days', tls.warning)
+            self.assertIn('depends on the authority "CN=signer", which expires in 0 days', tls.warning)
 
     def test_intermediate_behind_the_certificate(self) -> None:
         files = self.write(self.node, self.signer)

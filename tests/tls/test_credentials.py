@@ -196,7 +196,7 @@ class FilesTests(SynchronousTestCase):
         [(level, line)] = self.lines(tls)
         self.assertEqual(level, LogLevel.info)
         self.assertIn("from now on", line)
-        self.assertLess(tls.ends.timestamp(), self.time + 201 * DAY)
+        self.assertLess(tls.expires.timestamp(), self.time + 201 * DAY)
 
     def test_directory_behind_links_is_exchanged(self) -> None:
         """As Kubernetes does it with a secret: the links themselves never change."""
@@ -221,7 +221,7 @@ class FilesTests(SynchronousTestCase):
         self.assertIn("those before stay in use", line)
         self.assertIn("does not belong", tls.problem)
         self.assertEqual(self.lines(tls), [], "said once")
-        self.assertGreater(tls.ends.timestamp(), self.time + 300 * DAY)
+        self.assertGreater(tls.expires.timestamp(), self.time + 300 * DAY)
         self.take("node-1", "key")
         self.assertIn("from now on", self.lines(tls)[0][1])
         self.assertEqual(tls.problem, "")
@@ -232,7 +232,7 @@ class FilesTests(SynchronousTestCase):
         self.take("node-1")
         self.time += 2 * DAY
         self.assertEqual(self.lines(tls), [])
-        self.assertIn("ended on", self.lines(tls)[0][1])
+        self.assertIn("expired on", self.lines(tls)[0][1])
         self.time -= 2 * DAY  # as if it had not been valid yet
         self.assertIn("from now on", self.lines(tls)[0][1])
 
@@ -258,10 +258,10 @@ class FilesTests(SynchronousTestCase):
         self.time += 2 * DAY
         [(level, line)] = self.lines(tls)
         self.assertEqual(level, LogLevel.warn)
-        self.assertIn("ends in 28 days", line)
+        self.assertIn("expires in 28 days", line)
         self.assertEqual(self.lines(tls), [])
         self.time += DAY
-        self.assertIn("ends in 27 days", self.lines(tls)[0][1])
+        self.assertIn("expires in 27 days", self.lines(tls)[0][1])
         self.time += 30 * DAY
         [(level, line)] = self.lines(tls)
         self.assertEqual(level, LogLevel.error)

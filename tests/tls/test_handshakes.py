@@ -55,7 +55,7 @@ class Service:
 
 def tracked(network: HttpNetwork) -> list[Any]:
     """Return the connections that a network has made."""
-    return [each for connections in network._endpoints._connections.values() for each in connections._heard]
+    return [each for connections in network._endpoints._connections.values() for each in connections._last_alive]
 
 
 class HandshakeTests(TestCase):
@@ -103,7 +103,7 @@ class HandshakeTests(TestCase):
             error = await self.unreachable(self.call("node-3"))
             while not logged:  # the other side hears of it later
                 await deferLater(reactor, 0)
-        self.assertIn('"node-2" answers there, not node-3', error.reason)
+        self.assertIn('"node-2" responds there, not node-3', error.reason)
         self.assertFalse(error.sent, "so that the outcome is known")
         self.assertEqual(len(self.service.callers), 1)
         self.assertIn("it expected another name", logged[0]["reason"])
@@ -116,7 +116,7 @@ class HandshakeTests(TestCase):
             return (await member_clocks(reactor, {address: name}, PeerTls(*files)))[address]
 
         self.assertLess(abs(await ask(self.files("node-1"), "node-2")), 60)
-        self.assertIn('"node-2" answers there, not node-3', reason_of(await ask(self.files("node-1"), "node-3")))
+        self.assertIn('"node-2" responds there, not node-3', reason_of(await ask(self.files("node-1"), "node-3")))
         other = os.path.join(self.directory, "other")
         CertificateAuthority(other).issue({"node-1": []})
         self.assertIn("is none of those", reason_of(await ask(self.files("node-1", other), "node-2")))

@@ -169,7 +169,7 @@ class RevocationTests(SynchronousTestCase):
             self.assertEqual(error.field, "crl")
             self.tls.refresh()
             self.assertIn(reason, self.tls.refresh())
-            self.assertEqual(self.tls.ends, renewed.certificate.not_valid_after_utc)
+            self.assertEqual(self.tls.expires, renewed.certificate.not_valid_after_utc)
             self.assertFalse(self.links(self.two)[0].open)
 
     def test_bad_certificate_does_not_delay_a_revocation(self) -> None:

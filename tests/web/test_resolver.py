@@ -106,7 +106,7 @@ class NamesTests(Case):
                 self.end()
                 self.assertEqual(good.found, [IPv4Address("TCP", "192.0.2.1", 7001)])
         self.assertEqual((early.found, late.found), (None, []))
-        self.assertIn("has not answered for 200 s", self.names.reason("hangs"))
+        self.assertIn("has not responded for 200 s", self.names.reason("hangs"))
         self.assertEqual(len(events), 1, events)
         stuck()
         self.assertEqual(early.found, [])

@@ -1,5 +1,4 @@
-"""
-Makes ``twistd zconsensus`` known to Twisted.
+"""Registers ``twistd zconsensus`` with Twisted.
 
 Every run of ``twistd``, of any project, imports this file. So it holds one ``ServiceMaker`` and nothing
 else: the helper imports the named module only when the subcommand is used. An import of the package here

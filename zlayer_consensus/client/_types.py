@@ -182,8 +182,8 @@ class Peer:
     """What the leader knows of another member. :doc:`http-api` explains the fields."""
 
     id: int
-    match: int
-    next: int
+    match_index: int
+    next_index: int
     state: str
     lag: int
     alarmed: bool
@@ -208,8 +208,8 @@ class Status:
     term: int
     leader_id: int | None
     leader_client_address: str | None
-    commit: int
-    applied: int
+    commit_index: int
+    last_applied: int
     durable: int
     last: LogPosition
     snapshot: LogPosition | None

@@ -42,7 +42,7 @@ def application_named(name: str, source: str) -> Application:
 
     :param name: ``kv``, or ``package.module:attribute``, where the attribute is an :class:`Application`.
     :param source: the file or option that has the name, for the error.
-    :raises ConfigFileError: if it cannot be imported, or is no application.
+    :raises ConfigFileError: if it cannot be imported, or is not an application.
     """
     if name == "kv":
         from ..kv import APPLICATION

@@ -17,10 +17,10 @@ from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
 from ..web import Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
 from ._application import application_resource
+from .api._components import Components
 from .api._errors import ErrorResponses
 from .api._http import to_json
 from .api._page import PageResource
-from .api._surroundings import Surroundings
 from .config._clients import Clients
 from .config._model import NodeConfig
 
@@ -110,12 +110,12 @@ def client_root(
     config: NodeConfig,
     clients: Clients,
     reactor: Any,
-    around: Surroundings,
+    components: Components,
 ) -> ClientResource:
     """Return the resource of the clients' listener, with the application's own under ``/app``.
 
     :param clients: the clients that the node knows.
-    :param around: what the status and the metrics show beside the node.
+    :param components: the other components that status and metrics report on.
     """
     from .api._resource import client_resource
 
@@ -125,7 +125,7 @@ def client_root(
         node,
         node.machine,
         reactor,
-        around,
+        components,
         max_proposal_bytes=config.consensus.max_proposal_bytes,
         read_timeout=config.consensus.effective_proposal_timeout,
         allowed_hosts=[*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses if address)],
@@ -135,7 +135,7 @@ def client_root(
 
 
 class Recovering(Resource):
-    """Answers all requests until recovery is done. The web page works, and tells people to wait."""
+    """Serves all requests until recovery is done. The web page works, and asks users to wait."""
 
     isLeaf = True
     _LIVE = HttpResponse(200, header_lines({b"content-type": b"application/json"}), b'{"status":"recovering"}\n')
@@ -150,14 +150,14 @@ class Recovering(Resource):
         self._page = PageResource(errors)
 
     def render(self, request: Any) -> bytes:
-        """Answer 200 to a liveness probe, so that a long recovery is not killed, and 503 to all other requests."""
+        """Respond with 200 to a liveness probe, so that a long recovery is not killed, and otherwise with 503."""
         if request.postpath[:1] == [b"ui"] or request.postpath == [b""]:
             request.prepath.append(request.postpath.pop(0))
             return self._page.render(request)
         return (self._LIVE if request.postpath == [b"health"] else self._WAIT).set_up(request)
 
     def route(self, head: Head) -> Route:
-        """Read no bodies, and refuse none for its size."""
+        """Never read a body, and never refuse one because of its size."""
         if head.method in (b"GET", b"HEAD", b"OPTIONS"):
             return Route(kind=Kind.PROBE if head.segments == (b"health",) else Kind.DATA)
         return Route(sys.maxsize, refuse=lambda: self._WAIT)

@@ -1,4 +1,4 @@
-"""Backups: copies a node's snapshot into a file or to a client, and does so by schedule."""
+"""Backups: copies a node's snapshot into a file or to a client, on request or on a schedule."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from .config._model import BackupConfig
 __all__ = ["LastBackup", "ScheduledBackups", "copy_backup", "header_of"]
 
 _T = TypeVar("_T")
-_PIECE: Final = 256 << 10
+_CHUNK_BYTES: Final = 256 << 10
 """Bytes that are read and written at a time. No more of a backup is in memory."""
-_LOOK_SECONDS: Final = 10.0
-"""How often a node looks whether a backup is due, and how soon it tries again after a failure."""
-_MOST_SKIPPED: Final = 63
-"""Each attempt costs a snapshot and writes a whole backup, so the pause doubles with each failure, up to so many looks
-that are left out."""
+_CHECK_SECONDS: Final = 10.0
+"""How often a node checks whether a backup is due, and the initial delay before a retry."""
+_MAX_SKIPPED: Final = 63
+"""Maximum number of checks to skip after a failure. Each attempt costs a snapshot and writes a whole backup, so the
+delay doubles with each failure."""
 _STALL_SECONDS: Final = 300.0
-"""After how long a step that has not ended is reported. It is not given up: a blocked thread cannot be interrupted."""
+"""Seconds after which an unfinished step is reported. It is not cancelled: a blocked thread cannot be interrupted."""
 _STOP_SECONDS: Final = 5.0
-"""How long a node that stops waits for a directory that does not answer, such as that of a file server."""
-_TURN_SECONDS: Final = 30.0
-"""How much later each further member begins. If they share a directory, it then finds the backup there."""
+"""How long a stopping node waits for an unresponsive directory, such as one on a file server."""
+_STAGGER_SECONDS: Final = 30.0
+"""The delay between the members' backups. If they share a directory, later members find the backup already there."""
 _TIME: Final = "%Y%m%dT%H%M%SZ"
 _log = Logger("zlayer_consensus.daemon")
 
@@ -59,7 +59,7 @@ async def copy_backup(
     read: Callable[[int, int, int], Awaitable[bytes]],
     write: Callable[[bytes], Awaitable[object]],
 ) -> None:
-    """Write a whole backup, one piece at a time.
+    """Write a whole backup, one chunk at a time.
 
     :param read: reads the snapshot, like :meth:`ISnapshotReader.read`.
     """
@@ -67,8 +67,8 @@ async def copy_backup(
     digest = sha256(head)
     await write(head)
     for part, (size, _) in enumerate(header.manifest.parts):
-        for offset in range(0, size, _PIECE):
-            data = await read(part, offset, min(_PIECE, size - offset))
+        for offset in range(0, size, _CHUNK_BYTES):
+            data = await read(part, offset, min(_CHUNK_BYTES, size - offset))
             digest.update(data)
             await write(data)
     await write(digest.digest())
@@ -90,7 +90,7 @@ class ScheduledBackups:
 
     A backup that was missed, because the node was down or not ready, is taken as soon as possible.
 
-    :param data_dir: the node's data directory. On the same disk, a backup leaves it enough space.
+    :param data_dir: the node's data directory. A backup on the same disk must leave enough space for it.
     :param executor: runs everything that touches the directory, which may be on a slow network.
     :param clock: an ``IReactorTime``.
     :param wall_clock: returns seconds since 1970.
@@ -113,42 +113,42 @@ class ScheduledBackups:
         self._executor = executor
         self._clock = clock
         self._wall_clock = wall_clock
-        self._looking = LoopingCall(self._begin)
-        self._looking.clock = clock
+        self._checks = LoopingCall(self._start_check)
+        self._checks.clock = clock
         self._ended: Deferred[Any] = succeed(None)
-        """Fires when nothing is under way any more after :meth:`stop`."""
+        """Fires after :meth:`stop`, when no work is in progress any more."""
         self._taking: Deferred[None] = succeed(None)
         self._due = 0
-        """The backup that was due at the last look, in seconds since 1970."""
+        """The time for which a backup was due at the last check, in seconds since 1970."""
         self._due_since = 0.0
-        self._rest = self._next_rest = 0
-        """How many looks are left out now, and after the next failure."""
+        self._skip = self._next_skip = 0
+        """The number of checks still to skip, and the number to skip after the next failure."""
         self.last: LastBackup | None = None
         self.problem = ""
-        """Why the last attempt has failed, or why the present one does not advance; else empty."""
+        """Why the last attempt failed, or why the current one is stalled; otherwise empty."""
         self.interval_seconds = 60 * config.every_minutes
 
     def start(self) -> None:
-        """Begin to look regularly whether a backup is due."""
-        self._ended = self._looking.start(_LOOK_SECONDS)
+        """Start checking periodically whether a backup is due."""
+        self._ended = self._checks.start(_CHECK_SECONDS)
 
     async def stop(self) -> None:
-        """Stop. A backup that is under way leaves no file, unless its directory does not answer."""
+        """Stop. A backup in progress leaves no file behind, unless its directory is unresponsive."""
         with suppress(TimeoutError):
             await Deferred.fromCoroutine(self._end()).addTimeout(_STOP_SECONDS, self._clock)
 
     async def _end(self) -> None:
-        if self._looking.running:
-            self._looking.stop()
+        if self._checks.running:
+            self._checks.stop()
             self._taking.cancel()
             await self._ended
         await self._executor.stop()
 
-    def _begin(self) -> Deferred[None]:
-        self._taking = Deferred.fromCoroutine(self._look())
+    def _start_check(self) -> Deferred[None]:
+        self._taking = Deferred.fromCoroutine(self._check())
         return self._taking
 
-    async def _look(self) -> None:
+    async def _check(self) -> None:
         try:
             await self._take_if_due()
         except CancelledError:
@@ -198,19 +198,19 @@ class ScheduledBackups:
         if due != self._due:
             self._due, self._due_since = due, now
         turn = sorted(metrics.membership.members).index(metrics.node_id)
-        if self._rest:
-            self._rest -= 1
-        elif now - self._due_since >= turn * min(_TURN_SECONDS, period / 10):
-            self._rest, self._next_rest = self._next_rest, min(2 * self._next_rest + 1, _MOST_SKIPPED)
+        if self._skip:
+            self._skip -= 1
+        elif now - self._due_since >= turn * min(_STAGGER_SECONDS, period / 10):
+            self._skip, self._next_skip = self._next_skip, min(2 * self._next_skip + 1, _MAX_SKIPPED)
             await self._take(_name(cluster, due), f".{metrics.name}.tmp")
             await self._run(self._delete_old, latest)
             self.last, self.problem = await self._run(self._newest, latest), ""
-            self._rest = self._next_rest = 0
+            self._skip = self._next_skip = 0
 
     async def _take(self, name: str, suffix: str) -> None:
         """Take a backup.
 
-        :param suffix: what its name ends with until it is complete. No other member has the same.
+        :param suffix: the suffix of the file name until the backup is complete. It is unique to this member.
         """
         path = os.path.join(self._config.directory, name)
         reader = await self._step("a snapshot", self._node.backup())
@@ -236,8 +236,8 @@ class ScheduledBackups:
     def _backups(self, latest: str) -> list[str]:
         """Return the names of this cluster's backups, oldest first.
 
-        :param latest: the name that a backup of this moment would have. Those with a later time come first: they were
-            taken before, while a clock was wrong.
+        :param latest: the name that a backup taken now would have. Backups dated later sort first, because they were
+            taken earlier, with a wrong clock.
         """
         pattern = re.compile(re.escape(latest.partition("-")[0]) + r"-[0-9]{8}T[0-9]{6}Z\.backup")
         if not os.path.isdir(self._config.directory):

@@ -23,7 +23,7 @@ from .config._model import NodeConfig
 __all__ = ["check_client_address"]
 
 _TIMEOUT = 5.0
-_LARGEST = 1 << 20
+_MAX_STATUS_BYTES = 1 << 20
 """Longest status that is read, in bytes. This node's own is shorter."""
 _NOT_FOUND = 404
 
@@ -31,9 +31,9 @@ _log = Logger("zlayer_consensus.daemon")
 
 
 def check_client_address(config: NodeConfig, node: ConsensusNode, reactor: Any) -> Deferred[None]:
-    """Check that this node answers at its advertised client address, and repeat that until it does.
+    """Check that this node responds at its advertised client address, and repeat that until it does.
 
-    A warning is logged if another server answers there, or none. Only a plain TCP listener is checked. For TLS this
+    A warning is logged if another server or none responds there. Only a plain TCP listener is checked. For TLS this
     node may lack the certificates.
 
     :return: a Deferred to cancel the check. It never fails.
@@ -43,7 +43,7 @@ def check_client_address(config: NodeConfig, node: ConsensusNode, reactor: Any) 
     token = config.clients.issue_token(Client("this node", {})) if config.clients else ""
     agent = Agent.usingEndpointFactory(reactor, Endpoints(reactor, _TIMEOUT))
 
-    async def look() -> str:
+    async def check() -> str:
         try:
             return await _who_serves(agent, address, node.metrics().incarnation.hex(), reactor, token)
         except CancelledError:
@@ -51,14 +51,15 @@ def check_client_address(config: NodeConfig, node: ConsensusNode, reactor: Any) 
         except Exception:  # errors of name lookup, TCP, HTTP and JSON
             return reason_of(Failure())
 
-    def tell(wrong: str) -> None:
-        if wrong:
+    def report(problem: str) -> None:
+        if problem:
             _log.warn(
                 "node {id} cannot reach its own client interface at {address}, where it sends clients when it leads: "
-                "{wrong}. Compare advertise.client with listen.client ({endpoint}), or ignore this if clients reach it",
+                "{problem}. Compare advertise.client with listen.client ({endpoint}), "
+                "or ignore this if clients reach it",
                 id=node.node_id,
                 address=address,
-                wrong=wrong,
+                problem=problem,
                 endpoint=config.client_endpoint,
             )
         else:
@@ -70,8 +71,8 @@ def check_client_address(config: NodeConfig, node: ConsensusNode, reactor: Any) 
 
     if config.client_tls is not None or not config.client_endpoint.startswith("tcp"):
         return succeed(None)
-    looking = until_right(lambda seconds: deferLater(reactor, seconds, lambda: None), look, tell)
-    return Deferred.fromCoroutine(looking).addErrback(ended)
+    checking = until_right(lambda seconds: deferLater(reactor, seconds, lambda: None), check, report)
+    return Deferred.fromCoroutine(checking).addErrback(ended)
 
 
 class _Unread(Protocol):
@@ -84,14 +85,14 @@ class _Unread(Protocol):
 
 
 async def _who_serves(agent: Agent, address: str, incarnation: str, reactor: Any, token: str = "") -> str:
-    """Return the problem, or an empty string if this node answers or it cannot be known."""
+    """Return the problem, or an empty string if this node responds or the result is inconclusive."""
     headers = Headers({"Authorization": [f"Bearer {token}"]} if token else {})
-    asked = agent.request(b"GET", f"http://{address}/v1/status".encode("ascii"), headers)
-    response = await asked.addTimeout(_TIMEOUT, reactor)
+    requesting = agent.request(b"GET", f"http://{address}/v1/status".encode("ascii"), headers)
+    response = await requesting.addTimeout(_TIMEOUT, reactor)
     length: Any = response.length
-    if response.code != 200 or not isinstance(length, int) or length > _LARGEST:
+    if response.code != 200 or not isinstance(length, int) or length > _MAX_STATUS_BYTES:
         response.deliverBody(_Unread())
         # Other codes may come from a proxy, which may ask for a password or redirect.
-        return "another kind of server answers there" if response.code == _NOT_FOUND else ""
+        return "another kind of server responds there" if response.code == _NOT_FOUND else ""
     status = json.loads(await content(response).addTimeout(_TIMEOUT, reactor))
-    return "" if status["incarnation"] == incarnation else f"node {status['id']} answers there"
+    return "" if status["incarnation"] == incarnation else f"node {status['id']} responds there"

@@ -33,9 +33,9 @@ from ._assembly import Recovering, build_node, client_root, client_site, initial
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
 from ._transport import make_transport
+from .api._components import Components
 from .api._errors import ErrorResponses
 from .api._mount import MountedResource
-from .api._surroundings import Surroundings
 from .config._advertised import loopback_warning
 from .config._arguments import config_from_arguments
 from .config._clients import Clients
@@ -53,9 +53,9 @@ _REFRESH_SECONDS = 10.0
 """How often the files of certificates are checked for changes."""
 _TOKEN_SECONDS = 1.0
 """How often the files of tokens are checked for changes."""
-_FAREWELL_SECONDS = 1.0
-"""How long a stopped node still refuses its clients' requests before it disconnects them. Each response closes its
-connection. Without one, a client could not know whether its last request was executed."""
+_DRAIN_SECONDS = 1.0
+"""How long a stopped node keeps refusing requests before it disconnects its clients. Each response closes its
+connection. Without a response, a client could not know whether its last request was executed."""
 
 _log = Logger("zlayer_consensus.daemon")
 
@@ -90,11 +90,11 @@ def node_service(
     :param application: what the cluster replicates.
     :param reactor: the reactor on which the node runs.
     :param config: the settings of the node.
-    :param join: peer addresses of running members, for a node that comes later.
+    :param join: peer addresses of running members, for a node that joins later.
     :param listen: Twisted endpoints for ``peer`` and ``client``, by default the member's addresses, and
         ``allowed_hosts`` and ``allow_anonymous``, as in a configuration file (:doc:`/configuration`).
     :param tls: certificates for ``peer`` and ``client``, as in the tables ``[tls.peer]`` and ``[tls.client]`` of a
-        configuration file (:doc:`/security`). Only nodes that are all on one machine may do without.
+        configuration file (:doc:`/security`). Only nodes that are all on one machine may omit them.
     :param clients: the clients and their rights, as in the tables ``[clients.NAME]``. Without any, everybody may do
         anything; a listener that other machines can reach then needs ``allow_anonymous`` in ``listen``.
     :param backup: the schedule of backups, as in the table ``[backup]`` (:doc:`/backup`).
@@ -110,7 +110,7 @@ def node_service(
 
 
 class OwnedProcess(NamedTuple):
-    """What a node gets if the process does nothing else.
+    """The resources of a node that has the process to itself.
 
     :param descriptors: how many file descriptors it may use.
     :param collector_stats: the statistics of the garbage collector, for the status and the metrics.
@@ -124,7 +124,7 @@ class NodeService(Service, Generic[Request, Response, State]):
     """A node with its listeners and its files, as a Twisted service. Create it with :func:`node_service`.
 
     It starts once and stops once. If anything fails, it logs the reason and stops by itself, and the rest of the
-    program goes on; see :meth:`when_stopped`. Call its methods only on the reactor's thread.
+    program continues; see :meth:`when_stopped`. Call its methods only on the reactor's thread.
     """
 
     def __init__(
@@ -162,7 +162,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             self._backups = ScheduledBackups(
                 config.backup, config.data_dir, self.node, self.node.machine, executor, reactor, time.time
             )
-        self._around = Surroundings(
+        self._components = Components(
             collector_stats=None if owned is None else owned.collector_stats,
             site=None if self._listener is None else self._listener.site,
             errors=errors,
@@ -245,7 +245,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._used = True
         if not self._stopping:
             _log.info("node {id} is stopping", id=node_id)
-            self._begin_to_stop()
+            self._start_stopping()
         return self.when_stopped().addCallback(lambda _: None)
 
     # Starting
@@ -259,7 +259,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
         # Before the node starts, because the imports take 0.1 s, which would delay heartbeats.
-        root = client_root(node, self._application, config, clients, self._reactor, self._around)
+        root = client_root(node, self._application, config, clients, self._reactor, self._components)
         await node.start()
         if clients:
             clients.refresh()
@@ -307,12 +307,12 @@ class NodeService(Service, Generic[Request, Response, State]):
         return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), call, *args)
 
     async def _run_main(self, main: Callable[[ConsensusNode[Request, Response, State]], object]) -> None:
-        """Run the application's ``main``. It is cancelled together with the start, of which it is the end."""
+        """Run the application's ``main``. It is cancelled together with ``_start``, whose last step it is."""
         try:
             await maybeDeferred(main, self.node)
         except Exception as error:
             if self._stopping or self.node.metrics().stopped:
-                return  # it failed because the node stops, and the node says why
+                return  # it failed because the node is stopping, and the node logs why
             _log.failure("the application's main has failed")
             raise MainFailed(f"{type(error).__name__}: {error}") from error
 
@@ -331,7 +331,7 @@ class NodeService(Service, Generic[Request, Response, State]):
     # Stopping
 
     def _fail(self, failure: Failure) -> None:
-        """Stop because of an error, unless it is only the result of a stop that has begun."""
+        """Stop because of an error, unless it is only a consequence of stopping."""
         if self._stopping or failure.check(NodeStopped):
             return
         self.error = failure.value
@@ -339,29 +339,29 @@ class NodeService(Service, Generic[Request, Response, State]):
             _log.critical("node {id} stops: {error}", id=self.node.node_id, error=self.error)
         else:
             _log.failure("node {id} stops after an unexpected error", failure, id=self.node.node_id)
-        self._begin_to_stop()
+        self._start_stopping()
 
     def _node_stopped(self, cause: BaseException | None) -> None:
         if self.error is None:
             self.error = cause
         if not self._stopping:
-            self._begin_to_stop()
+            self._start_stopping()
 
-    def _begin_to_stop(self) -> None:
+    def _start_stopping(self) -> None:
         self._stopping = True
         super().stopService()
         _ = Deferred.fromCoroutine(self._stop()).addBoth(self._has_stopped)
 
     async def _stop(self) -> None:
         if self._listener is not None:
-            await self._listener.stop_listening()  # requests in progress are still answered
+            await self._listener.stop_listening()  # requests in progress are still served
         for task in self._tasks:
             task.cancel()
         if self._backups is not None:
             await self._backups.stop()
         await self.node.shutdown()  # needs the peers' listener to transfer leadership
         if self._listener is not None:
-            await self._listener.disconnect(after=_FAREWELL_SECONDS)
+            await self._listener.disconnect(after=_DRAIN_SECONDS)
         self._mounted.close()
         await self._transport.close()
 

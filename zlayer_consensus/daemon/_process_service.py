@@ -1,4 +1,4 @@
-"""What only the owner of a process may do around a node: tune the interpreter, set up logging, and exit."""
+"""Process-wide setup for a node that owns its process: interpreter tuning, logging, and exiting."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from ..application import Application
 from ._node_service import NodeService, OwnedProcess
 from .config._model import NodeConfig
 from .process._descriptors import raise_descriptor_limit
-from .process._exit import ProcessExit, explain, say
+from .process._exit import ProcessExit, explain, print_error
 from .process._gc import CollectorStats, collect_periodically, tune_collector
 from .process._log import observer_for, shows_on_stderr
 
 __all__ = ["ProcessService"]
 
 _SWITCH_SECONDS = 0.0002
-"""How long a thread waits for the interpreter until the running one has to pause. With Python's 5 ms, a write to the
-log waits for milliseconds while the event loop is busy, and so does the loop for a thread that reads a snapshot."""
+"""The interpreter's thread switch interval. With Python's 5 ms, a write to the log waits for milliseconds while the
+event loop is busy, and the loop waits just as long for a thread that reads a snapshot."""
 
 _log = Logger("zlayer_consensus.daemon")
 
@@ -90,5 +90,5 @@ class ProcessService(MultiService):
             self._process.code, line = explain(error)
             _log.critical("{line} (exit code {code})", line=line, code=int(self._process.code))
             if not shows_on_stderr(self._twistd):
-                say(line)
+                print_error(line)
         self._reactor.callWhenRunning(self._reactor.stop)  # harmless if it is stopping; see stop_on_signals

@@ -41,7 +41,7 @@ class PeerTransport(Protocol):
 def make_transport(config: NodeConfig, reactor: Any, connections: int) -> PeerTransport:
     """Return the transport that the configuration chooses.
 
-    :param connections: the most connections that peers may open.
+    :param connections: the maximum number of connections that peers may open.
     """
     return _TcpTransport(config, reactor, connections)
 

@@ -121,14 +121,14 @@ class Options(usage.Options):
         """Print what a start would do, and exit."""
         from ._application import load_application
         from .config._effective import effective_config
-        from .process._exit import exit_on_error, say
+        from .process._exit import exit_on_error, print_error
 
         load_application(self.settings)
         with exit_on_error():
             config, cluster_id, ignored = effective_config(self.settings)
         certificates = [tls.warning for tls in config.certificates.values()]
         for line in filter(None, (config.exposure, *config.warnings, *certificates)):
-            say(f"warning: {line}")
+            print_error(f"warning: {line}")
         for line in ignored:
             print(line)
         if overrides := config.sources.overrides():
@@ -166,7 +166,7 @@ def makeService(options: Options) -> IService:
 
 def _refuse(line: str) -> NoReturn:
     """Write one line to standard error, and exit with the code for a wrong configuration."""
-    from .process._exit import say
+    from .process._exit import print_error
 
-    say(line)
+    print_error(line)
     raise SystemExit(int(ExitCode.CONFIGURATION))

@@ -293,12 +293,12 @@ class Event(NamedTuple):
 class FollowerStatus(NamedTuple):
     """A member as its leader sees it.
 
-    :param match: index up to which its log is durable and equals the leader's.
+    :param match_index: index up to which its log is durable and equals the leader's.
     :param state: ``probe``, ``replicate`` or ``snapshot``.
     """
 
     node_id: int
-    match: int
+    match_index: int
     state: str
 
 
@@ -325,8 +325,8 @@ class StatusReply:
     leader_id: int
     purged: int
     snapshot: int
-    applied: int
-    commit: int
+    last_applied: int
+    commit_index: int
     last: int
     problem: str
     full: bool

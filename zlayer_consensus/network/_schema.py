@@ -538,8 +538,8 @@ _ENDPOINTS = (
             leader_id=OPTIONAL_ID,
             purged=_INDEX,
             snapshot=_INDEX,
-            applied=_INDEX,
-            commit=_INDEX,
+            last_applied=_INDEX,
+            commit_index=_INDEX,
             last=_INDEX,
             problem=TEXT,
             full=_BOOL,
@@ -548,7 +548,9 @@ _ENDPOINTS = (
             writes=U64,
             write_us=U64,
             stall_ms=U64,
-            followers=_rows("followers", FollowerStatus, 0, MAX_FOLLOWERS, node_id=ID, match=_INDEX, state=_PROGRESS),
+            followers=_rows(
+                "followers", FollowerStatus, 0, MAX_FOLLOWERS, node_id=ID, match_index=_INDEX, state=_PROGRESS
+            ),
             events=_rows("events", Event, 0, MAX_EVENTS, at_ms=U64, level=_LEVEL, text=TEXT),
             application_version=U64,
         ),

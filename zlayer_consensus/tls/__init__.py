@@ -1,23 +1,23 @@
 """TLS between members and towards clients, and the certificates for it.
 
 ``_identity``
-    whom a certificate belongs to, and whether its holder may speak for a member: one check for every transport.
+    the owner of a certificate, and whether it may act as a member. All transports share this check.
 ``_credentials``
-    certificate, key and authority, read from files that may be replaced while the node runs.
+    certificate, key and CA, read from files that may be replaced while the node runs.
 ``_chains``
     which chain of certificates OpenSSL builds, how long it is valid, and whether a handshake with it succeeds.
 ``_revocation``
-    revocation lists, and the connections that they end: one check for every transport.
+    revocation lists, and closing the connections that they affect. All transports share this check.
 ``_connection``
     one connection, on either side: its handshake, and why it has failed.
 ``_listener``
-    the budget of time and memory for what callers make a listener's TLS do.
+    limits on the CPU time and memory that callers can consume in a listener's TLS layer.
 ``_transports``
     whether a connection uses TLS, and who is at its other end.
 ``_files``
-    reads these files, and those with clients' tokens.
-``_authority``
-    makes an authority and certificates, for trials and small clusters.
+    reads and reloads certificate, key and token files.
+``_certificate_authority``
+    creates a certificate authority (CA) and certificates, for trials and small clusters.
 """
 
 from lazy_loader import attach_stub

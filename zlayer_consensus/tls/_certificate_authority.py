@@ -1,4 +1,4 @@
-"""Makes an authority and certificates, for trials and for clusters without an authority of their own."""
+"""Creates a certificate authority (CA) and certificates, for trials and for clusters that have no CA."""
 
 from __future__ import annotations
 
@@ -36,25 +36,25 @@ KEY: Final = "key.pem"
 AUTHORITY: Final = "authority.pem"
 CRL: Final = "crl.pem"
 _ISSUED: Final = "issued"
-"""The folder in which an authority keeps a copy of each certificate, to be able to revoke it."""
+"""The folder in which the CA keeps a copy of each certificate, so that it can revoke it later."""
 YEAR: Final = timedelta(days=365)
-_SLOW_CLOCKS: Final = timedelta(hours=1)
-"""Certificates are valid from a little earlier on, for machines whose clocks are behind."""
-_HERE: Final = ("localhost", "127.0.0.1", "::1")
+_BACKDATE: Final = timedelta(hours=1)
+"""Certificates are backdated by this much, for machines whose clocks are behind."""
+_LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 _Extensions: TypeAlias = list[tuple[x509.ExtensionType, bool]]
-"""Each with whether it is critical."""
+"""Pairs of an extension and whether it is critical."""
 _MAX_COMMON_NAME = 64
-"""From RFC 5280. A name is never cut to this length, since nodes recognise clients by it."""
+"""From RFC 5280. A name is never truncated to this length, since nodes recognise clients by it."""
 
 
 class CertificateAuthority:
-    """An authority for certificates. It keeps its own files in ``authority``, a folder of its directory.
+    """A certificate authority (CA), stored in the subfolder ``authority`` of its directory.
 
-    These are its certificate and key, its revocation list, and a copy of each certificate that it has issued.
+    That folder holds the CA's certificate and key, its revocation list, and a copy of each issued certificate.
 
     :param directory: is created if it does not exist.
-    :param create: whether to make a new authority if there is no such folder.
-    :raises ConfigError: if the authority's files cannot be used, there are none, or it has expired.
+    :param create: whether to create a new CA if there is no such folder.
+    :raises ConfigError: if the CA's files are missing or unusable, or the CA has expired.
     """
 
     def __init__(self, directory: str, *, create: bool = True) -> None:
@@ -65,7 +65,7 @@ class CertificateAuthority:
                 rule = "does not exist; name the directory that has the authority of the cluster's certificates"
                 raise ConfigError("authority", os.path.abspath(folder), rule)
             key = ec.generate_private_key(ec.SECP256R1())
-            # Part of the key's digest in the name tells two authorities apart, for people and for OpenSSL.
+            # A prefix of the key's digest in the name distinguishes two CAs, for people and for OpenSSL.
             mark = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()
             subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"zconsensus authority {mark}")])
             certificate = _sign(subject, key, subject, key, 10 * YEAR, _of_authority(key))
@@ -89,19 +89,19 @@ class CertificateAuthority:
     def issue(
         self, members: Mapping[str, Sequence[str]], clients: Iterable[str] = (), lifetime: timedelta = YEAR
     ) -> list[str]:
-        """Make or renew certificates for members and clients; return a folder for each of them, which has its name.
+        """Create or renew certificates for members and clients; return their folders, which are named after them.
 
-        The folder has everything that the member or client needs: ``certificate.pem``, ``key.pem``, which only its
-        owner can read, the authority's certificate, ``authority.pem``, and its revocation list, ``crl.pem``. A new
-        certificate for the key that is there replaces the one before in one step, so a node may use the folder
-        meanwhile. A key that was revoked is replaced. Other files stay as they are.
+        Each folder has everything that the member or client needs: ``certificate.pem``, ``key.pem`` (readable only by
+        its owner), the CA certificate ``authority.pem``, and the revocation list ``crl.pem``. Renewal keeps the
+        existing key and replaces the certificate atomically, so a running node may be using the folder. A revoked key
+        is replaced. Other files are left unchanged.
 
         :param members: for each member's name the host names and IP addresses at which clients reach it. If there are
             none, a renewed certificate keeps those that it has.
-        :param clients: names of clients. Their certificates are no member's.
-        :param lifetime: how long the certificates are valid, if the authority is valid for so long.
-        :raises ConfigError: if a file that is there cannot be used, or belongs to a client instead of a member, or the
-            other way round; or if a name has more than 64 bytes. Nothing was made then.
+        :param clients: names of clients. Their certificates cannot be used as member certificates.
+        :param lifetime: how long the certificates are valid, but no longer than the CA.
+        :raises ConfigError: if an existing file is unusable, an existing certificate belongs to a client instead of a
+            member or vice versa, or a name is longer than 64 bytes. Nothing is created in that case.
         """
         clients = list(clients)
         for name in (*members, *clients):
@@ -124,7 +124,8 @@ class CertificateAuthority:
 
         :param lifetime: of the new certificates.
         :return: the folders with a new key.
-        :raises ConfigError: if this authority has issued no certificate for a name. Nothing was changed then.
+        :raises ConfigError: if this CA has never issued a certificate for one of the names. Nothing is changed in that
+            case.
         """
         issued, names = self._issued(), set(names)
         for name in names - set(map(_name_in, issued)):
@@ -150,7 +151,7 @@ class CertificateAuthority:
         return os.path.join(self._directory, name, file)
 
     def _issued(self) -> list[x509.Certificate]:
-        """Return all certificates that this authority has issued, oldest first."""
+        """Return all certificates that this CA has issued, oldest first."""
         folder = os.path.join(self._folder, _ISSUED)
         paths = [os.path.join(folder, file) for file in os.listdir(folder) if file.endswith(".pem")]
         return sorted(
@@ -161,7 +162,7 @@ class CertificateAuthority:
         return self._revoked.get_revoked_certificate_by_serial_number(certificate.serial_number) is not None
 
     def _copy_list(self, name: str) -> None:
-        """Put the revocation list into a folder, beside those of other authorities that are there."""
+        """Copy the revocation list into a folder, keeping the lists of other CAs."""
         path = self._path(name, CRL)
         present = read_lists(path) if os.path.exists(path) else []
         if self._revoked not in present:
@@ -185,7 +186,7 @@ class CertificateAuthority:
         return present
 
     def _key_of(self, name: str) -> Any:
-        """Return the key that is there, unless it was revoked; or else a new one."""
+        """Return the existing key, or a new one if there is none or it was revoked."""
         path = self._path(name, KEY)
         if os.path.exists(path):
             try:
@@ -207,7 +208,7 @@ class CertificateAuthority:
         ]
         issuer = self._certificate.subject
         certificate = _sign(subject, key, issuer, self._key, min(lifetime, left), [*general, *extensions])
-        # First the copy: a certificate without one could not be revoked.
+        # Write the CA's copy first: a certificate without one could not be revoked.
         copy = os.path.join(self._folder, _ISSUED, f"{certificate.serial_number:x}.pem")
         _replace(copy, certificate.public_bytes(Encoding.PEM))
         folder = os.path.join(self._directory, name)
@@ -240,7 +241,7 @@ def _hosts(certificate: x509.Certificate | None) -> list[str]:
 
 def _of_member(name: str, hosts: Sequence[str]) -> _Extensions:
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(MEMBER_URI + name)]
-    for host in dict.fromkeys([*hosts, *_HERE]):
+    for host in dict.fromkeys([*hosts, *_LOCAL_HOSTS]):
         try:
             names.append(x509.IPAddress(ip_address(host)))
         except ValueError:
@@ -279,7 +280,7 @@ def _sign(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _SLOW_CLOCKS)
+        .not_valid_before(now - _BACKDATE)
         .not_valid_after(now + lifetime)
     )
     for extension, critical in extensions:
@@ -290,12 +291,12 @@ def _sign(
 def _sign_list(
     authority: x509.Certificate, key: Any, entries: list[x509.RevokedCertificate]
 ) -> x509.CertificateRevocationList:
-    """Return a revocation list that is up to date for as long as its authority is valid."""
+    """Return a revocation list that is up to date for as long as its CA is valid."""
     now = datetime.now(UTC)
     builder = (
         x509.CertificateRevocationListBuilder(revoked_certificates=entries)
         .issuer_name(authority.subject)
-        .last_update(now - _SLOW_CLOCKS)
+        .last_update(now - _BACKDATE)
         .next_update(max(now, authority.not_valid_after_utc))
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), False)
         .add_extension(x509.CRLNumber(len(entries)), False)  # it only has to grow
@@ -309,30 +310,30 @@ def _write(
     key: ec.EllipticCurvePrivateKey,
     authority: x509.Certificate | None = None,
 ) -> None:
-    """Write the files of a folder, the certificate last: a node that uses the folder takes it up.
+    """Write the files of a folder. The certificate goes last, because a running node reloads when it changes.
 
-    The file of the key stays as it is if it has this key. An authority is added to those that are there, which others
-    may still need.
+    An unchanged key file is not rewritten. The CA certificate is appended to the existing ones, which may still be
+    needed.
     """
-    place = os.path.join(folder, KEY)
+    path = os.path.join(folder, KEY)
     pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    if not os.path.exists(place):
-        _replace(place, pem, 0o600)
-    elif load_pem_private_key(read_file("key", place), None).public_key() != key.public_key():
-        before = os.stat(place)  # a node that uses the folder must be able to read the new key, too
-        _replace(place, pem, stat.S_IMODE(before.st_mode))
+    if not os.path.exists(path):
+        _replace(path, pem, 0o600)
+    elif load_pem_private_key(read_file("key", path), None).public_key() != key.public_key():
+        before = os.stat(path)  # a node that uses the folder must be able to read the new key, too
+        _replace(path, pem, stat.S_IMODE(before.st_mode))
         with suppress(PermissionError):
-            os.chown(place, before.st_uid, before.st_gid)
+            os.chown(path, before.st_uid, before.st_gid)
     if authority is not None:
-        place, added = os.path.join(folder, AUTHORITY), authority.public_bytes(Encoding.PEM)
-        known = read_file("authority", place) if os.path.exists(place) else b""
+        path, added = os.path.join(folder, AUTHORITY), authority.public_bytes(Encoding.PEM)
+        known = read_file("authority", path) if os.path.exists(path) else b""
         if added not in known:
-            _replace(place, known + added)
+            _replace(path, known + added)
     _replace(os.path.join(folder, CERTIFICATE), certificate.public_bytes(Encoding.PEM))
 
 
 def _replace(path: str, data: bytes, mode: int = 0o644) -> None:
-    """Write a file, or replace it in one step."""
+    """Write a file, or replace it atomically."""
     descriptor, temporary = tempfile.mkstemp(".tmp", f"{os.path.basename(path)}.", os.path.dirname(path))
     try:
         with open(descriptor, "wb") as file:

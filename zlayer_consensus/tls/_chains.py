@@ -30,7 +30,7 @@ _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's ``X509_V_FLAG_NO_CHECK_TIME``, for which pyOpenSSL has no name."""
 _CODES = SSL.X509VerificationCodes
 _ERRORS: Final = {value: name for name, value in vars(_CODES).items() if name.startswith("ERR_")}
-_DISTRUST: Final = {
+_VERIFY_REASONS: Final = {
     _CODES.ERR_CERT_HAS_EXPIRED: "has expired",
     _CODES.ERR_CERT_NOT_YET_VALID: "is not valid yet; compare the clocks of both machines",
     _CODES.ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY: "comes from an authority that is not trusted here",
@@ -40,7 +40,7 @@ _DISTRUST: Final = {
     _CODES.ERR_INVALID_PURPOSE: "is not meant for this side of a connection, by its key usage or extended key usage",
 }
 _FLIGHTS: Final = 3
-"""How often each side has to speak until both have finished a handshake, at most."""
+"""The maximum number of round trips in a handshake."""
 
 
 def read_certificates(field: str, path: str) -> list[x509.Certificate]:
@@ -56,11 +56,11 @@ def read_certificates(field: str, path: str) -> list[x509.Certificate]:
 
 
 def trust(store: crypto.X509Store | None, authorities: Iterable[x509.Certificate]) -> None:
-    """Add authorities to a store."""
+    """Add trusted CAs to a store."""
     assert store is not None
     for each in authorities:
         store.add_cert(crypto.X509.from_cryptography(each))
-    # An authority may itself have been certified by another one, which need not be trusted.
+    # Allow trusting an intermediate CA without trusting its issuer.
     store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)
 
 
@@ -71,17 +71,18 @@ def refusal(certificate: x509.Certificate, depth: int, error: int | str) -> Hand
     :param error: OpenSSL's number for the reason, or a clause.
     """
     if isinstance(error, int):
-        error = _DISTRUST.get(error, f"is not valid (OpenSSL's error {_ERRORS.get(error, error)})")
+        error = _VERIFY_REASONS.get(error, f"is not valid (OpenSSL's error {_ERRORS.get(error, error)})")
     return HandshakeFailed(f"the certificate of {'its authority ' if depth else ''}{describe(certificate)} {error}")
 
 
 def verified_path(
     chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate], now: datetime
 ) -> list[x509.Certificate]:
-    """Return the certificates from the first one of ``chain`` to an authority, as OpenSSL chooses them.
+    """Return the certificates from the first one of ``chain`` to a CA, as OpenSSL chooses them.
 
-    If one of them expires and OpenSSL then takes another path that is valid already, such as through a renewed
-    intermediate certificate, this is the last such path. If none is valid now, it is one that is at another time.
+    If OpenSSL would switch to another currently valid path when one of them expires (such as through a renewed
+    intermediate certificate), return the path that lasts longest. If no path is valid now, return one regardless of
+    dates.
 
     :raises OpenSSL.crypto.X509StoreContextError: if there is no path at all.
     """
@@ -96,7 +97,7 @@ def verified_path(
 
 
 def is_issued_by(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> bool:
-    """Return whether a certificate comes from one of the authorities. It may have expired."""
+    """Return whether a certificate was issued by one of the CAs. It may have expired."""
     try:
         _path(chain, authorities, None)
     except crypto.X509StoreContextError:
@@ -123,9 +124,9 @@ def first_to_expire(certificates: Iterable[x509.Certificate]) -> x509.Certificat
 
 
 def relevant_authorities(authorities: Iterable[x509.Certificate], now: datetime) -> list[x509.Certificate]:
-    """Return the authorities on whose expiry somebody may depend: not those that were renewed, or have expired.
+    """Return the CAs whose expiry matters, leaving out those that have been renewed or have already expired.
 
-    If all have expired, the result has the last of them.
+    If all have expired, return the one that expired last.
     """
     by_expiry = sorted(authorities, key=lambda each: each.not_valid_after_utc)
     renewed = {each.subject: each for each in by_expiry}
@@ -133,7 +134,7 @@ def relevant_authorities(authorities: Iterable[x509.Certificate], now: datetime)
 
 
 def handshake_problem(server: SSL.Context, client: SSL.Context, *, mutual: bool) -> str:
-    """Try a handshake in memory; return why it fails, or an empty string. The dates of certificates do not count.
+    """Try a handshake in memory; return why it fails, or an empty string. Validity dates are ignored.
 
     :param mutual: whether the server asks for the client's certificate.
     """

@@ -22,12 +22,12 @@ __all__ = ["ClientTls"]
 class ClientTls:
     """TLS for the clients of a cluster, with files that may be replaced while it is in use.
 
-    Each node has to show a certificate for the host name or IP address at which it is called.
+    Each node has to present a certificate for the host name or IP address at which it is called.
 
-    :param authority: path of the certificates of one or more authorities, from which the nodes' certificates have to
-        come; empty for the authorities that the system trusts.
+    :param authority: path of one or more CA certificates that the nodes' certificates must be issued by; empty for the
+        system's trusted CAs.
     :param certificate, key: paths of the client's own certificate and of its private key, if the nodes ask for one.
-    :param crl: path of the certificate revocation lists of the authorities; empty if there are none.
+    :param crl: path of the certificate revocation lists of these CAs; empty if there are none.
     :raises ConfigError: if a file cannot be used. Its field is ``authority``, ``certificate``, ``key`` or ``crl``.
     """
 
@@ -48,7 +48,7 @@ class ClientTls:
             with :exc:`HandshakeFailed`.
         """
 
-        def begin() -> TlsConnection:
+        def create() -> TlsConnection:
             self._context.refresh()
             self._revocations.refresh()
             connection = TlsConnection(self._context.content, host)
@@ -56,7 +56,7 @@ class ClientTls:
                 connection.set_tlsext_host_name(host.encode("idna"))
             return connection
 
-        return wrap_endpoint(begin, endpoint, reactor)
+        return wrap_endpoint(create, endpoint, reactor)
 
     def _load(self) -> SSL.Context:
         authority, certificate, key, _ = self.files

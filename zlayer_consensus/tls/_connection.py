@@ -30,7 +30,7 @@ _FAULTS: Final = {
     "unsupported protocol": "it offers no version of TLS from 1.2 on",
     "peer did not return a certificate": "it has sent no certificate",
 }
-"""OpenSSL's reasons that an operator is likely to meet, in other words."""
+"""Plain wording for the OpenSSL errors that an operator is likely to see."""
 _ALERTS: Final = {
     "unknown ca": "it does not trust the authority of the certificate that it got",
     "certificate expired": "it says that the certificate that it got has expired",
@@ -38,14 +38,14 @@ _ALERTS: Final = {
     # pyOpenSSL cannot choose the alert when our own check refuses a certificate.
     "internal error": "the certificate that it got is revoked there, or it expected another name in it",
 }
-"""The same for the other side's reasons."""
+"""Plain wording for the alerts that the other side may send."""
 
 
 class HandshakeFailed(SSL.Error):
     """A TLS connection was not established. Its text is the reason, as a clause. No application data was exchanged."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__([("", "", reason)])  # the form of OpenSSL's own errors, which Twisted looks into
+        super().__init__([("", "", reason)])  # the format of OpenSSL's own errors, which Twisted inspects
         self.reason = reason
 
     def __str__(self) -> str:
@@ -95,11 +95,11 @@ class TlsConnection(SSL.Connection):
         self._waiting: list[Deferred[None]] = []
         self._problem: Exception | None = None
         self._over = False
-        self._dry = False
-        """Whether nothing more can be decrypted before more has arrived."""
+        self._needs_input = False
+        """Whether decrypting more requires more input."""
 
     def attach(self, protocol: TLSMemoryBIOProtocol, reactor: IReactorTime) -> None:
-        """Name the protocol that uses this connection. It is aborted unless the handshake ends in time."""
+        """Set the protocol that uses this connection, and abort it if the handshake times out."""
         self._protocol = protocol
         self._deadline = reactor.callLater(_HANDSHAKE_SECONDS, self.abort)
 
@@ -129,24 +129,24 @@ class TlsConnection(SSL.Connection):
         self._end()
 
     def bio_write(self, buf: Any) -> int:
-        """Take what has arrived."""
-        self._dry = False
+        """Add received bytes."""
+        self._needs_input = False
         return super().bio_write(buf)
 
     def recv(self, bufsiz: int, flags: int | None = None) -> bytes:
         """Return the data of all records that have arrived, up to a size.
 
-        Someone may send each byte in a record of its own, and a protocol needs much longer for each call than OpenSSL
+        A peer may send each byte in a separate record, and a call to the protocol costs much more than OpenSSL needs
         for a record.
         """
-        if self._dry:
+        if self._needs_input:
             raise SSL.WantReadError
         parts, room = [super().recv(bufsiz, flags)], bufsiz
         try:
             while room := room - len(parts[-1]):
                 parts.append(super().recv(room))
         except SSL.WantReadError:
-            self._dry = True
+            self._needs_input = True
         except SSL.ZeroReturnError:
             pass  # the next call raises it again
         data = b"".join(parts)
@@ -155,8 +155,8 @@ class TlsConnection(SSL.Connection):
         return data
 
     def bio_shutdown(self) -> None:
-        """Take note that nothing more will arrive."""
-        self._dry = False
+        """Record the end of the input."""
+        self._needs_input = False
         self._end(ConnectionLost())
         super().bio_shutdown()
 

@@ -30,7 +30,7 @@ _TLS_1_2_CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20"
 
 
 def make_context(chain: Certificates = (), certificate_path: str = "", key_path: str = "") -> SSL.Context:
-    """Return a context, which shows this chain to the other side if there is one.
+    """Return a context, which presents this chain to the other side if there is one.
 
     :raises ConfigError: if the key cannot be used, or OpenSSL refuses the chain.
     """
@@ -40,7 +40,7 @@ def make_context(chain: Certificates = (), certificate_path: str = "", key_path:
     context.set_options(
         SSL.OP_CIPHER_SERVER_PREFERENCE | SSL.OP_NO_COMPRESSION | SSL.OP_NO_RENEGOTIATION | SSL.OP_NO_TICKET
     )
-    # A resumed session would spare the other side the check of its certificate.
+    # A resumed session would skip the check of the other side's certificate.
     context.set_session_cache_mode(SSL.SESS_CACHE_OFF)
     context.set_mode(SSL.MODE_RELEASE_BUFFERS)
     if chain:
@@ -59,11 +59,11 @@ def make_context(chain: Certificates = (), certificate_path: str = "", key_path:
 def _private_key(path: str, certificate: x509.Certificate, certificate_path: str) -> Any:
     data = read_secret("key", path)
     try:
-        # Checking an RSA key would hold the event loop for up to half a second. A handshake shows whether it works.
+        # Checking an RSA key would block the event loop for up to half a second. A handshake shows whether it works.
         key = load_pem_private_key(data, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise ConfigError("key", path, "has a passphrase, for which nobody can be asked") from None
-    except Exception:  # cryptography has several errors for it, and their texts may quote the file
+    except Exception:  # cryptography raises various errors here, whose texts may quote the file
         raise ConfigError("key", path, "is not a private key in PEM format") from None
     try:
         fits = key.public_key() == certificate.public_key()
@@ -84,7 +84,7 @@ def verify_certificate(
 ) -> x509.Certificate:
     """Return a certificate of the other side, unless OpenSSL finds it invalid, or it is revoked.
 
-    :raises HandshakeFailed: then, with a readable reason.
+    :raises HandshakeFailed: in either case, with a readable reason.
     """
     assert isinstance(connection, TlsConnection)
     try:

@@ -36,24 +36,24 @@ __all__ = ["ListenerTls", "PeerTls"]
 
 _log = Logger("zlayer_consensus.tls")
 
-_SOON: Final = timedelta(days=30)
+_EXPIRY_WARNING: Final = timedelta(days=30)
 _DAY: Final = timedelta(days=1)
 
 
 class ListenerTls:
     """TLS for a listener, with files that may be replaced while it is in use.
 
-    All files are in PEM format. Connections use at least TLS 1.2. Their certificates are checked when they are
-    established, and again whenever the revocation list changes. Files are used only if a handshake with them succeeds
-    in memory; a certificate that has expired is accepted at first, with a :attr:`warning`.
+    All files are in PEM format. Connections use at least TLS 1.2. Callers' certificates are checked in the handshake,
+    and again whenever the revocation list changes. Files are accepted only if an in-memory handshake with them
+    succeeds. An expired certificate is accepted on the initial load, with a :attr:`warning`.
 
     :param certificate: path of the certificate, which may be followed by intermediate ones.
     :param key: path of its private key, without a passphrase, and not accessible to all users of the machine.
-    :param authority: path of the certificates of one or more authorities. Callers then need a certificate from one of
-        them. If it is empty, callers need none.
-    :param crl: path of the certificate revocation lists of these authorities; empty if there are none.
+    :param authority: path of one or more CA certificates. Callers then need a certificate issued by one of them. If
+        empty, callers need no certificate.
+    :param crl: path of the certificate revocation lists of these CAs; empty if there are none.
     :param with_key: False to read the certificates only, for :meth:`for_callers`. Connections then fail.
-    :param now: returns seconds since 1970, to find out what ends soon.
+    :param now: returns seconds since 1970, for expiry checks.
     :param seconds: returns monotonic seconds, to limit the rate of log lines.
     :raises ConfigError: if a file cannot be used. Its field is ``certificate``, ``key``, ``authority`` or ``crl``.
     """
@@ -83,7 +83,7 @@ class ListenerTls:
         self._refusals = RefusalLog(_log, seconds)
         self._warned: datetime | None = None
         self._files = WatchedFiles((certificate, key, authority), self._load)
-        # Each is reloaded by itself: a bad certificate must not delay a revocation, nor a bad list a renewal.
+        # Reloaded separately: a bad certificate must not delay a revocation, nor a bad list a renewal.
         self._revocations = Revocations(
             crl, lambda: [*self._loaded.authorities, *self._loaded.chain[1:]], (certificate, authority)
         )
@@ -111,29 +111,29 @@ class ListenerTls:
         return self._revocations.count if self.crl else None
 
     @property
-    def ends(self) -> datetime:
-        """When the certificate expires, or one that it or the callers' certificates depend on, if that is sooner."""
-        return self._loaded.ends
+    def expires(self) -> datetime:
+        """The earliest expiry among the certificate, its chain, and the CAs of the callers' certificates."""
+        return self._loaded.expires
 
     @property
     def valid(self) -> bool:
-        """Whether the certificate and its authority are valid now."""
+        """Whether the certificate and its CA are valid now."""
         return not self._loaded.invalid(self._time())
 
     @property
     def warning(self) -> str:
-        """A sentence if the certificate is not valid now, or ends soon; otherwise empty."""
-        now, ends = self._time(), self.ends
+        """A sentence if the certificate is not valid now, or expires soon; otherwise empty."""
+        now, expires = self._time(), self.expires
         if invalid := self._loaded.invalid(now):
-            doubt = f"{invalid}: new connections fail"
-        elif ends - now < _SOON:
-            doubt = f"ends in {(ends - now).days} days, on {ends:%Y-%m-%d}"
+            problem = f"{invalid}: new connections fail"
+        elif expires - now < _EXPIRY_WARNING:
+            problem = f"expires in {(expires - now).days} days, on {expires:%Y-%m-%d}"
         else:
             return ""
         whose = f"{self.certificate}, or its authority,"
-        if (first := self._loaded.first_to_expire) != self._loaded.chain[0] and ends - now < _SOON:
+        if (first := self._loaded.first_to_expire) != self._loaded.chain[0] and expires - now < _EXPIRY_WARNING:
             whose = f"{self.certificate} depends on the authority {describe(first)}, which"
-        return f"The certificate for {self.callers} in {whose} {doubt}. Replace the file; a restart is not necessary"
+        return f"The certificate for {self.callers} in {whose} {problem}. Replace the file; a restart is not necessary"
 
     def names(self, host: str) -> bool:
         """Return whether the certificate is valid for a server with this host name or IP address."""
@@ -142,7 +142,7 @@ class ListenerTls:
     def for_callers(self, authority: str, crl: str = "") -> ClientTls:
         """Return the TLS with which programs on this machine call the listener.
 
-        :param authority: path of the authorities to trust if the listener's certificate comes from one of them.
+        :param authority: path of CA certificates, which are used only if one of them issued the listener's certificate.
         :param crl: path of their revocation lists.
         """
         if not (authority and is_issued_by(self._loaded.chain, read_certificates("authority", authority))):
@@ -152,10 +152,10 @@ class ListenerTls:
         )
 
     def refresh(self) -> str:
-        """Take up changed files, and warn if the certificate expires soon. Call this every few seconds.
+        """Reload changed files, and warn if the certificate expires soon. Call this every few seconds.
 
-        New connections use a new certificate. Open connections end if the other side's certificate is now revoked. If
-        files cannot be used, or are not valid now, the ones before stay in use.
+        New connections use a new certificate. Open connections are aborted if the other side's certificate is now
+        revoked. If the new files are unusable or not currently valid, the previous ones stay in use.
 
         :return: :attr:`problem`, which is logged when it changes.
         """
@@ -174,10 +174,10 @@ class ListenerTls:
         return self.problem
 
     def listen(self, factory: IProtocolFactory, reactor: IReactorTime) -> IProtocolFactory:
-        """Return a factory for the listener's port, which puts TLS before the protocols of ``factory``.
+        """Return a factory for the listener's port, which wraps the protocols of ``factory`` in TLS.
 
         Handshakes and decryption have their own share of the event loop's time and of memory, so that they delay no
-        heartbeat. If there are too many handshakes at once, the oldest are ended.
+        heartbeat. If there are too many handshakes at once, the oldest are aborted.
         """
         return TlsListener(lambda: TlsConnection(self._loaded.context), self._log_refusal, factory, reactor)
 
@@ -192,7 +192,7 @@ class ListenerTls:
         return True
 
     def _load(self) -> _Loaded:
-        """Read all files, and try them.
+        """Read all files, and test them with a handshake.
 
         :raises ConfigError: if a file cannot be used.
         """
@@ -205,12 +205,12 @@ class ListenerTls:
         path, others = self._dependencies(chain, authorities)
         if self._with_key and (problem := self._handshake_problem(context, path)):
             raise ConfigError("certificate", self.certificate, f"fails in a handshake: {problem}")
-        begins = max(each.not_valid_before_utc for each in path)
-        return _Loaded(chain, authorities, path, begins, first_to_expire([*path, *others]), context)
+        valid_from = max(each.not_valid_before_utc for each in path)
+        return _Loaded(chain, authorities, path, valid_from, first_to_expire([*path, *others]), context)
 
     def _dependencies(self, chain: Certificates, authorities: Certificates) -> tuple[Certificates, Certificates]:
         """Return the path by which callers verify the certificate, and the other certificates that they depend on."""
-        # Whom clients trust is not known here, nor which of the authorities has issued their certificates.
+        # We know neither which CAs the clients trust, nor which of ours issued their certificates.
         now = self._time()
         path = verified_path(chain, authorities, now) if is_issued_by(chain, authorities) else chain
         return path, relevant_authorities(authorities, now)
@@ -238,10 +238,10 @@ class ListenerTls:
     def _replaced(self, before: _Loaded) -> None:
         self._warned = None
         _log.info(
-            "New connections of {callers} use the certificate in {path} from now on; it ends on {ends:%Y-%m-%d}",
+            "New connections of {callers} use the certificate in {path} from now on; it expires on {expires:%Y-%m-%d}",
             callers=self.callers,
             path=self.certificate,
-            ends=self.ends,
+            expires=self.expires,
         )
 
     def _time(self) -> datetime:
@@ -249,10 +249,10 @@ class ListenerTls:
 
 
 class PeerTls(ListenerTls):
-    """TLS between members, for both sides. Each of them shows a member's certificate; see :func:`speaks_for`.
+    """TLS between members, for both sides. Each side presents a member's certificate; see :func:`speaks_for`.
 
     :param certificate, key, authority, crl: as for :class:`ListenerTls`. The certificate is that of this node itself,
-        and has to work for both sides. The authority is required.
+        and has to work for both sides. ``authority`` is required.
     """
 
     callers = "members"
@@ -266,8 +266,8 @@ class PeerTls(ListenerTls):
     def connect(self, endpoint: IStreamClientEndpoint, name: str, reactor: IReactorTime) -> IStreamClientEndpoint:
         """Return an endpoint for TLS connections through ``endpoint`` to a member.
 
-        :param name: the member's name in the configuration; empty if any member will do. If another one answers, the
-            connection fails with :exc:`HandshakeFailed`, and the other one learns nothing but this node's address.
+        :param name: the member's name in the configuration; empty if any member will do. If another member responds,
+            the connection fails with :exc:`HandshakeFailed`, and the other one learns nothing but this node's address.
         """
         return wrap_endpoint(lambda: TlsConnection(self._loaded.context, name), endpoint, reactor)
 
@@ -279,7 +279,7 @@ class PeerTls(ListenerTls):
             if not connection.certified:
                 raise HandshakeFailed(f"the certificate of {describe(found)} is not a member's")
             if not speaks_for(connection.certified, connection.wanted):
-                raise HandshakeFailed(f"{describe(found)} answers there, not {connection.wanted}")
+                raise HandshakeFailed(f"{describe(found)} responds there, not {connection.wanted}")
         return True
 
     def _dependencies(self, chain: Certificates, authorities: Certificates) -> tuple[Certificates, Certificates]:
@@ -304,7 +304,7 @@ class PeerTls(ListenerTls):
         loaded = self._loaded
         if is_issued_by(loaded.chain, before.authorities) and is_issued_by(before.chain, loaded.authorities):
             return
-        # Connections that are open go on, so that a mistake would show only at the next restart of a member.
+        # Open connections keep working, so without this warning a mistake would only show at the next restart.
         _log.warn(
             "{path} has other authorities than before: new connections succeed only with members that have them, too",
             path=self.authority,
@@ -315,25 +315,25 @@ class PeerTls(ListenerTls):
 class _Loaded:
     """The content of a listener's files.
 
-    :param path: the certificates by which callers verify the listener's, beginning with that one.
-    :param begins: from when on connections succeed.
-    :param first_to_expire: of the path, and of the authorities that callers may depend on.
+    :param path: the certificates by which callers verify the listener's, starting with that one.
+    :param valid_from: the time from which connections succeed.
+    :param first_to_expire: the certificate that expires first, among the path and the CAs that callers may depend on.
     """
 
     chain: Certificates
     authorities: Certificates
     path: Certificates
-    begins: datetime
+    valid_from: datetime
     first_to_expire: x509.Certificate
     context: SSL.Context
 
     @property
-    def ends(self) -> datetime:
-        """When connections begin to fail."""
+    def expires(self) -> datetime:
+        """When connections start to fail."""
         return self.first_to_expire.not_valid_after_utc
 
     def invalid(self, now: datetime) -> str:
         """Return why connections fail at this time, as a clause; empty if they do not."""
-        if now < self.begins:
-            return f"is not valid before {self.begins:%Y-%m-%d %H:%M} UTC, if the clock of this machine is right"
-        return f"ended on {self.ends:%Y-%m-%d}" if now >= self.ends else ""
+        if now < self.valid_from:
+            return f"is not valid before {self.valid_from:%Y-%m-%d %H:%M} UTC, if the clock of this machine is right"
+        return f"expired on {self.expires:%Y-%m-%d}" if now >= self.expires else ""

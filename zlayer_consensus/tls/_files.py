@@ -57,10 +57,10 @@ def stamp_of(path: str) -> object:
 
 
 class WatchedFiles(Generic[_T]):
-    """The content of some files, as it was when it could last be used.
+    """The last usable content of a set of files.
 
     :param paths: the files; empty ones are ignored.
-    :param load: reads them, and raises ``ConfigError`` if they cannot be used. The constructor passes that on.
+    :param load: reads them, and raises ``ConfigError`` if they cannot be used. The constructor propagates that error.
     """
 
     def __init__(self, paths: Iterable[str], load: Callable[[], _T]) -> None:
@@ -83,7 +83,7 @@ class WatchedFiles(Generic[_T]):
         try:
             content = self._load()
             check(content)
-        except Exception as error:  # the libraries have many errors for bad content, and none must end the reloading
+        except Exception as error:  # the libraries raise many kinds of errors for bad content; none may stop reloading
             # Files are replaced one after the other, so only the second failure in a row is a problem.
             if self._failed:
                 unforeseen = f"{', '.join(self._paths)} cannot be used: {type(error).__name__}: {error}"

@@ -1,8 +1,8 @@
-"""Whom a certificate belongs to, and for which member its holder may speak.
+"""The owner of a certificate, and the member that it may act as.
 
 A member's certificate has the URI ``zconsensus://member/NAME`` among its subject alternative names. A certificate
-without it, such as a client's, is no member's, even if the same authority has issued it. Addresses in a certificate do
-not count, since members move.
+without it, such as a client's, does not identify a member, even if the same CA issued it. Addresses in a certificate
+are ignored, since members move.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 __all__ = ["MEMBER_URI", "describe", "member_of", "speaks_for"]
 
 MEMBER_URI = "zconsensus://member/"
-"""What a member's URI begins with; its name follows. Twisted's clients refuse certificates with two colons in a URI."""
+"""The prefix of a member's URI; its name follows. Twisted's clients refuse certificates with two colons in a URI."""
 
 
 def member_of(certificate: x509.Certificate) -> str:
-    """Return the name of the member that a certificate belongs to, or an empty string if it is no member's."""
+    """Return the name of the member that a certificate belongs to, or an empty string if there is none."""
     from cryptography import x509
 
     try:
@@ -33,20 +33,20 @@ def member_of(certificate: x509.Certificate) -> str:
 
 
 def speaks_for(certified: str, member: str) -> bool:
-    """Return whether the holder of a member's certificate may speak for a member of the configuration.
+    """Return whether the holder of a member's certificate may act as a member of the configuration.
 
     Callers apply this to the server that they have reached, and servers to their callers.
 
     :param certified: the name in the certificate.
-    :param member: the member's name in the configuration; empty if the configuration does not have the member. Then
-        every member's certificate will do, because the other side may know a newer configuration.
+    :param member: the member's name in the configuration; empty if the configuration does not have the member. Then any
+        member certificate is accepted, because the other side may know a newer configuration.
     """
-    # A member whose name has passed to its successor is called name~id, and keeps its certificate.
+    # A replaced member is renamed to name~id, and keeps its certificate.
     return bool(certified) and (not member or certified == member.partition("~")[0])
 
 
 def describe(certificate: x509.Certificate) -> str:
-    """Return whom a certificate names, for log lines. The other side has chosen the text, so it is quoted and short."""
+    """Return a certificate's subject for log lines. The other side controls the text, so it is quoted and truncated."""
     try:
         name = member_of(certificate) or certificate.subject.rfc4514_string()
     except (ValueError, TypeError):

@@ -1,7 +1,7 @@
-"""TLS in front of a listener's protocols, with a budget for the work that callers cause below these.
+"""The TLS layer of a listener, with limits on the work that callers can cause in it.
 
-Anybody can ask for a handshake, which costs as much as many requests. Records that carry little or no data cost the
-node far more than their sender, and no protocol above TLS sees that work.
+Anybody can start a handshake, which costs as much as many requests. Records with little or no data cost the node far
+more than their sender, and the protocols above TLS cannot see that work.
 """
 
 from __future__ import annotations
@@ -29,21 +29,22 @@ _MEMORY_BYTES: Final = 128 << 20
 """The memory for all connections of a listener together: about four thousand handshakes."""
 _SLICE_BYTES: Final = 16 << 10
 _SLICE_RECORDS: Final = 64
-"""The most that OpenSSL gets at a time. It cannot be interrupted, and needs about 3 µs for each record."""
+"""The most input passed to OpenSSL at a time. It cannot be interrupted, and needs about 3 µs per record."""
 _BYTES_PER_RECORD: Final = 8
 _SPARE_RECORDS: Final = 1000
-"""Each record has to be paid for with so many bytes of data. A caller that is so many records behind is disconnected.
-Earlier data earns no credit."""
+"""Records must carry ``_BYTES_PER_RECORD`` bytes of data on average. A caller that falls short by ``_SPARE_RECORDS``
+records is disconnected. Earlier data earns no credit."""
 _HEADER_BYTES: Final = 5
 _HANDSHAKE_RECORD: Final = 22
-"""A record begins with its type, two bytes for the version, and two for the length (RFC 8446, section 5.1)."""
+"""A record starts with its type, two bytes for the version, and two for the length (RFC 8446, section 5.1)."""
 
 
 class TlsListener(TLSMemoryBIOFactory):
-    """Puts TLS before the protocols of another factory.
+    """Wraps the protocols of another factory in TLS.
 
     :param create: returns the TLS state for a new connection.
-    :param refused: called with the caller's host, with ``handshake`` or ``connection``, and with why that has failed.
+    :param refused: called with the caller's host, with ``handshake`` or ``connection``, and with the reason for the
+        failure.
     """
 
     def __init__(
@@ -67,7 +68,7 @@ class TlsListener(TLSMemoryBIOFactory):
 
 
 class _Stopwatch:
-    """A clock that runs only while TLS works. The protocols above it have their own budget, and know what is urgent."""
+    """A clock that runs only during TLS work. The protocols above have their own budget and priorities."""
 
     def __init__(self, reactor: IReactorTime) -> None:
         self.callLater = reactor.callLater
@@ -80,11 +81,11 @@ class _Stopwatch:
         return self._total
 
     def start(self) -> None:
-        """Let it run."""
+        """Start the clock."""
         self._started = self._now()
 
     def stop(self) -> None:
-        """Stop it, if it runs."""
+        """Stop the clock if it is running."""
         if self._started is not None:
             self._total += self._now() - self._started
             self._started = None
@@ -101,19 +102,19 @@ class _Caller(BufferingTLSTransport):
         self._host = host
         self._established = False
         self._memory = _HANDSHAKE_BYTES
-        """What OpenSSL keeps for the handshake."""
+        """The bytes that OpenSSL holds for the handshake."""
         self._input = b""
-        """What has arrived, and was not given to OpenSSL yet."""
+        """Received data that has not been passed to OpenSSL yet."""
         self._record_left = 0
         """How many bytes of the current record OpenSSL still lacks."""
         self._debt = 0
-        """The bytes of data that the latest records should have carried, and have not."""
+        """The bytes of data by which recent records fall short of ``_BYTES_PER_RECORD``."""
         self._queued = False
         self._paused = False
         """Whether the protocol wants no data now."""
 
     def makeConnection(self, transport: Any) -> None:
-        """Begin the handshake."""
+        """Start the handshake."""
         super().makeConnection(transport)
         connection: TlsConnection = self.getHandle()
         connection.on_data = self._decrypted
@@ -124,7 +125,7 @@ class _Caller(BufferingTLSTransport):
         self._established, self._memory = True, 0
 
     def _handshake_failed(self, failure: Failure) -> None:
-        if isinstance(failure.value, HandshakeFailed):  # whoever just hangs up may only have checked the port
+        if isinstance(failure.value, HandshakeFailed):  # a caller that just disconnects may be a port check
             self.factory.refused(self._host, "handshake", failure.value.reason)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
@@ -134,7 +135,7 @@ class _Caller(BufferingTLSTransport):
         super().connectionLost(reason)
 
     def dataReceived(self, data: bytes) -> None:
-        """Take data. It may have to wait for a later turn of the event loop."""
+        """Decrypt received data, now or in a later turn of the event loop."""
         self._input += data
         if self._memory:
             self._memory += len(data)
@@ -147,7 +148,7 @@ class _Caller(BufferingTLSTransport):
         self._count()
 
     def _work(self, own_turn: bool) -> None:
-        """Decrypt what has arrived. Established connections do not wait behind all handshakes, and hosts take turns."""
+        """Decrypt buffered input. Established connections have priority over handshakes, and hosts take turns."""
         turns = self.factory.admission.turns
         while len(self._input) >= (1 if self._record_left else _HEADER_BYTES):
             if not (own_turn or turns.may_start(self._established)):
@@ -165,7 +166,8 @@ class _Caller(BufferingTLSTransport):
     def _decrypt_slice(self) -> None:
         data, end, records = self._input, self._record_left, 0
         while end < _SLICE_BYTES and end + _HEADER_BYTES <= len(data) and records < _SLICE_RECORDS:
-            # Only TLS 1.2 shows such a record. OpenSSL would refuse each of the 4000 requests in it, and go on.
+            # Visible only in TLS 1.2. OpenSSL would refuse each of up to 4000 renegotiation requests in the record one
+            # by one, and continue.
             if self._established and data[end] == _HANDSHAKE_RECORD:
                 self._disconnect("it asks for a renegotiation")
                 return
@@ -178,7 +180,7 @@ class _Caller(BufferingTLSTransport):
         try:
             super().dataReceived(data[:size])
         except Exception:
-            self._abort()  # as the event loop would, but it does not know the connection in a later turn
+            self._abort()  # the reactor would do this, but not when we run from a later turn
             raise
         finally:
             self.factory.stopwatch.stop()
@@ -206,7 +208,7 @@ class _Caller(BufferingTLSTransport):
         self.transport.pauseProducing()
 
     def resumeProducing(self) -> None:
-        """Go on reading, but not before what waits here is decrypted."""
+        """Resume reading once the buffered input is decrypted."""
         self._paused = False
         if not self._queued:
             self.transport.resumeProducing()

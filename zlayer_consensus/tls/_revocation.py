@@ -1,6 +1,6 @@
-"""Certificate revocation lists (CRLs), and the connections that they end. Nothing here knows a transport.
+"""Certificate revocation lists (CRLs), and aborting the connections that they affect, for any transport.
 
-OpenSSL's own check is not used: it refuses everybody as soon as a list is out of date, or an authority has none.
+OpenSSL's own check is not used: it refuses everybody as soon as a list is out of date, or a CA has none.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ class Revocations:
     """The revoked certificates, from a file that may be replaced while it is in use.
 
     :param path: of the file with the lists; empty if there is none, and nothing is revoked.
-    :param issuers: returns the known authorities. One of them must have signed one of the lists, or else this is the
-        wrong file. Beyond that, the file is trusted like that of the authorities.
+    :param issuers: returns the known CAs. At least one list must be signed by one of them, which guards against using
+        the wrong file. Otherwise the file is trusted just like the CA file.
     :param issuer_paths: the files that these come from.
     :raises ConfigError: if the file cannot be used. Its field is ``crl``.
     """
@@ -56,7 +56,7 @@ class Revocations:
 
     @property
     def problem(self) -> str:
-        """Why the present file is not in use but the one before; empty if it is."""
+        """Why the previous lists are still in use instead of the current file; empty if the file is in use."""
         return self._file.problem
 
     def revokes(self, certificate: x509.Certificate) -> bool:
@@ -64,7 +64,7 @@ class Revocations:
         return bool(self._path) and self._has((certificate.issuer, certificate.serial_number))
 
     def admit(self, connection: Connection, certificate: x509.Certificate) -> bool:
-        """Return whether a connection may go on. Call this for each certificate in the other side's verified chain.
+        """Return whether a connection may continue. Call this for each certificate in the other side's verified chain.
 
         The connection is aborted if the certificate is revoked later. Only a weak reference to it is kept.
         """
@@ -77,7 +77,7 @@ class Revocations:
     def refresh(self) -> bool:
         """Read the file if it has changed, and abort the connections that it revokes; return whether it is different.
 
-        If it is missing, empty or damaged, the lists before stay in force.
+        If it is missing, empty or damaged, the previous lists stay in force.
         """
         before = self._file.content
         if not self._file.refresh() or self._file.content == before:

@@ -1,4 +1,4 @@
-"""Questions about any connection, with or without TLS."""
+"""Helpers for inspecting a transport, with or without TLS."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def certified_name(transport: Any) -> str | None:
     """Return the name in the certificate of the member at the other end of a connection.
 
     :param transport: the transport of a protocol.
-    :return: the name; empty if nobody has proved it with :class:`PeerTls`; None without TLS, where nobody can.
+    :return: the name; empty if :class:`PeerTls` has not verified one; None if the connection does not use TLS.
     """
     # The handle is None as soon as the connection is lost.
     return getattr(transport.getHandle(), "certified", "") if isinstance(transport, TLSMemoryBIOProtocol) else None
@@ -24,7 +24,7 @@ def certified_name(transport: Any) -> str | None:
 def secured(transport: Any) -> Deferred[None]:
     """Wait until the handshake of a connection is complete; fail if it fails.
 
-    Cancelling ends the wait only: the handshake goes on, and others may wait for it.
+    Cancelling only stops waiting: the handshake continues, and others may be waiting for it.
 
     :param transport: the transport of a protocol, with or without TLS.
     """

@@ -3,7 +3,7 @@
 ``_server``
     an incoming HTTP/1 connection: a state machine that enforces the limits.
 ``_parser``
-    takes requests apart with httptools.
+    parses requests with httptools.
 ``_channel``
     runs twisted.web's requests and resources on such a connection.
 ``_site``
@@ -13,7 +13,7 @@
 ``_pool``
     outgoing connections: endpoints with or without TLS, and pools that keep connections alive.
 ``_resolver``
-    look-ups of host names that block nothing.
+    non-blocking host name resolution.
 ``_treq``
     a treq client without the parts that nodes and their clients do not need.
 """

@@ -37,7 +37,7 @@ class _Connection(Protocol):
 
 
 class Channel:
-    """The ``channel`` of one twisted.web request. The methods in camel case are those that the request calls."""
+    """The ``channel`` of one twisted.web request. The methods in camel case are called by the request."""
 
     def __init__(self, connection: _Connection, head: Head) -> None:
         self.connection = connection
@@ -60,12 +60,12 @@ class Channel:
         request.requestReceived(self.head.method, self.head.target, version)
 
     def pause(self) -> None:
-        """Have the resource write no more, because the client does not read."""
+        """Pause the resource's producer, because the client is not reading."""
         if self._producer is not None and self._pushes:
             self._producer.pauseProducing()
 
     def resume(self) -> None:
-        """Have the resource write again."""
+        """Resume the resource's producer."""
         if self._producer is not None and self._pushes:
             self._producer.resumeProducing()
         elif self._producer is not None and not self._pull_queued:
@@ -151,6 +151,6 @@ class _Request(Request):
             self.finish()
             return reason
         _log.failure("A request has failed after its response had started", reason)
-        if channel is not None:  # otherwise the client would take the part that it has for the whole
+        if channel is not None:  # otherwise the client would mistake the partial response for a complete one
             channel.connection.abort()
         return reason

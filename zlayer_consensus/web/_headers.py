@@ -1,4 +1,4 @@
-"""The head of a request, and a complete response. Neither depends on who parses or sends it."""
+"""The head of a request, and a complete response. Both are independent of the server implementation."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ class Head(NamedTuple):
     """A request line and headers. They are enough to decide whether the body is worth reading.
 
     :param target: the path and query as the client has sent them.
-    :param segments: the path, split at its slashes and then percent-decoded: ``/a/b%2Fc`` is ``(b"a", b"b/c")``. Decide
-        by these, and never by ``target``, which has many spellings for one path.
+    :param segments: the path, split at its slashes and then percent-decoded: ``/a/b%2Fc`` is ``(b"a", b"b/c")``. Base
+        decisions on these, never on ``target``, in which one path has many spellings.
     :param headers: the values of each header, by its name in lower case.
     :param transport: the connection's transport, which knows the client's certificate.
     :param address: the client's address, for the log.
@@ -92,7 +92,7 @@ class HttpResponse(NamedTuple):
 
 
 def header_lines(headers: Headers | Mapping[bytes, bytes]) -> bytes:
-    """Return headers as twisted.web sends them, each with the end of its line. Line breaks in values become spaces."""
+    """Return headers as twisted.web sends them, each ending in CRLF. Line breaks in values become spaces."""
     if not isinstance(headers, Headers):
         headers = Headers({name: [value] for name, value in headers.items()})
     return b"".join(b"%b: %b\r\n" % (name, value) for name, values in headers.getAllRawHeaders() for value in values)

@@ -1,8 +1,8 @@
 """Parses HTTP/1 requests with httptools (llhttp), one part at a time and without I/O.
 
-httptools parses all that it is given. It cannot pause, does not tell where a request ends, and has no limits. It also
-drops the body of a request with an ``Upgrade`` header, and reports trailers as headers. So it never gets more than one
-head, or the chunks of one body, and each of these has a parser of its own.
+httptools parses all that it is given. It cannot pause, does not report where a request ends, and has no limits. It also
+drops the body of a request with an ``Upgrade`` header, and reports trailers as headers. So each head and each chunked
+body gets a parser of its own, which is fed nothing else.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ MAX_HEAD_BYTES: Final = 16 << 10
 """The limit for a request line and its headers together."""
 _MAX_HEADERS: Final = 500
 _MAX_NAME_BYTES: Final = 256
-"""The limit for a header's name. twisted.web keeps the first 10 000 names that it sees for good."""
+"""The limit for a header's name. twisted.web keeps the first 10 000 names that it sees forever."""
 _MAX_PARTS: Final = 1000
 """The limit for query options and cookies together. twisted.web needs 25 ms to separate 16 KB of them."""
 _MAX_LENGTH_DIGITS: Final = 15
@@ -34,22 +34,22 @@ _TLS_HELLO: Final = b"\x16\x03"
 _HOST: Final = re.compile(rb"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._~!$&'()*+,;=%-]*)(?::[0-9]*)?")
 _ABSOLUTE_FORM: Final = re.compile(rb"https?://(?=[^:/?])(" + _HOST.pattern + rb")(/[^?]*)?(\?.*)?", re.IGNORECASE)
 _CHUNKED_HEAD: Final = b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n"
-"""Prepares a parser for chunks. With ``close``, it would refuse to read on into the next request."""
+"""Prepares a parser for chunks. With ``close``, the parser refuses to continue into the next request."""
 
 
 class RequestParser:
-    """Takes the requests of one connection out of :attr:`buffer`. Call ``read_head`` and ``read_body`` by turns.
+    """Parses a connection's requests from :attr:`buffer`. Call ``read_head`` and ``read_body`` alternately.
 
-    Both raise :exc:`RequestRefused`, after which the parser is of no use.
+    Both raise :exc:`RequestRefused`, after which the parser must not be used.
 
     :param transport, address: for each :class:`Head`.
     """
 
     def __init__(self, transport: Any, address: Any) -> None:
         self.buffer = bytearray()
-        """What has arrived and was not read yet."""
+        """Received bytes that have not been parsed yet."""
         self.version = b"HTTP/1.1"
-        """That of the last head, like the attributes below."""
+        """The version of the last head. The attributes below also refer to that head."""
         self.keep_alive = True
         self.length: int | None = 0
         """The declared length of the body; None if it is chunked."""
@@ -88,7 +88,7 @@ class RequestParser:
         return None
 
     def read_body(self, limit: int) -> bytes | None:
-        """Return the body, or None if it is incomplete. Of a chunked body, each call decodes one slice.
+        """Return the body, or None if it is incomplete. For a chunked body, each call decodes one slice.
 
         :param limit: for a chunked body, in bytes.
         """
@@ -120,7 +120,7 @@ class RequestParser:
         method, target, headers = parser.get_method(), fields.target, fields.headers
         if len(text) > _MAX_NAME_BYTES and any(len(name) > _MAX_NAME_BYTES for name in headers):
             raise RequestRefused(431, f"the name of a header has more than {_MAX_NAME_BYTES} bytes")
-        # llhttp also accepts HTTP/0.9, HTTP/2.0 and RTSP, and does not tell the last from HTTP.
+        # llhttp also accepts HTTP/0.9, HTTP/2.0 and RTSP, and does not distinguish RTSP from HTTP.
         version = text[: text.index(b"\n")].rpartition(b" ")[2]
         if version not in (b"HTTP/1.1\r", b"HTTP/1.0\r"):
             raise RequestRefused(400, "the request is neither HTTP/1.1 nor HTTP/1.0")
@@ -147,7 +147,7 @@ class RequestParser:
     def _body_length(self, headers: dict[bytes, list[bytes]]) -> int | None:
         """llhttp has checked that there is at most one length, that it is a number, and that it excludes chunks."""
         if b"transfer-encoding" in headers:
-            # A proxy may read any other case differently (RFC 9112, section 6.1).
+            # A proxy might interpret any other combination differently (RFC 9112, section 6.1).
             if b",".join(headers[b"transfer-encoding"]).lower() != b"chunked" or self.version != b"HTTP/1.1":
                 raise RequestRefused(400, "the only transfer encoding is chunked, in HTTP/1.1")
             return None
@@ -167,7 +167,7 @@ class RequestParser:
 
 
 def _asks_to_close(headers: dict[bytes, list[bytes]]) -> bool:
-    """llhttp has ``should_keep_alive``, but forgets the answer at the end of a request."""
+    """llhttp has ``should_keep_alive``, but resets it at the end of a request."""
     values = headers.get(b"connection")
     return values is not None and b"close" in map(bytes.strip, b",".join(values).lower().split(b","))
 
@@ -188,7 +188,7 @@ def _feed(parser: HttpRequestParser, data: bytes | bytearray) -> None:
     try:
         parser.feed_data(data)
     except HttpParserUpgrade:
-        pass  # the resource decides about that; until then it is a request like any other
+        pass  # the resource decides whether to upgrade; until then this is an ordinary request
     except HttpParserError as error:
         raise RequestRefused(400, f"the request is not valid HTTP: {error}") from None
 
@@ -231,7 +231,7 @@ class _ChunkDecoder:
         """The last two bytes that were decoded."""
 
     def decode(self, new: bytearray) -> int:
-        """Decode input up to the end of the body, and return how many bytes that were."""
+        """Decode input up to the end of the body, and return the number of bytes consumed."""
         data, start = self._tail + new, 2
         # Only an empty line can end the body, so the parser is given the input up to each of them.
         while start < len(data) and not self.body.complete:

@@ -39,18 +39,18 @@ _UNSENT_BYTES: Final = 64 << 10
 class _Connections:
     """The connections to one address, or to all, of all pools.
 
-    When a NAT or a firewall forgets one connection, it has usually forgotten all, and each would cost a call its whole
+    A NAT or firewall that drops one connection has usually dropped them all, and each would cost a call its whole
     timeout. So a request that gets no response closes the idle connections that have been silent since it was sent.
     """
 
     def __init__(self) -> None:
         self._requests = 0
-        self._heard: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
-        """For each connection, the number of requests at the time when it last worked."""
+        self._last_alive: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+        """For each connection, the value of ``_requests`` when it last worked."""
 
     def note_alive(self, connection: Any) -> None:
         """Note that a connection works now."""
-        self._heard[connection] = self._requests
+        self._last_alive[connection] = self._requests
 
     def request(self, connection: Any, request: IClientRequest) -> Deferred[IResponse]:
         """Send a request over one of the connections."""
@@ -69,14 +69,14 @@ class _Connections:
 
     def abort(self) -> None:
         """Abort all connections."""
-        for connection in list(self._heard):
+        for connection in list(self._last_alive):
             _abort(connection)
 
     def close_idle(self, silent_since: float) -> None:
         """Close the idle connections that have not worked since the request with this number was sent."""
-        for connection, heard in list(self._heard.items()):
-            if heard < silent_since and _is_idle(connection):
-                _ = connection.abort()  # takes it out of use at once, but would wait for the peer to close TLS
+        for connection, last_alive in list(self._last_alive.items()):
+            if last_alive < silent_since and _is_idle(connection):
+                _ = connection.abort()  # removes it from use immediately, but would wait for the peer's TLS shutdown
                 _abort(connection)
 
 
@@ -86,7 +86,7 @@ def _is_idle(connection: Any) -> bool:
 
 
 def _abort(connection: Any) -> None:
-    # One that is closed is tracked until it is collected, and with TLS it cannot be aborted any more.
+    # A closed connection is tracked until it is garbage collected, and with TLS it can no longer be aborted.
     if connection.transport is not None and connection.transport.connected:
         connection.transport.abortConnection()
 
@@ -111,7 +111,7 @@ class _Tracked:
 
 @implementer(IStreamClientEndpoint)
 class _ShortQueue:
-    """An endpoint whose sockets accept few bytes that they cannot send yet.
+    """An endpoint whose sockets buffer only a small amount of unsent data.
 
     Otherwise a socket takes megabytes at once, and an upload on a slow link looks like a peer that does not respond.
     """
@@ -134,11 +134,11 @@ class _ShortQueue:
 
 @implementer(IAgentEndpointFactory)
 class Endpoints:
-    """Creates one endpoint for each address, and keeps track of all connections. IP addresses need no name look-up.
+    """Creates one endpoint for each address, and keeps track of all connections. IP addresses need no name lookup.
 
     :param connect_timeout: seconds for making a connection.
     :param tls: for ``https``.
-    :param together: whether a dead connection makes those to all addresses suspect, and not only those to its own.
+    :param together: whether a dead connection casts doubt on the connections to all addresses, not only to its own.
     """
 
     def __init__(
@@ -167,7 +167,7 @@ class Endpoints:
         self._connections[uri.scheme, uri.host, uri.port].close_idle(silent_since=math.inf)
 
     def towards(self, member: str) -> Endpoints:
-        """Return endpoints at which only this member may answer, if they use TLS. :meth:`abort` includes them."""
+        """Return endpoints that, with TLS, accept only this member's certificate. :meth:`abort` covers them too."""
         endpoints = copy(self)
         endpoints._member, endpoints._made = member, {}
         return endpoints
@@ -191,15 +191,15 @@ class Endpoints:
 
 
 class _Pool(HTTPConnectionPool):
-    """Kept-alive connections. A TLS handshake goes on after the call that has begun it, for the next call.
+    """Persistent connections. A TLS handshake outlives the call that started it, so the next call can use it.
 
     Otherwise no call could ever succeed on a busy machine that needs longer for a handshake than a call may take.
     """
 
     def __init__(self, reactor: Any) -> None:
         super().__init__(reactor, persistent=True)
-        self._begun: dict[Hashable, list[Any]] = {}
-        """The connections that have no call yet."""
+        self._unclaimed: dict[Hashable, list[Any]] = {}
+        """Connections whose call was cancelled during the handshake."""
 
     def getConnection(self, key: Hashable, endpoint: IStreamClientEndpoint) -> Deferred[Any]:
         """Return a connection for one request. Of its methods, an agent only uses ``request``."""
@@ -208,18 +208,18 @@ class _Pool(HTTPConnectionPool):
         return self._get(key, endpoint).addCallback(lambda made: SimpleNamespace(request=partial(send, made)))
 
     def _get(self, key: Hashable, endpoint: IStreamClientEndpoint) -> Deferred[Any]:
-        begun = self._begun.setdefault(key, [])
-        while begun:
-            connection = begun.pop()
+        unclaimed = self._unclaimed.setdefault(key, [])
+        while unclaimed:
+            connection = unclaimed.pop()
             if _is_idle(connection):
-                return self._secure(connection, begun)
+                return self._secure(connection, unclaimed)
         made = super().getConnection(key, endpoint)
-        return made if made.called else made.addCallback(self._secure, begun)
+        return made if made.called else made.addCallback(self._secure, unclaimed)
 
-    def _secure(self, connection: Any, begun: list[Any]) -> Deferred[Any]:
+    def _secure(self, connection: Any, unclaimed: list[Any]) -> Deferred[Any]:
         def failed(failure: Failure) -> Failure:
             if failure.check(CancelledError):
-                begun.append(connection)
+                unclaimed.append(connection)
             return failure
 
         return secured(connection.transport).addCallbacks(lambda _: connection, failed)
@@ -242,7 +242,7 @@ def make_pool(reactor: Any, idle_connections: int, idle_timeout: float) -> HTTPC
 
 
 def cause_of(failure: Failure) -> Any:
-    """Return the error without the one or two that twisted.web wraps around it."""
+    """Return the underlying error, without the wrappers that twisted.web adds."""
     error: Any = failure.value
     while getattr(error, "reasons", None):
         error = error.reasons[0].value

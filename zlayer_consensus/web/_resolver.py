@@ -1,8 +1,8 @@
-"""Looks up the names of peers without blocking other work when a name server does not answer.
+"""Looks up the names of peers without blocking other work when a name server does not respond.
 
-Twisted looks up names in the reactor's ten threads, and a look-up continues after its caller has given up. A peer that
-is called several times a second would soon occupy all threads, and the process could not exit before the last look-up
-ended. Here each name has at most one look-up at a time, in a thread of its own, and the process exits without waiting.
+Twisted looks up names in the reactor's ten threads, and a lookup continues after its caller has given up. A peer that
+is called several times a second would soon occupy all threads, and the process could not exit before the last lookup
+ended. Here each name has at most one lookup at a time, in a thread of its own, and the process exits without waiting.
 
 Like Twisted, this module asks the operating system, so the hosts file and other local settings apply. A resolver
 without threads would know DNS only.
@@ -36,14 +36,14 @@ from zope.interface import directlyProvides, implementer, providedBy
 
 __all__ = ["NamedEndpoint", "Names"]
 
-_FRESH = 10.0
-"""Seconds after which the next use of a name starts another look-up. The old answer is used until it ends."""
-_PATIENCE = 5.0
-"""Seconds to wait for the first look-up of a name. After that, the name counts as unknown until the look-up ends."""
-_AGAIN = 1.0
-"""Seconds between a failed look-up and the next one."""
-_MOST = 64
-"""Maximum number of look-ups at a time. No cluster has so many members."""
+_CACHE_SECONDS = 10.0
+"""Seconds after which the next use of a name starts a new lookup. The cached result is used in the meantime."""
+_LOOKUP_TIMEOUT = 5.0
+"""Seconds to wait for the first lookup of a name. After that, the name counts as unknown until the lookup ends."""
+_RETRY_SECONDS = 1.0
+"""Seconds between a failed lookup and the next one."""
+_MAX_LOOKUPS = 64
+"""Maximum number of concurrent lookups. No cluster has that many members."""
 
 _log = Logger()
 
@@ -53,40 +53,40 @@ class _Name:
     """The state of one name."""
 
     found: Sequence[tuple[Any, ...]] = ()
-    """The last successful answer, as returned by ``getaddrinfo``."""
+    """The last successful result, as returned by ``getaddrinfo``."""
     reason: str = ""
     """Why the name has no addresses."""
     due: float = 0.0
-    """The time of the next look-up, if the name is used then."""
-    begun: float | None = None
-    """When the current look-up began; None if there is none."""
+    """The time of the next lookup, if the name is used then."""
+    started_at: float | None = None
+    """When the current lookup started; None if there is none."""
     waiting: list[Callable[[], None]] = attrs.field(factory=list)
-    silent: bool = False
-    """Whether the log says that the look-up hangs."""
+    warned: bool = False
+    """Whether a warning that the lookup hangs has been logged."""
 
 
 def _start_thread(work: Callable[[], None]) -> None:
-    # A daemon thread, so that the process can exit: a look-up cannot be interrupted.
-    threading.Thread(target=work, name="name look-up", daemon=True).start()
+    # A daemon thread, so that the process can exit: a lookup cannot be interrupted.
+    threading.Thread(target=work, name="name lookup", daemon=True).start()
 
 
 @implementer(IHostnameResolver)
 class Names:
-    """Looks up names, with at most one look-up of each name at a time, and keeps the answers.
+    """Looks up names, with at most one lookup of each name at a time, and caches the results.
 
     :param reactor: for the time and ``callFromThread``.
-    :param ask: ``socket.getaddrinfo``, which blocks.
+    :param getaddrinfo: ``socket.getaddrinfo``, which blocks.
     :param start: runs a function in a new thread.
     """
 
     def __init__(
         self,
         reactor: Any,
-        ask: Callable[..., Sequence[tuple[Any, ...]]] = socket.getaddrinfo,
+        getaddrinfo: Callable[..., Sequence[tuple[Any, ...]]] = socket.getaddrinfo,
         start: Callable[[Callable[[], None]], None] = _start_thread,
     ) -> None:
         self._reactor = reactor
-        self._ask = ask
+        self._getaddrinfo = getaddrinfo
         self._start = start
         self._names: dict[str, _Name] = {}
 
@@ -98,14 +98,14 @@ class Names:
         addressTypes: Sequence[type[IAddress]] | None = None,
         transportSemantics: str = "TCP",
     ) -> IHostResolution:
-        """Report the addresses of a name: at once if an earlier look-up found some, otherwise when the look-up ends.
+        """Report the addresses of a name: at once if an earlier lookup found some, otherwise when the lookup ends.
 
-        If the look-up has taken too long already, report none.
+        If the lookup has taken too long already, report none.
         """
         resolution = _Resolution(hostName)
         resolutionReceiver.resolutionBegan(resolution)
 
-        def answer() -> None:
+        def deliver() -> None:
             for family, _, _, _, address in name.found:
                 kind: Any = IPv6Address if family == socket.AF_INET6 else IPv4Address
                 if addressTypes is None or kind in addressTypes:
@@ -114,76 +114,76 @@ class Names:
 
         name = self._names.setdefault(hostName, _Name())
         now = self._reactor.seconds()
-        if name.begun is None and now >= name.due:
+        if name.started_at is None and now >= name.due:
             self._look_up(hostName, name, now)
-        if name.found or name.begun is None:
-            answer()
-        elif now - name.begun < _PATIENCE:
-            name.waiting.append(answer)
+        if name.found or name.started_at is None:
+            deliver()
+        elif now - name.started_at < _LOOKUP_TIMEOUT:
+            name.waiting.append(deliver)
         else:
-            name.reason = f"the name server has not answered for {now - name.begun:.0f} s"
-            self._say(hostName, name)
-            answer()
+            name.reason = f"the name server has not responded for {now - name.started_at:.0f} s"
+            self._warn(hostName, name)
+            deliver()
         return resolution
 
     def reason(self, host: str) -> str:
         """Return why a name has no addresses."""
         return self._names[host].reason if host in self._names else ""
 
-    def doubt(self, host: str) -> None:
-        """Look up a name again soon, because its addresses do not answer and may have changed."""
+    def refresh_soon(self, host: str) -> None:
+        """Look up a name again soon, because its addresses do not respond and may have changed."""
         if host in self._names:
             name = self._names[host]
-            name.due = min(name.due, self._reactor.seconds() + _AGAIN)
+            name.due = min(name.due, self._reactor.seconds() + _RETRY_SECONDS)
 
     def _look_up(self, host: str, name: _Name, now: float) -> None:
-        if sum(each.begun is not None for each in self._names.values()) >= _MOST:
-            name.reason = f"{_MOST} other names are being looked up"
+        if sum(each.started_at is not None for each in self._names.values()) >= _MAX_LOOKUPS:
+            name.reason = f"{_MAX_LOOKUPS} other names are being looked up"
             return
 
         def work() -> None:
             found: Sequence[tuple[Any, ...]] = ()
             reason = "it has no address"
             try:
-                found = self._ask(host, None, type=socket.SOCK_STREAM)
-            except Exception as error:  # of any kind: the look-up has to end
+                found = self._getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            except Exception as error:  # of any kind: the lookup has to end
                 reason = getattr(error, "strerror", None) or str(error)
             self._reactor.callFromThread(self._ended, host, name, found, reason)
 
-        name.begun = now
+        name.started_at = now
         try:
             self._start(work)
         except RuntimeError as error:  # the system cannot start another thread
             self._ended(host, name, (), str(error))
 
     def _ended(self, host: str, name: _Name, found: Sequence[tuple[Any, ...]], reason: str) -> None:
-        """Take an answer. After a failure keep the last good one: name servers fail more often than peers move."""
-        name.begun = None
-        name.due = self._reactor.seconds() + (_FRESH if found else _AGAIN)
+        """Store a result. On failure keep the last good one: name servers fail more often than peers move."""
+        name.started_at = None
+        name.due = self._reactor.seconds() + (_CACHE_SECONDS if found else _RETRY_SECONDS)
         name.found, name.reason = found or name.found, reason
-        if found and name.silent:
-            name.silent = False
+        if found and name.warned:
+            name.warned = False
             _log.info("The name {host} can be looked up again", host=host)
         waiting, name.waiting = name.waiting, []
-        for answer in waiting:
-            answer()
+        for deliver in waiting:
+            deliver()
 
-    def _say(self, host: str, name: _Name) -> None:
-        if not name.silent:
-            name.silent = True
-            text = "Looking up the name {host} hangs: {reason}. The peer counts as down until there is an answer"
+    def _warn(self, host: str, name: _Name) -> None:
+        if not name.warned:
+            name.warned = True
+            text = "Looking up the name {host} hangs: {reason}. The peer counts as down until the lookup succeeds"
             _log.warn(text, host=host, reason=name.reason)
 
 
 @implementer(IHostResolution)
 class _Resolution:
-    """The look-up of a name, as its caller sees it."""
+    """The lookup of a name, as its caller sees it."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
     def cancel(self) -> None:
-        """Do nothing: an answer without a receiver does no harm."""
+        """Do nothing: a result without a receiver does no harm."""
 
 
 class _Resolving:
@@ -200,7 +200,7 @@ class _Resolving:
 
 @implementer(IStreamClientEndpoint)
 class NamedEndpoint:
-    """Connects to the first address of a host name that answers.
+    """Connects to the first address of a host name that accepts the connection.
 
     :param timeout: seconds for each address.
     """
@@ -218,5 +218,5 @@ class NamedEndpoint:
     def _failed(self, failure: Failure) -> Failure:
         if failure.check(DNSLookupError):
             return Failure(DNSLookupError(f"{self._host}: {self._names.reason(self._host)}"))
-        self._names.doubt(self._host)
+        self._names.refresh_soon(self._host)
         return failure

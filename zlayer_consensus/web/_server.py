@@ -40,13 +40,13 @@ from ._site import LimitedSite, Route, SiteLimits
 __all__ = ["limited_site"]
 
 _UNCOUNTED_BYTES: Final = 1 << 10
-"""What a connection may keep without being counted."""
+"""Bytes that a connection may buffer without being charged to the site's memory limit."""
 _ORDINARY_HEAD_MEMORY: Final = 16 << 10
-"""Up to this size, a head is no longer counted once its request is executed. A lack of memory would otherwise hit
-long-lived responses first."""
+"""A head up to this size is no longer charged once its request executes. Otherwise long-lived responses would be the
+first to be dropped when memory runs out."""
 _MAX_DISCARDED_BYTES: Final = 4 << 20
 _HALF_CLOSED_SECONDS: Final = 10.0
-"""Time for responses after the client has closed its side. It may be waiting, or be gone; both look the same."""
+"""Time for responses after the client has closed its side. We cannot tell whether it is waiting or gone."""
 _CLOSING_SECONDS: Final = 15.0
 _NO_ROUTE: Final = Route()
 
@@ -63,8 +63,8 @@ def limited_site(
     these refusals closes the connection. Bodies are kept in memory. The site parses no forms, shows no tracebacks and
     logs no requests. It does not support twisted.web's WebSockets.
 
-    Requests are executed for 10 ms in a turn of the event loop, and the rest in later turns. A connection has one
-    request in a turn, and the next one only when the client reads the response.
+    Requests are executed for up to 10 ms per turn of the event loop; the rest wait for later turns. A connection
+    executes at most one request per turn, and the next only once the client is reading the response.
 
     :param turns: shares this time with others; by default the site has its own.
     """
@@ -104,7 +104,7 @@ _ENDING: Final = (State.REFUSED, State.CLOSING, State.CLOSED)
 class Connection(Protocol):
     """One client's connection. It has one request at a time; later ones wait unparsed in its buffer.
 
-    :param network: where the client is. Networks take turns.
+    :param network: the client's network, as returned by ``_network_of``. Networks take turns.
     """
 
     transport: Any
@@ -122,11 +122,11 @@ class Connection(Protocol):
         self._deadline = 0.0
         self._timer: IDelayedCall | None = None
         self._half_closed: IDelayedCall | None = None
-        """Ends the connection, once the client has closed its side."""
+        """The timer that aborts the connection after the client has closed its side."""
         self._unsent = 0
         """Bytes that were written while the connection was blocked."""
         self._never_buffered = False
-        """Whether the transport is a plain socket whose buffer was never used, so that nothing can be overtaken."""
+        """Whether the transport is a plain socket whose buffer is unused, so that direct writes stay in order."""
         self._counted = 0
         self._discarded = 0
         self._upgraded: IProtocol | None = None
@@ -154,7 +154,7 @@ class Connection(Protocol):
         self._set_timeout(self.site.limits.headers_timeout)
 
     def dataReceived(self, data: bytes) -> None:
-        """Take input."""
+        """Process input."""
         if self.state in _ENDING:
             self._discarded += len(data)
             if self._discarded > _MAX_DISCARDED_BYTES:
@@ -169,13 +169,13 @@ class Connection(Protocol):
             self._advance(may_parse=has_time, may_execute=has_time)
 
     def pauseProducing(self) -> None:
-        """The client does not read."""
+        """Pause the response, because the client is not reading."""
         self.blocked = True
         if self._channel is not None:
             self._channel.pause()
 
     def resumeProducing(self) -> None:
-        """The client has read all that was written."""
+        """Resume, because the client has read all that was written."""
         self.blocked, self._unsent = False, 0
         if self._channel is not None:
             self._channel.resume()
@@ -199,7 +199,7 @@ class Connection(Protocol):
         """Do nothing: the site never closes only its own side."""
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Notify whoever works for this connection."""
+        """Notify the protocol, resource or route that is serving this connection."""
         channel, result, self._channel = self._channel, self._result, None
         self._set_closed()
         if self._upgraded is not None:
@@ -212,7 +212,7 @@ class Connection(Protocol):
     # Reading a request
 
     def _advance(self, may_parse: bool = False, may_execute: bool = False) -> None:
-        """Go as far with the next request as input and time allow."""
+        """Process the next request as far as input and time allow."""
         try:
             if self.state in _READING and not self.queued:
                 self._read(may_parse)
@@ -223,7 +223,7 @@ class Connection(Protocol):
                     self._queue_request()
         except RequestRefused as refusal:
             self._refuse(refusal)
-        except Exception:  # a defect; work in a turn must not raise
+        except Exception:  # a bug; work in a turn must not raise
             _log.failure("A request could not be handled; its client is disconnected")
             self.abort()
         self._account()
@@ -288,7 +288,7 @@ class Connection(Protocol):
 
     def _queue_request(self) -> None:
         self.queued = True
-        # Anybody can send requests that need no slot. So a new connection may replace them while they wait.
+        # Anybody can send requests that need no slot, so a new connection may evict them while they wait.
         self.site.mark(self, busy=self._slot is not None)
         urgent = self._route.refuse is None and self._route.kind is not Kind.DATA
         self.site.admission.turns.later(partial(self._take_turn, may_execute=True), urgent, self.network)
@@ -314,7 +314,7 @@ class Connection(Protocol):
         else:
             try:
                 self._result = route.serve(body)
-            except Exception:  # render_error tells refusals from defects
+            except Exception:  # render_error distinguishes refusals from bugs
                 self._result = fail()
             _ = self._result.addBoth(self._respond)
 
@@ -339,7 +339,7 @@ class Connection(Protocol):
             self.write(data)
 
     def _status_line(self, status: int, reason: bytes) -> bytes:
-        """Return the status line, and the header that announces the end of the connection if this is the last one."""
+        """Return the status line, plus ``Connection: close`` if this is the connection's last response."""
         if self.site.stopping:
             self._parser.keep_alive = False
         close = b"" if self._parser.keep_alive else b"Connection: close\r\n"
@@ -368,7 +368,7 @@ class Connection(Protocol):
             self._account()
 
     def finish_response(self, status: int) -> None:
-        """Go on with the next request, as soon as the client has read this response."""
+        """Continue with the next request, as soon as the client has read this response."""
         self._channel = self._result = None
         if self.state is not State.RESPONDING:
             return
@@ -399,7 +399,7 @@ class Connection(Protocol):
 
     def upgrade(self, headers: bytes, protocol: IProtocol) -> None:
         """Respond with 101, and give the connection to another protocol, which reports its memory to :meth:`hold`."""
-        # A client that has sent more could not know yet which protocol it speaks.
+        # A client must not send more before it knows whether the upgrade is accepted.
         if self._parser.buffer or self.state is not State.RESPONDING:
             self.abort()
             return
@@ -427,7 +427,7 @@ class Connection(Protocol):
             self.hold(size if size > _UNCOUNTED_BYTES else 0)
 
     def hold(self, size: int) -> None:
-        """Set how many bytes count for this connection in the site's memory."""
+        """Set the bytes that are charged to this connection under the site's memory limit."""
         self._counted = 0 if self.state is State.CLOSED else size
         self.site.admission.keep(self, self._counted)
 
@@ -439,7 +439,7 @@ class Connection(Protocol):
             self.abort()
 
     def _set_timeout(self, seconds: float) -> None:
-        """Set the deadline of the current state. A timer that is due earlier is left alone, which saves most work."""
+        """Set the deadline of the current state. A timer that is due earlier is left alone, to avoid rescheduling."""
         self._deadline = self._clock.seconds() + seconds
         if self._timer is not None:
             if self._timer.getTime() <= self._deadline:
@@ -459,7 +459,7 @@ class Connection(Protocol):
             self._set_timeout(1.0)
         elif self.state is State.BODY or (self.state is State.HEAD and self._parser.buffer):
             self._refuse(RequestRefused(408, "the request took too long to arrive"))
-        else:  # without a response: browsers open connections in reserve
+        else:  # no response, because browsers open spare connections in advance
             self.close()
 
     # Ending
@@ -471,7 +471,7 @@ class Connection(Protocol):
         self._send_refusal(self.site.render_error(refusal, self._head))
 
     def _send_refusal(self, response: HttpResponse) -> None:
-        """Send a last response, and drop what the client still sends."""
+        """Send a final response, and drop what the client still sends."""
         self._parser.keep_alive = False
         self._send(response)
         if self._half_closed is not None:

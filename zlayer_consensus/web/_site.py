@@ -40,17 +40,17 @@ class SiteLimits:
 
     :param body: maximum size of a body, unless the site has a function that returns a :class:`~.Route`.
     :param connections: maximum number of connections. Beyond it, a new connection replaces the oldest one that never
-        brought a complete request, or else the one that has been idle the longest. If all are busy, it is refused.
-    :param reserved: how many of these connections requests for data leave free. Further ones are refused with 503.
-    :param memory: maximum number of bytes that are kept for all connections together: requests that are incomplete or
-        wait, and responses that nobody reads. Beyond it, whoever has kept some for the longest is refused or
-        disconnected. A connection that keeps up to 1 KiB is not counted.
+        sent a complete request, or else the one that has been idle the longest. If all are busy, it is refused.
+    :param reserved: how many of these connections are unavailable to data requests, which get 503 beyond the rest.
+    :param memory: maximum bytes buffered for all connections together: incomplete or waiting requests, and unread
+        responses. Beyond it, the connection that has held memory the longest is refused or disconnected. Connections
+        that buffer up to 1 KiB are not counted.
     :param clients: a plural noun for those who connect, for the log.
     :param headers_timeout: time for the request line and headers, from the start of the connection, or from the first
         byte if the connection was kept alive.
     :param body_timeout: time for a body, from the end of its headers. A long body gets more, by ``body_rate``.
-    :param body_rate: a body gets one more second for every so many bytes of its declared length. With 0, it may take
-        any time, as long as it does not pause for ``body_timeout``.
+    :param body_rate: bytes per second: a body gets one extra second for each ``body_rate`` bytes of its declared
+        length. With 0, it may take any time, as long as it does not pause for ``body_timeout``.
     :param idle_timeout: a kept-alive connection without a request is closed after this time. Clients have to close
         theirs sooner, otherwise a request may be lost when the site closes first.
     :param linger_timeout: how long the rest of a refused body is read and dropped. Closing at once would reset the
@@ -97,7 +97,7 @@ class _Connection(Protocol):
 
     network: str
     queued: bool
-    """Whether it waits for its turn. Nothing of its request has been executed then."""
+    """Whether it is waiting for its turn, in which case none of its request has been executed."""
 
     def abort(self) -> None: ...
 
@@ -121,13 +121,13 @@ class LimitedSite(Site):
         super().__init__(resource, reactor=reactor)
         self.limits = limits
         self.route: Callable[[Head], Route] = lambda _head: Route(limits.body)
-        """Decides about each request; see :meth:`serve`."""
+        """Returns the route of each request; see :meth:`serve`."""
         self.render_error: Callable[[BaseException | None, Head | None], HttpResponse] = _plain_error
         """Returns the response for a :exc:`RequestRefused`, or for an exception of a route or resource. It also gets
         the head of the request, if that was parsed. By default the response is plain text."""
         self.admission = Admission(turns, limits.slots(), limits.memory)
         self.parsing = Turns(reactor, _PARSING_SECONDS)
-        """The time for parsing when ``admission.turns`` has none left. Only its head tells if a request is urgent."""
+        """The budget for parsing when ``admission.turns`` is used up. Only the head shows if a request is urgent."""
         self.refusals = RefusalLog(_log, reactor.seconds)
         self.requests: dict[tuple[str, ...], Histogram] = {}
         """How long requests took, by label and outcome: ``ok``, ``refused`` or ``failed``."""
@@ -137,9 +137,9 @@ class LimitedSite(Site):
         """Bytes of responses."""
         self.stopping = False
         """Whether the site no longer listens. Then each response closes its connection, so that clients go elsewhere,
-        and none of them sends a request while the process ends."""
+        and none of them sends a request while the process exits."""
         self._connect = connect
-        # Each connection is in one of these, oldest first. Fresh ones have never brought a complete request.
+        # Each connection is in one of these, oldest first. Fresh ones have never sent a complete request.
         self._fresh: dict[_Connection, None] = {}
         self._idle: dict[_Connection, None] = {}
         self._busy: dict[_Connection, None] = {}
@@ -196,7 +196,7 @@ class LimitedSite(Site):
         self._networks[connection.network] += 1
 
     def mark(self, connection: _Connection, *, busy: bool) -> None:
-        """Note that a connection is in use. Unless it is busy, a new one may replace it, but it is the last to go."""
+        """Record activity on a connection. Unless it is busy it can be evicted, but only after all older idle ones."""
         self._unlist(connection)
         (self._busy if busy else self._idle)[connection] = None
 
@@ -215,10 +215,10 @@ class LimitedSite(Site):
         self._busy.pop(connection, None)
 
     def _make_room(self, network: str) -> bool:
-        """Abort the connection that will be missed least; return whether there was one (A-15).
+        """Evict the least valuable connection; return whether there was one.
 
-        If all are busy, one goes whose request still waits, and whose network has more connections than that of the
-        new one. Otherwise one client could lock out health checks with thousands of its own.
+        If all are busy, evict one whose request is still waiting and whose network has more connections than the new
+        one's. Otherwise one client could lock out health checks by opening thousands of connections.
         """
         if not self._crowded:  # logged again only after a quarter of the connections was free
             self._crowded = True

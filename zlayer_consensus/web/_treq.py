@@ -77,7 +77,7 @@ class BytesProducer:
     def __init__(self, body: bytes, progressed: Callable[[int], object]) -> None:
         self.length = len(body)
         self.is_written = False
-        """Whether the other side can have got all of it. It executes no request before that."""
+        """Whether the other side may have received all of it. Until then it cannot have executed the request."""
         self._rest = memoryview(body)
         self._progressed = progressed
         self._consumer: IConsumer | None = None
@@ -132,7 +132,7 @@ NO_COOKIES = _NoCookies()
 
 @implementer(IAgent)
 class _PlainAgent:
-    """Refuses compressed answers: treq would unpack a small one to any size."""
+    """Refuses compressed responses: treq would unpack a small one to any size."""
 
     def __init__(self, agent: IAgent) -> None:
         self._agent = agent

@@ -237,7 +237,7 @@ class ClusterTests(NodeTestCase):
         answers = self.answers()
         for answer, count in zip(answers.values(), (2, 1, None), strict=True):
             status: Any = answer.status
-            status["certificates"] = {"peer": {"ends_ms": 2 * status["time_ms"], "revoked": count}}
+            status["certificates"] = {"peer": {"expires_ms": 2 * status["time_ms"], "revoked": count}}
         found = "CONFIGURATION node-{0} (client{0}:8000) knows {1} revoked certificates in [tls.peer], and another "
         found += "member knows 2"
         self.assertEqual(self.findings(answers), [found.format(2, 1), found.format(3, 0)])
@@ -306,7 +306,7 @@ class ClusterTests(NodeTestCase):
 
         def ends(days: int) -> Callable[[dict[str, Any]], object]:
             return lambda status: status["certificates"].update(
-                peer={"ends_ms": status["time_ms"] + days * day, "revoked": None}
+                peer={"expires_ms": status["time_ms"] + days * day, "revoked": None}
             )
 
         for finding, change in (
@@ -324,7 +324,7 @@ class ClusterTests(NodeTestCase):
                 f"HARMLESS {who} has a certificate in [tls.peer] and [tls.client] to replace: expires at",
                 lambda status: status.update(
                     certificates={
-                        kind: {"ends_ms": status["time_ms"] + 60_000, "revoked": None} for kind in ("peer", "client")
+                        kind: {"expires_ms": status["time_ms"] + 60_000, "revoked": None} for kind in ("peer", "client")
                     }
                 ),
             ),
@@ -436,7 +436,7 @@ class NodeTests(CliTestCase):
         authority.issue({"node-1": []}, lifetime=timedelta(days=9))
         for path in (self.root / "other" / "node-1").iterdir():
             shutil.copy(path, self.folder)
-        self.doctor("ends in 8 days", ExitCode.HARMLESS)
+        self.doctor("expires in 8 days", ExitCode.HARMLESS)
         authority.issue({"node-2": []})
         for path in (self.root / "other" / "node-2").iterdir():
             shutil.copy(path, self.folder)
@@ -507,7 +507,7 @@ class NodeTests(CliTestCase):
         return {"id": node_id, "name": name, "incarnation": incarnation(1).hex(), **addresses}
 
     def answer(self, *members: Mapping[str, Any], ready: bool = True, cluster: bytes = CLUSTER) -> Response:
-        rest = {"cluster_id": cluster.hex(), "role": "leader", "term": 1, "commit": 9}
+        rest = {"cluster_id": cluster.hex(), "role": "leader", "term": 1, "commit_index": 9}
         return Response("127.0.0.1:1", {"id": 9, "ready": ready, "members": members, **rest})
 
     def test_a_node_that_does_not_run(self) -> None:

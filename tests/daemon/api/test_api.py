@@ -23,8 +23,8 @@ from tests.kits.fake_node import MAX_PROPOSAL, FakeNode
 from tests.kits.node_cluster import NodeCluster, log_lines
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.daemon.config._clients import Client, Clients, Right
 from zlayer_consensus.daemon.process._gc import CollectorStats
 from zlayer_consensus.errors import (
@@ -543,8 +543,8 @@ class StatusTests(ApiTestCase):
             "term": 3,
             "leader_id": 1,
             "leader_client_address": "10.0.0.1:8000",
-            "commit": 1,
-            "applied": 1,
+            "commit_index": 1,
+            "last_applied": 1,
             "last": {"term": 3, "index": 1},
             "purged": 0,
             "snapshot": None,
@@ -604,7 +604,7 @@ class StatusTests(ApiTestCase):
         collector_stats = CollectorStats(time.perf_counter)
         collector_stats.full, collector_stats.longest_full, collector_stats.longest_young = 7, 0.0456, 0.0008
         self.http = StubTreq(
-            client_resource(self.node, self.node.machine, around=Surroundings(collector_stats=collector_stats))
+            client_resource(self.node, self.node.machine, components=Components(collector_stats=collector_stats))
         )
         status = self.ask("GET", "/v1/status").json
         expected = {

@@ -22,8 +22,8 @@ from tests.kits.fake_node import FakeNode
 from tests.kits.turns import turn
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.daemon.config._clients import Client, Clients, Right
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, Overloaded
 
@@ -45,7 +45,7 @@ class Listener:
         self.node = FakeNode()
         self.site = client_site(parse(BOOTSTRAP), self.clock, 100, Turns(self.clock))
         root = client_resource(
-            self.node, self.node.machine, self.clock, around=Surroundings(site=self.site), clients=clients
+            self.node, self.node.machine, self.clock, components=Components(site=self.site), clients=clients
         )
         root.serve_at(self.site)
         if not direct:

@@ -15,8 +15,8 @@ from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.storage import MemLogStore
 
 
@@ -73,7 +73,7 @@ class WatchTests(SynchronousTestCase):
         self.cluster.network.watch = self._watch
         clock = self.cluster.clock
         self.site = client_site(parse(BOOTSTRAP), clock, 100, Turns(clock))
-        client_resource(self.node, self.node.machine, clock, around=Surroundings(site=self.site)).serve_at(self.site)
+        client_resource(self.node, self.node.machine, clock, components=Components(site=self.site)).serve_at(self.site)
 
     def watch(self, headers: str = "", method: str = "GET") -> Watcher:
         watcher = Watcher(self.site, headers, method)

@@ -25,11 +25,11 @@ from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus._histogram import BOUNDS, Histogram
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.api._http import ApiError
 from zlayer_consensus.daemon.api._metrics import MetricsApi, NodeCollector
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.daemon.process._gc import CollectorStats
 from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.network import Traffic
@@ -82,9 +82,9 @@ class ClusterTests(SynchronousTestCase):
         self.lead = self.cluster.begin(1, 2, 3)
         self.others = [node.metrics().node_id for node in self.cluster.followers()]
         self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 400, self.lead._node.turns)
-        client_resource(self.lead, self.lead.machine, self.cluster.clock, around=Surroundings(site=self.site)).serve_at(
-            self.site
-        )
+        client_resource(
+            self.lead, self.lead.machine, self.cluster.clock, components=Components(site=self.site)
+        ).serve_at(self.site)
 
     def ask(self, line: bytes, body: bytes = b"") -> bytes:
         """Send a request on a connection of its own, and return the answer."""
@@ -180,13 +180,13 @@ def families() -> list[Metric]:
     site = client_site(parse(BOOTSTRAP), clock, 400, Turns(clock))
     site.requests["get", "ok"] = times
     backups: Any = SimpleNamespace(last=None, interval_seconds=60, problem="")
-    tls: Any = SimpleNamespace(ends=datetime.now(UTC), problem="")
+    tls: Any = SimpleNamespace(expires=datetime.now(UTC), problem="")
     errors = ErrorResponses(None)
     errors.response(ApiError(404, "not_found", ""), None)
     collector = NodeCollector(
         cast(Any, SimpleNamespace(metrics=lambda: present)),
         machine,
-        Surroundings(
+        Components(
             collector_stats=CollectorStats(),
             site=site,
             errors=errors,

@@ -12,8 +12,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.node_cluster import NodeCluster
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.storage import MemStateMachine
 
@@ -34,7 +34,7 @@ class OverloadTests(SynchronousTestCase):
         lead = self.lead = cluster.begin(1, 2, 3)
         turns = lead._node.turns
         self.site = client_site(parse(BOOTSTRAP), clock, 400, turns)
-        resource = client_resource(lead, lead.machine, clock, around=Surroundings(site=self.site))
+        resource = client_resource(lead, lead.machine, clock, components=Components(site=self.site))
         resource.serve_at(self.site)
         self.wires: list[StringTransport] = []
         self.assertEqual(self.ask(b"PUT /v1/kv/key", b"value").count(b" 200 OK"), 1)

@@ -15,8 +15,8 @@ from tests.kits.turns import turn
 from tests.web.test_server import Wire
 from zlayer_consensus.admission import Kind, Turns
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.api._surroundings import Surroundings
 from zlayer_consensus.web import Route
 
 
@@ -24,9 +24,9 @@ class RouteCase(AccessCase):
     def setUp(self) -> None:
         super().setUp()
         self.site = client_site(parse(BOOTSTRAP), self.clock, 1000, Turns(self.clock))
-        around = Surroundings(site=self.site)
+        components = Components(site=self.site)
         self.resource = client_resource(
-            self.node, self.node.machine, self.clock, around, clients=self.clients, pages=Page()
+            self.node, self.node.machine, self.clock, components, clients=self.clients, pages=Page()
         )
         self.resource.serve_at(self.site)
 

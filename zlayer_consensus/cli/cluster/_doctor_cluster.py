@@ -562,11 +562,11 @@ def _certificates(member: _Member) -> Iterator[Finding]:
     name = member.status["name"]
     places: dict[int, list[str]] = {}  # both listeners usually have the same certificate
     for kind, certificate in member.status["certificates"].items():
-        places.setdefault(certificate["ends_ms"], []).append(f"[tls.{kind}]")
-    for ends_ms, tables in places.items():
-        left = ends_ms - member.now_ms
+        places.setdefault(certificate["expires_ms"], []).append(f"[tls.{kind}]")
+    for expires_ms, tables in places.items():
+        left = expires_ms - member.now_ms
         if left < _SOON_MS:
-            problem = f"{'expired' if left < 0 else 'expires'} at {at_time(ends_ms)}"
+            problem = f"{'expired' if left < 0 else 'expires'} at {at_time(expires_ms)}"
             yield Finding(
                 ExitCode.HARMLESS if left > 0 else ExitCode.CONFIGURATION,
                 member.name,

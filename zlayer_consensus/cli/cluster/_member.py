@@ -119,7 +119,7 @@ async def _with_progress(
                 return
             peer = next((each for each in status.replication if each.id == wanted), None)
             if peer is not None and status.last.index:
-                percent = min(99, 100 * peer.match // status.last.index)
+                percent = min(99, 100 * peer.match_index // status.last.index)
                 advance(max(0, percent - shown))
                 shown = max(shown, percent)
 

@@ -132,7 +132,7 @@ def _show(responses: Sequence[Response], best: Mapping[str, Any], out: Output) -
         if status is not None and status.get("incarnation", member["incarnation"]) != member["incarnation"]:
             status = {**status, "role": "no data"}  # like any non-member, it reports the role "learner"
         out.put("member", {"id": member["id"], "name": member["name"], **(status or {})})
-        rows.append([str(member["id"]), printable(member["name"]), *_cells(status, best["commit"], out)])
+        rows.append([str(member["id"]), printable(member["name"]), *_cells(status, best["commit_index"], out)])
     widths = [max(len(click.unstyle(row[at])) for row in [_HEAD, *rows]) for at in range(len(_HEAD))]
 
     def line(cells: Sequence[str]) -> str:
@@ -150,7 +150,7 @@ def _as_own(status: Mapping[str, Any]) -> dict[str, Any]:
     return {
         **{
             name: status[name]
-            for name in ("role", "term", "commit", "applied", "purged", "full", "application_version")
+            for name in ("role", "term", "commit_index", "last_applied", "purged", "full", "application_version")
         },
         "last": {"index": status["last"]},
         "snapshot": {"index": status["snapshot"]} if status["snapshot"] else None,
@@ -163,7 +163,7 @@ def _cells(status: Mapping[str, Any] | None, commit: int, out: Output) -> list[s
     """Return a member's cells after its name."""
     if status is None:
         return [out.bad("?"), *[""] * 7]
-    role, lag, snapshot = status["role"], max(0, commit - status["applied"]), status["snapshot"]
+    role, lag, snapshot = status["role"], max(0, commit - status["last_applied"]), status["snapshot"]
     first, last = status["purged"] + 1, status["last"]["index"]
     free = "?" if status["free_bytes"] is None else size(status["free_bytes"])
     return [

@@ -121,6 +121,6 @@ def best_informed(responses: Iterable[Response]) -> Mapping[str, Any] | None:
     heard = [each.status for each in responses if each.status is not None]
     return max(
         heard,
-        key=lambda status: (status["ready"], status["role"] == "leader", status["term"], status["commit"]),
+        key=lambda status: (status["ready"], status["role"] == "leader", status["term"], status["commit_index"]),
         default=None,
     )

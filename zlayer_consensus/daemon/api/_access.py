@@ -1,6 +1,6 @@
-"""Finds out who sends a request, and refuses what this client may not do.
+"""Authenticates the client of a request, and checks its rights.
 
-The head of a request is enough for most of it, whoever has parsed that, so a body is not read in vain.
+Most checks need only the head of the request, so the body of a refused request is never read.
 """
 
 from __future__ import annotations
@@ -67,11 +67,11 @@ class Principal:
 class Policy:
     """What a route declares about its requests. All of it applies as soon as the head of a request has arrived.
 
-    :param right: what a client needs, for all keys; None if it only has to be known.
+    :param right: the right that a client needs for all keys; None if it only has to be authenticated.
     :param kind: the kind of slot that a request takes, once it has passed this check.
     :param label: the ``operation`` in the metrics.
     :param body: the longest body in bytes.
-    :param public: whether unknown clients are served, too.
+    :param public: whether unauthenticated clients are served, too.
     :param some_keys: whether it is enough to have the right for some keys. The route then has to check each key with
         :meth:`Principal.need`.
     :param proposes_body: whether a body may also have the size of a proposal, if that is more.
@@ -89,9 +89,9 @@ class Policy:
 
 
 class Gate:
-    """Lets requests in. Every request passes here, so that no path can be forgotten.
+    """Admits or refuses requests. Every request passes through here, so that no path is left unchecked.
 
-    :param node: whose members are known hosts, and whose cluster a request may ask for.
+    :param node: provides the members' host names and the cluster id.
     :param allowed_hosts: other DNS names at which clients reach this node.
     :param seconds: returns monotonic seconds, to limit the rate of log lines.
     """
@@ -106,9 +106,9 @@ class Gate:
         self._clients = clients
         self._refusals = RefusalLog(self._log, seconds)
         self._open: dict[Any, tuple[Head, Client]] = {}
-        """The requests that :meth:`follow` was given and that have not ended, with their clients."""
+        """The unfinished requests passed to :meth:`follow`, with their clients."""
         self.revocations = 0
-        """How often tokens were revoked. An earlier admission holds as long as this has not changed."""
+        """Counts token revocations. An earlier admission stays valid as long as this is unchanged."""
         clients.subscribe(self._abort_revoked)
 
     def admit(self, head: Head, policy: Policy) -> Principal:
@@ -119,7 +119,8 @@ class Gate:
         refused = partial(self._refused, head, policy)
         try:
             self._browsers.check(head, policy.for_members_pages)
-            # Before the token, which another cluster does not know: 401 would keep the client from asking elsewhere.
+            # Check this before the token: with another cluster's token, a 401 would stop the client from trying other
+            # addresses.
             if (wanted := head.header(b"x-zlayer-cluster")) is not None:
                 self._check_cluster(wanted, policy)
         except ApiError as error:
@@ -172,7 +173,7 @@ class Gate:
             raise ApiError(503, "not_ready", "the node belongs to no cluster yet", {b"retry-after": b"1"})
 
     def _refused(self, head: Head, policy: Policy, error: ApiError) -> ApiError:
-        # A path may have a key in it, and a query anything.
+        # Do not log the path, which may contain a key, or the query, which may contain anything.
         text = "Refused a request from {client} with {status}: {reason}"
         # The web page asks without a token at first, to find out whether it needs one.
         asks = error.status == 401 and policy.for_members_pages and not head.header(b"authorization")

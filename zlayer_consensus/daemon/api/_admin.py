@@ -18,8 +18,8 @@ from .._backups import ScheduledBackups
 from ..config._clients import Clients, Right
 from ..process._gc import CollectorStats
 from ._access import principal_of
+from ._components import Components
 from ._http import ApiError, Options, bad, integer_field, invalid_field, json_fields, read_json, reply_json
-from ._surroundings import Surroundings
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls
@@ -39,11 +39,11 @@ class AdminApi:
     :param clients: the clients that the configuration names.
     """
 
-    def __init__(self, node: ConsensusNode, machine: Any, around: Surroundings, clients: Clients) -> None:
+    def __init__(self, node: ConsensusNode, machine: Any, components: Components, clients: Clients) -> None:
         self._node = node
         self._machine = machine
-        self._around = around
-        tls = around.certificates.get("client")
+        self._components = components
+        tls = components.certificates.get("client")
         self._open = not clients and not (tls is not None and tls.authority)
         self._clients = clients
 
@@ -88,8 +88,8 @@ class AdminApi:
             "term": metrics.term,
             "leader_id": metrics.leader_id,
             "leader_client_address": leader.client_address if leader else None,
-            "commit": metrics.commit_index,
-            "applied": metrics.last_applied,
+            "commit_index": metrics.commit_index,
+            "last_applied": metrics.last_applied,
             "durable": metrics.durable,
             "last": _log_id(metrics.last),
             "purged": _log_id(metrics.purged),
@@ -118,12 +118,12 @@ class AdminApi:
             "agreement": _agreement(metrics.digest),
             "scrub": _scrub(metrics.scrub),
             "loop": _loop(metrics.loop),
-            "collector": _collector(self._around.collector_stats),
-            "clients": _clients(self._around.site),
+            "collector": _collector(self._components.collector_stats),
+            "clients": _clients(self._components.site),
             "open": self._open,
             "rights": self._clients.rights() if principal_of(request).client.may(Right.ADMINISTER) else None,
-            "certificates": {name: _certificate(tls) for name, tls in self._around.certificates.items()},
-            "backup": _backup(self._around.backups),
+            "certificates": {name: _certificate(tls) for name, tls in self._components.certificates.items()},
+            "backup": _backup(self._components.backups),
         }
         if store is not None:
             value["store"] = {
@@ -131,7 +131,7 @@ class AdminApi:
                 "compacted_revision": store.compacted_revision,
                 "keys": len(store),
                 "memory_bytes": store.memory_bytes,
-                "quota_bytes": self._around.quota_bytes,
+                "quota_bytes": self._components.quota_bytes,
             }
         return reply_json(request, value)
 
@@ -161,7 +161,7 @@ class AdminApi:
         if role == "voter":
             for name in ("auto_promote", "wait"):
                 if name in body:
-                    raise invalid_field(name, "applies to learners only; a voter has caught up before the answer")
+                    raise invalid_field(name, "applies to learners only; a voter has caught up before the response")
             membership = await self._node.add_voter(node_id, peer_address, client_address, **keywords)
         else:
             membership = await self._node.add_learner(
@@ -310,8 +310,8 @@ def _peer(peer: int, metrics: Any) -> dict[str, Any]:
     contact = metrics.last_contact
     return {
         "id": peer,
-        "match": metrics.match_index,
-        "next": metrics.next_index,
+        "match_index": metrics.match_index,
+        "next_index": metrics.next_index,
         "state": metrics.state,
         "lag": metrics.lag,
         "alarmed": metrics.alarmed,
@@ -388,7 +388,7 @@ def _backup(backups: ScheduledBackups | None) -> dict[str, Any] | None:
 
 
 def _certificate(tls: ListenerTls) -> dict[str, Any]:
-    return {"ends_ms": int(tls.ends.timestamp() * 1000), "revoked": tls.revoked, "problem": tls.problem or None}
+    return {"expires_ms": int(tls.expires.timestamp() * 1000), "revoked": tls.revoked, "problem": tls.problem or None}
 
 
 def _ms(seconds: float) -> float:

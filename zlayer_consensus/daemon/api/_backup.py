@@ -20,14 +20,14 @@ from ._http import Options
 
 __all__ = ["BackupApi"]
 
-_PATIENCE: Final = 60.0
+_STALL_TIMEOUT: Final = 60.0
 """Seconds without progress after which the client is disconnected, since the snapshot cannot be removed meanwhile."""
 _OPTIONS: Final = ("consistency", "forward", "timeout")
 _log = Logger()
 
 
 class BackupApi:
-    """Serves backups, to each client one at a time. So a client that is slow on purpose delays no other.
+    """Serves backups, one at a time per client, so that a deliberately slow client cannot delay others.
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
     :param machine: its state machine.
@@ -71,7 +71,7 @@ class BackupApi:
         except CancelledError:  # the client has disconnected
             raise
         except Exception as error:
-            # The response has begun, so the client can only be told by an incomplete body.
+            # The response has started, so an incomplete body is the only way to signal the error.
             _log.error("a backup was aborted, and the client has an incomplete file: {error}", error=error)
             await outflow.abort()
         finally:
@@ -96,9 +96,9 @@ class _Outflow:
         """
         if self._paused:
             self._waiting = Deferred()
-            late = TimeoutError(f"the client has read nothing for {_PATIENCE:g} s")
+            late = TimeoutError(f"the client has read nothing for {_STALL_TIMEOUT:g} s")
             await self._waiting.addTimeout(
-                _PATIENCE, self._clock, onTimeoutCancel=lambda _result, _seconds: _fail(late)
+                _STALL_TIMEOUT, self._clock, onTimeoutCancel=lambda _result, _seconds: _fail(late)
             )
         self._request.write(data)
 
@@ -107,7 +107,7 @@ class _Outflow:
         self._paused = True
 
     def resumeProducing(self) -> None:
-        """Go on writing: the buffer is empty."""
+        """Resume writing: the buffer is empty."""
         self._paused = False
         waiting, self._waiting = self._waiting, None
         if waiting is not None:

@@ -1,7 +1,7 @@
-"""Refuses requests that other people's web pages make a browser send.
+"""Refuses cross-site requests from browsers (CSRF and DNS rebinding).
 
-A browser that can reach the node sends it whatever a page from anywhere on the internet asks for. These rules know no
-HTTP library, and apply to every request, the application's own paths included.
+A browser that can reach the node sends whatever any page on the internet asks for. These rules are independent of the
+HTTP library, and apply to every request, including the application's own paths.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ _JSON: Final = b"application/json"
 
 
 class BrowserRules:
-    """Decides by method, path and headers whether a web page of somebody else may have caused a request.
+    """Decides from method, path and headers whether a foreign web page may have caused a request.
 
-    :param node: whose members are known hosts.
+    :param node: provides the members' host names.
     :param allowed_hosts: other DNS names at which clients reach this node.
     """
 
@@ -44,15 +44,16 @@ class BrowserRules:
         host = header(b"host") or b""
         name = _dns_name(host)
         if name and not (name in self._hosts or name.endswith(".localhost") or name in self._member_hosts()):
-            # The page's own name may lead here (DNS rebinding). For the browser, this node is then a part of that site.
+            # With DNS rebinding, a page's own host name points here, and the browser treats this node as part of that
+            # site.
             message = f"this node is not known as {name[:80]}; use its address, or add the name to listen.allowed_hosts"
             raise ApiError(421, "unknown_host", message)
         origin = header(b"origin")
         if for_members_pages and origin is not None and self._is_member(origin):
-            return  # the web page of a member that has stopped goes on here
+            return  # the page of a stopped member fails over to this node
         if origin is not None and origin.partition(b"://")[2].lower() != host.lower():
             raise _foreign()
-        # An image has no Origin, but today's browsers say where its page is from. Links to this node are welcome.
+        # Image requests have no Origin, but current browsers send Sec-Fetch-Site. Links to this node are allowed.
         site = header(b"sec-fetch-site")
         if site not in (None, b"same-origin", b"none") and header(b"sec-fetch-dest") != b"document":
             raise _foreign()
@@ -95,7 +96,7 @@ def _normal(name: str) -> str:
 
 @lru_cache(256)
 def _dns_name(host: bytes) -> str:
-    """Return the DNS name in a Host header, or an empty string if it has an IP address, which no page can take over."""
+    """Return the DNS name in a Host header, or an empty string for an IP address, which cannot be rebound."""
     name = host.decode("latin-1").partition(":")[0]
     if name.startswith("["):  # an IPv6 address
         return ""

@@ -1,4 +1,4 @@
-"""What an error is over HTTP: one status, and a JSON body with a stable code, a sentence and attributes."""
+"""Maps errors to HTTP: a status, and a JSON body with a stable code, a message and attributes."""
 
 from __future__ import annotations
 
@@ -37,22 +37,22 @@ _REFUSED: Final = {
     "invalid_command": 400,
     "duplicate_key": 400,
 }
-"""Statuses of what the key-value store refuses, by reason."""
+"""HTTP statuses for the key-value store's refusals, by reason."""
 _SITE_CODES: Final = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
-"""Error codes of what the site refuses, by status. The code of other statuses is ``invalid_http``."""
+"""Error codes for the site's refusals, by status. All other statuses have the code ``invalid_http``."""
 
 
 class ErrorResponses:
     """Turns errors into responses for one node, and counts them.
 
-    :param node: whose configuration knows the leader's address.
+    :param node: provides the leader's address.
     """
 
     def __init__(self, node: ConsensusNode | None) -> None:
         self._node = node
         self.counts: Counter[str] = Counter()
-        """The number of responses by error code. What an application refuses counts as one code, since it may have any
-        number of reasons."""
+        """The number of responses by error code. All refusals by the application count under one code, since their
+        reasons are unbounded."""
 
     def reply(self, request: IRequest, error: BaseException | None) -> bytes:
         """Set up the response for an error, and return its body."""
@@ -61,7 +61,7 @@ class ErrorResponses:
     def response(self, error: BaseException | None, head: Head | None) -> HttpResponse:
         """Return the response for an error.
 
-        :param head: that of the request, for the log if the error is a defect.
+        :param head: the head of the request, which is logged if the error is a bug.
         """
         if isinstance(error, RequestRefused):
             headers = {b"retry-after": b"1"} if error.status == 503 else {}
@@ -72,7 +72,7 @@ class ErrorResponses:
             _log.failure("{target!r} failed", Failure(error), target=target.decode("latin-1"))
             error = errors.InternalError()
         self.counts[error.code] += 1
-        return _answer_for(error, self._node)
+        return _response_for(error, self._node)
 
     def resource(self, error: Exception) -> Resource:
         """Return a resource that responds to every request with one error."""
@@ -82,7 +82,7 @@ class ErrorResponses:
 class DirectResource(Resource):
     """Serves requests with a function that gets the body as a file, and returns a complete response.
 
-    If the client disconnects, its Deferred is cancelled. That ends the wait, and does not undo the operation (A-17).
+    If the client disconnects, its Deferred is cancelled. That stops waiting, but does not undo the operation.
     """
 
     isLeaf = True
@@ -108,16 +108,16 @@ class DirectResource(Resource):
         return NOT_DONE_YET
 
 
-def _answer_for(error: ApiError | errors.ConsensusError, node: ConsensusNode | None) -> HttpResponse:
+def _response_for(error: ApiError | errors.ConsensusError, node: ConsensusNode | None) -> HttpResponse:
     if isinstance(error, ApiError):
-        return _answer(error.status, error.code, error.message, error.attributes, error.headers)
+        return _response(error.status, error.code, error.message, error.attributes, error.headers)
     if isinstance(error, errors.NotLeader):
         return _not_leader(node, error)
     if isinstance(error, errors.DomainError):
         status = _REFUSED.get(error.reason, error.http_status)
-        return _answer(status, error.reason, str(error), error.details)
+        return _response(status, error.reason, str(error), error.details)
     headers = {b"retry-after": b"1"} if error.http_status in (429, 503) else {}
-    return _answer(error.http_status, error.code, str(error), error.attributes(), headers)
+    return _response(error.http_status, error.code, str(error), error.attributes(), headers)
 
 
 def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> HttpResponse:
@@ -126,15 +126,15 @@ def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> HttpResp
     if leader is None:
         attributes: dict[str, object] = {"leader_id": None, "leader_client_address": ""}
         message = "no leader is known at the moment; this request has done nothing"
-        return _answer(503, "no_leader", message, attributes, {b"retry-after": b"1"})
+        return _response(503, "no_leader", message, attributes, {b"retry-after": b"1"})
     address = leader.client_address
     attributes = {"leader_id": leader.node_id, "leader_client_address": address}
     headers = {b"x-leader-addr": address.encode("ascii", "backslashreplace")} if address else {}
     message = f"this node is not the leader; node {leader.node_id} leads"
-    return _answer(error.http_status, error.code, message, attributes, headers)
+    return _response(error.http_status, error.code, message, attributes, headers)
 
 
-def _answer(
+def _response(
     status: int, code: str, message: str, attributes: Mapping[str, Any], headers: Headers | None = None
 ) -> HttpResponse:
     value = {"code": code, "message": message, "attributes": dict(attributes)}

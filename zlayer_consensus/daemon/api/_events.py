@@ -1,7 +1,7 @@
-"""The state of every member: as a stream for the web page, with what the members have logged, or once for a command.
+"""The status of all members: as an event stream for the web page, with their log events, or as one response.
 
-The node asks the other members at their peer addresses, so a client that reaches one node sees the whole cluster. It
-asks only while somebody wants to know.
+The node polls the other members at their peer addresses, so a client that reaches one node sees the whole cluster. It
+polls only while a client is watching.
 """
 
 from __future__ import annotations
@@ -22,56 +22,56 @@ from ...network import StatusReply
 from ...node import ConsensusNode
 from ._http import Options, reply_json, to_json
 
-__all__ = ["WatchApi"]
+__all__ = ["EventsApi"]
 
 _INTERVAL: Final = 1.0
-"""Seconds between two questions to the members."""
-_MOST_WATCHERS: Final = 32
-_MOST_EVENTS: Final = 200
-"""How many events a new watcher gets at most."""
-_MOST_SKIPPED: Final = 30
-"""A watcher that has not read anything for so many states is disconnected."""
+"""Seconds between polls of the members."""
+_MAX_WATCHERS: Final = 32
+_MAX_EVENTS: Final = 200
+"""Maximum number of past events that a new watcher gets."""
+_MAX_SKIPPED: Final = 30
+"""A watcher that has not read anything for this many states is disconnected."""
 _NO_EVENTS: Final = 1 << 62
 """A time that no event reaches, in milliseconds."""
 _FIELDS: Final = tuple(name for name in StatusReply.__slots__ if name not in ("followers", "events"))
 
 
-class WatchApi:
-    """Serves the state of all members. All watchers get the same states, each of which is made once.
+class EventsApi:
+    """Serves the state of all members. All watchers get the same states, each of which is encoded only once.
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
     :param clock: an ``IReactorTime``.
-    :param places: how many may watch at a time.
+    :param slots: maximum number of concurrent watchers.
     """
 
-    def __init__(self, node: ConsensusNode, clock: Any, places: int = _MOST_WATCHERS) -> None:
+    def __init__(self, node: ConsensusNode, clock: Any, slots: int = _MAX_WATCHERS) -> None:
         self._node = node
         self._clock = clock
-        self._places = max(1, min(places, _MOST_WATCHERS))
+        self._slots = max(1, min(slots, _MAX_WATCHERS))
         self._watchers: list[_Watcher] = []
         self._timer: IDelayedCall | None = None
         self._forget()
 
     def _forget(self) -> None:
-        """Keep nothing while nobody watches."""
-        self._members: dict[int, _Heard] = {}
+        """Discard all state, which is not needed while there are no watchers."""
+        self._members: dict[int, _MemberState] = {}
         self._waiting: set[int] = set()
-        """The members that have not answered yet."""
-        self._events: deque[dict[str, Any]] = deque(maxlen=_MOST_EVENTS)
+        """The members that have not replied yet."""
+        self._events: deque[dict[str, Any]] = deque(maxlen=_MAX_EVENTS)
         self._count = 0
-        """How many events there were."""
+        """The total number of events so far."""
 
-    def permit(self, request: IRequest) -> bytes:
+    def preflight(self, request: IRequest) -> bytes:
         """Serve ``OPTIONS /v1/events``: another member's page may send the token here."""
         request.setResponseCode(204)
-        self._share(request)
+        self._allow_origin(request)
         request.setHeader(b"access-control-allow-headers", b"authorization, x-zlayer-cluster")
         request.setHeader(b"access-control-max-age", b"600")
         return b""
 
     @staticmethod
-    def _share(request: Any) -> None:
-        """Let the page of another member read the answer. Only those get here: see ``BrowserRules``."""
+    def _allow_origin(request: Any) -> None:
+        """Allow another member's page to read the response. ``BrowserRules`` has refused all other origins."""
         origin = request.getHeader(b"origin")
         if origin is not None:
             request.setHeader(b"access-control-allow-origin", origin)
@@ -82,12 +82,12 @@ class WatchApi:
     async def watch(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/events``, until the client disconnects."""
         Options(request.uri, ())
-        if len(self._watchers) >= self._places:
-            raise Overloaded("watchers", self._places)
-        self._share(request)
+        if len(self._watchers) >= self._slots:
+            raise Overloaded("watchers", self._slots)
+        self._allow_origin(request)
         request.setHeader(b"content-type", b"text/event-stream")
         request.setHeader(b"cache-control", b"no-store")
-        request.setHeader(b"x-accel-buffering", b"no")  # nginx would collect the stream
+        request.setHeader(b"x-accel-buffering", b"no")  # nginx would buffer the stream
         if request.method == b"HEAD":
             return b""
         watcher = _Watcher(request)
@@ -95,7 +95,7 @@ class WatchApi:
         try:
             watcher.send(b": the state of the cluster, once a second\n\n")
             if self._timer is None:
-                self._ask()
+                self._poll()
             await watcher.gone
         finally:
             watcher.close()
@@ -106,48 +106,48 @@ class WatchApi:
                 self._forget()
         return b""
 
-    async def look(self, request: IRequest) -> bytes:
+    async def cluster_state(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/cluster``: one state, without events."""
         Options(request.uri, ())
-        members = {each: _Heard(since_ms=_NO_EVENTS) for each in self._everybody()}
+        members = {each: _MemberState(since_ms=_NO_EVENTS) for each in self._member_ids()}
         asked = [
-            self._node.ask_status(node_id, heard.since_ms).addBoth(heard.note, self._clock)
-            for node_id, heard in members.items()
+            self._node.ask_status(node_id, known.since_ms).addBoth(known.note, self._clock)
+            for node_id, known in members.items()
         ]
         await gatherResults(asked)
         return reply_json(request, self._state(members))
 
-    def _everybody(self) -> list[int]:
+    def _member_ids(self) -> list[int]:
         """Return the ids of all members, and of this node, in order."""
         return sorted({self._node.node_id, *self._node.voter_ids, *self._node.learner_ids})
 
-    def _ask(self) -> None:
-        """Ask all members. The state is sent when all have answered, or before the next question."""
-        self._timer = self._clock.callLater(_INTERVAL, self._ask)
+    def _poll(self) -> None:
+        """Poll all members. The state is sent when all have replied, or else just before the next poll."""
+        self._timer = self._clock.callLater(_INTERVAL, self._poll)
         if self._waiting:
-            self._tell()
-        self._members = {each: self._members.get(each) or _Heard() for each in self._everybody()}
+            self._broadcast()
+        self._members = {each: self._members.get(each) or _MemberState() for each in self._member_ids()}
         asked = self._members.keys() - self._waiting
         self._waiting = set(self._members)  # without those that were removed meanwhile
         for node_id in asked:
-            heard = self._members[node_id]
-            waiting = self._node.ask_status(node_id, heard.since_ms)
-            _ = waiting.addBoth(self._answered, node_id, heard)
+            known = self._members[node_id]
+            waiting = self._node.ask_status(node_id, known.since_ms)
+            _ = waiting.addBoth(self._replied, node_id, known)
 
-    def _answered(self, answer: StatusReply | Failure, node_id: int, heard: _Heard) -> None:
-        if self._members.get(node_id) is not heard:
+    def _replied(self, reply: StatusReply | Failure, node_id: int, known: _MemberState) -> None:
+        if self._members.get(node_id) is not known:
             return  # it was removed, or nobody watches any more
-        heard.note(answer, self._clock)
-        if not isinstance(answer, Failure):
-            for event in answer.events:
-                heard.since_ms = event.at_ms
+        known.note(reply, self._clock)
+        if not isinstance(reply, Failure):
+            for event in reply.events:
+                known.since_ms = event.at_ms
                 self._count += 1
                 self._events.append({"node": node_id, **event._asdict()})
         self._waiting.discard(node_id)
         if not self._waiting:
-            self._tell()
+            self._broadcast()
 
-    def _tell(self) -> None:
+    def _broadcast(self) -> None:
         state = _message("state", self._state(self._members))
         for watcher in list(self._watchers):
             missed = min(self._count - watcher.events, len(self._events))
@@ -159,7 +159,7 @@ class WatchApi:
                 watcher.send(_message("events", list(self._events)[-missed:]))
                 watcher.events = self._count
 
-    def _state(self, members: Mapping[int, _Heard]) -> dict[str, Any]:
+    def _state(self, members: Mapping[int, _MemberState]) -> dict[str, Any]:
         now, membership = self._clock.seconds(), self._node.metrics().membership
         return {
             "cluster": self._node.cluster_name,
@@ -167,20 +167,20 @@ class WatchApi:
             "node": self._node.node_id,
             "seconds": round(now, 3),
             "quorums": [sorted(voters) for voters in (membership.outgoing, membership.voters) if voters],
-            "members": [self._member(node_id, heard, now) for node_id, heard in members.items()],
+            "members": [self._member(node_id, known, now) for node_id, known in members.items()],
         }
 
-    def _member(self, node_id: int, heard: _Heard, now: float) -> dict[str, Any]:
-        member, status = self._node.member(node_id), heard.status
+    def _member(self, node_id: int, known: _MemberState, now: float) -> dict[str, Any]:
+        member, status = self._node.member(node_id), known.status
         return {
             "id": node_id,
             "name": member.name if member else f"node-{node_id}",
             "votes": node_id in self._node.voter_ids,
             "peer_address": member.peer_address if member else "",
             "client_address": member.client_address if member else "",
-            "silence": heard.silence or None,
-            "data_lost": heard.data_lost,
-            "age": None if status is None else round(now - heard.at, 3),
+            "silence": known.silence or None,
+            "data_lost": known.data_lost,
+            "age": None if status is None else round(now - known.at, 3),
             "status": status
             and {
                 **{name: getattr(status, name) for name in _FIELDS},
@@ -190,8 +190,8 @@ class WatchApi:
 
 
 @attrs.define(eq=False)
-class _Heard:
-    """What a member has said last, and why it has said nothing since."""
+class _MemberState:
+    """A member's last status, and why it has not replied since."""
 
     at: float = 0.0
     status: StatusReply | None = None
@@ -199,24 +199,24 @@ class _Heard:
     data_lost: bool = False
     since_ms: int = 0
 
-    def note(self, answer: StatusReply | Failure, clock: Any) -> None:
-        """Note the member's answer, or its absence."""
-        self.data_lost = isinstance(answer, Failure) and answer.check(IncarnationMismatch) is not None
-        if isinstance(answer, Failure):
-            self.silence = answer.getErrorMessage()
+    def note(self, reply: StatusReply | Failure, clock: Any) -> None:
+        """Record the member's reply, or the failure to get one."""
+        self.data_lost = isinstance(reply, Failure) and reply.check(IncarnationMismatch) is not None
+        if isinstance(reply, Failure):
+            self.silence = reply.getErrorMessage()
         else:
-            self.at, self.status, self.silence = clock.seconds(), answer, ""
+            self.at, self.status, self.silence = clock.seconds(), reply, ""
 
 
 @implementer(IPushProducer)
 class _Watcher:
-    """A client that watches. While it does not read, nothing is written, so that nothing piles up."""
+    """A client of the event stream. Nothing is written while it is not reading, so nothing piles up."""
 
     def __init__(self, request: Any) -> None:
         self.gone: Deferred[None] = Deferred()
         """Cancelled when the client disconnects."""
         self.events = 0
-        """How many events there were when it last got some."""
+        """The total number of events when it was last sent any."""
         self.paused = False
         self._skipped = 0
         self._request = request
@@ -228,9 +228,9 @@ class _Watcher:
         self._request.write(data)
 
     def skip(self) -> None:
-        """Leave a state out, since the client has not read the last one. Disconnect it if that lasts."""
+        """Skip a state because the client has not read the last one. Disconnect it if this persists."""
         self._skipped += 1
-        if self._skipped == _MOST_SKIPPED:
+        if self._skipped == _MAX_SKIPPED:
             self._request.channel.transport.abortConnection()
 
     def pauseProducing(self) -> None:

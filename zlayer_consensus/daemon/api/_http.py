@@ -33,11 +33,11 @@ __all__ = [
 Headers = Mapping[bytes, bytes]
 
 NO_STORE: Final = {b"Cache-Control": b"no-store"}
-"""Without this header, a caching proxy may answer a linearizable read with an old value."""
+"""Without this header, a caching proxy may serve a linearizable read with an old value."""
 MAX_JSON_BYTES: Final = 2 << 20
 """Longest JSON body. It has room for 1 MiB of values in base64; parsing much more would block the event loop."""
 _MAX_VALUES: Final = 10_000
-"""Most values in a JSON body. A transaction needs 2000. The million that fits into 2 MiB takes half a second."""
+"""Maximum values in a JSON body. A transaction needs 2000. The million that fits into 2 MiB takes half a second."""
 _MAX_DIGITS: Final = 40
 _MAX_TIMEOUT: Final = 300.0
 _MAX_INT: Final = (1 << 63) - 1
@@ -165,7 +165,7 @@ def bad(field: str, message: str, code: str = "invalid_option") -> ApiError:
 
 
 def text_of(value: bytes) -> str:
-    """Return bytes from a client as one short printable line, in quotes (A-34)."""
+    """Return bytes from a client as one short printable line, in quotes, so that it is safe to log."""
     return repr(value[:80] + (b"..." if len(value) > 80 else b""))[1:]
 
 
@@ -188,7 +188,7 @@ def read_json(request: IRequest, *, optional: bool = False) -> dict[str, Any]:
     kind = (request.getHeader(b"content-type") or b"").split(b";")[0].strip().lower()
     if kind != b"application/json":
         raise ApiError(415, "unsupported_media_type", "the body must have the content type application/json")
-    # Each value follows one of these; some may be in texts. Counting them takes 1 ms for 2 MiB.
+    # Every value follows one of these characters; those inside strings are overcounted. This takes 1 ms for 2 MiB.
     if len(body) - len(body.translate(None, b",[{")) > _MAX_VALUES:
         message = f"a JSON body has at most {_MAX_VALUES} values"
         raise ApiError(413, "too_many_values", message, limit=_MAX_VALUES)

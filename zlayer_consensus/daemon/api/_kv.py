@@ -56,7 +56,7 @@ _SEQUENCE: Final = re.compile(rb"[0-9]{1,19}", re.ASCII)
 
 
 def _numbered(content_type: bytes, *names: bytes, is_read: bool = True) -> bytes:
-    """Return the headers of an answer, to be formatted with a number for each name."""
+    """Return a template for response headers, with a ``%d`` placeholder for each name."""
     numbers = {b"X-ZLayer-" + name: b"%d" for name in names}
     return header_lines({b"Content-Type": content_type, **numbers, **(NO_STORE if is_read else {})})
 
@@ -133,7 +133,7 @@ class KeyValueApi:
         return self._propose(principal.client, encode(Delete(key)), keywords).addCallback(_show_delete)
 
     def _propose(self, client: Client, command: bytes, keywords: dict[str, Any]) -> Deferred[Applied]:
-        """Propose a command, unless it is in another client's session. That is refused like one that does not exist.
+        """Propose a command. A session that belongs to another client is refused as if it did not exist.
 
         :param keywords: for ``propose``.
         """
@@ -142,14 +142,14 @@ class KeyValueApi:
             waiting = self._node.propose_with_index(command, **keywords)
             return waiting
         session, timeout = keywords["session"], keywords.get("timeout")
-        began, waited = self._clock.seconds(), False
+        started, waited = self._clock.seconds(), False
 
         def propose(owner: str | None) -> Any:
             if owner != client.name:
                 raise SessionExpired(session)
             if waited:  # the timeout is for both steps together
                 seconds = timeout or self._read_timeout
-                keywords["timeout"] = began + seconds - self._clock.seconds()
+                keywords["timeout"] = started + seconds - self._clock.seconds()
                 if keywords["timeout"] <= 0:
                     raise DeadlineExceeded("the check of the session", seconds)
             return self._node.propose_with_index(command, **keywords)
@@ -253,7 +253,7 @@ def _key_of(head: Head, principal: Principal, right: Right) -> bytes:
 
 
 def _check_rights(request: IRequest, txn: Txn) -> None:
-    """Check the client's rights for both lists: which of them is carried out is only known later."""
+    """Check the client's rights for both branches, since it is not yet known which will be executed."""
     for compare in txn.compare:
         principal_of(request).need(Right.READ, compare.key, compare.key + b"\0")
     for operation in (*txn.success, *txn.failure):

@@ -1,8 +1,8 @@
 """The metrics of a node for Prometheus.
 
-All values are read when somebody asks. The parts of the node count in plain numbers, which costs them next to nothing.
-Where etcd has a metric of the same meaning, ours has its name, so that dashboards fit. ``docs/metrics.rst`` has the
-descriptions, too.
+Values are read at scrape time; the node's components only maintain cheap plain counters. Where etcd has a metric with
+the same meaning, ours has the same name, so that existing dashboards work. ``docs/metrics.rst`` repeats the
+descriptions.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from ...raft import Role
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
 from ..process._gc import CollectorStats
+from ._components import Components
 from ._http import Options, reply
-from ._surroundings import Surroundings
 
 __all__ = ["MetricsApi", "NodeCollector"]
 
 _TEXT: Final = b"text/plain; version=0.0.4; charset=utf-8"
 _FRESH_SECONDS: Final = 1.0
-"""How long an answer is used again, because any client may ask for it."""
+"""How long a response is cached, because any client may request it."""
 _BOUNDS: Final = (*(f"{bound:.5f}".rstrip("0") for bound in BOUNDS), "+Inf")
 
 
 class _Families(Collector):
-    """Metrics that were read before."""
+    """Metrics that have already been collected."""
 
     def __init__(self, families: Iterable[Metric]) -> None:
         self._families = list(families)
@@ -54,8 +54,7 @@ class _Families(Collector):
 class MetricsApi:
     """Serves ``GET /metrics``.
 
-    To write a thousand numbers as text takes 20 ms, so a thread of the reactor's pool does that. All clients
-    of a second get the same text.
+    Formatting a thousand numbers takes 20 ms, so it runs in the reactor's thread pool. The text is cached for a second.
 
     :param collector: reads the node, in the reactor's thread.
     :param clock: provides monotonic ``seconds()``, and threads if it is a reactor.
@@ -81,30 +80,30 @@ class MetricsApi:
                 self._text = deferToThreadPool(self._clock, self._clock.getThreadPool(), self._write, families)
             else:
                 self._text = maybeDeferred(self._write, families)
-        answer: Deferred[bytes] = Deferred()
+        response: Deferred[bytes] = Deferred()
 
         def written(text: Any) -> Any:
-            answer.callback(text)
+            response.callback(text)
             return text
 
         _ = self._text.addBoth(written)
-        return answer.addCallback(lambda text: reply(request, 200, text, _TEXT))
+        return response.addCallback(lambda text: reply(request, 200, text, _TEXT))
 
     def _write(self, families: _Families) -> bytes:
         return generate_latest(families) + generate_latest(self._process)
 
 
 class NodeCollector:
-    """Reads the metrics of a node and of what surrounds it in its process.
+    """Reads the metrics of a node and of the other components in its process.
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
     :param machine: its state machine.
     """
 
-    def __init__(self, node: ConsensusNode, machine: Any, around: Surroundings) -> None:
+    def __init__(self, node: ConsensusNode, machine: Any, components: Components) -> None:
         self._node = node
         self._machine = machine
-        self._around = around
+        self._components = components
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics."""
@@ -112,39 +111,39 @@ class NodeCollector:
         yield from _member(now)
         yield from _log(now)
         yield from _peers(now)
-        if self._around.traffic is not None:
-            yield from _traffic(self._around.traffic, now.membership.members.keys() - {now.node_id})
+        if self._components.traffic is not None:
+            yield from _traffic(self._components.traffic, now.membership.members.keys() - {now.node_id})
         yield from _disk(now)
         yield from self._sync_times()
-        yield from _loop(now, self._around.collector_stats)
+        yield from _loop(now, self._components.collector_stats)
         yield from _agreement(now)
         if isinstance(self._machine, KeyValueMachineBase) and not now.replacing:
-            yield from _store(self._machine, now, self._around.site)
-            yield from _quota(self._machine, self._around.quota_bytes)
-        if self._around.site is not None:
-            yield from _requests(self._around.site)
-        if self._around.errors is not None:
+            yield from _store(self._machine, now, self._components.site)
+            yield from _quota(self._machine, self._components.quota_bytes)
+        if self._components.site is not None:
+            yield from _requests(self._components.site)
+        if self._components.errors is not None:
             yield _counters(
                 "zconsensus_errors_total",
-                "Requests that were answered with an error, by its code.",
+                "Requests that got an error response, by error code.",
                 ("code",),
-                {(code,): count for code, count in self._around.errors.counts.items()},
+                {(code,): count for code, count in self._components.errors.counts.items()},
             )
         yield from self._expiries()
-        if self._around.backups is not None:
-            yield from _scheduled(self._around.backups)
+        if self._components.backups is not None:
+            yield from _scheduled(self._components.backups)
 
     def _sync_times(self) -> Iterator[Metric]:
         for name, text, times in (
             (
                 "etcd_disk_wal_fsync_duration_seconds",
                 "How long the disk takes to make writes to the log durable.",
-                self._around.syncs.get("log"),
+                self._components.syncs.get("log"),
             ),
             (
                 "etcd_snap_fsync_duration_seconds",
                 "How long the disk takes to make a file of a snapshot durable.",
-                self._around.syncs.get("snapshots"),
+                self._components.syncs.get("snapshots"),
             ),
             (
                 "etcd_disk_backend_commit_duration_seconds",
@@ -156,13 +155,13 @@ class NodeCollector:
                 yield _histogram(name, text, (), {(): times})
 
     def _expiries(self) -> Iterator[Metric]:
-        ends = _gauges(
+        expiries = _gauges(
             "zconsensus_certificate_expiry_timestamp_seconds",
-            "When the certificate of a listener, or its authority, expires, in seconds since 1970.",
+            "When the certificate of a listener, or its CA, expires, in seconds since 1970.",
             ("listener",),
-            {(name,): tls.ends.timestamp() for name, tls in self._around.certificates.items()},
+            {(name,): tls.expires.timestamp() for name, tls in self._components.certificates.items()},
         )
-        return iter((ends,) if self._around.certificates else ())
+        return iter((expiries,) if self._components.certificates else ())
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:
@@ -196,7 +195,7 @@ def _histogram(name: str, text: str, labels: tuple[str, ...], times: Mapping[tup
 
 
 def _member(m: Metrics) -> Iterator[Metric]:
-    """Yield who the node is, and its part in the cluster."""
+    """Yield the node's identity and its role in the cluster."""
     info = (str(m.node_id), m.name, m.cluster_id.hex(), VERSION)
     yield _gauges(
         "zconsensus_info",
@@ -245,7 +244,7 @@ def _member(m: Metrics) -> Iterator[Metric]:
 
 
 def _log(m: Metrics) -> Iterator[Metric]:
-    """Yield how far the log is, and what waits for it. Like etcd, we call two indexes totals."""
+    """Yield log positions and pending work. Like etcd, we give two indexes the suffix ``_total``."""
     yield _gauge("etcd_server_proposals_committed_total", "The commit index that the node knows.", m.commit_index)
     yield _gauge("etcd_server_proposals_applied_total", "The index of the last applied entry.", m.last_applied)
     yield _gauge("zconsensus_last_index", "The index of the last entry in the log.", m.last.index)
@@ -288,18 +287,18 @@ def _log(m: Metrics) -> Iterator[Metric]:
 def _peers(m: Metrics) -> Iterator[Metric]:
     """Yield what the node knows of the other members. The label has etcd's name, the value is the member's id."""
     to = ("To",)
-    # A leader keeps calling a removed member until that knows of its removal, which a dead one never does.
+    # A leader keeps calling a removed member until it learns of its removal, which a dead member never does.
     members = m.membership.members
     calls = {(str(peer),): calls for peer, calls in list(m.calls.items()) if peer in members}
     yield _histogram(
         "etcd_network_peer_round_trip_time_seconds",
-        "The time from a heartbeat to its answer. Only a leader sends heartbeats.",
+        "The time from a heartbeat to its reply. Only a leader sends heartbeats.",
         to,
         {peer: each.round_trips for peer, each in calls.items() if any(each.round_trips.counts)},
     )
     yield _counters(
         "etcd_network_peer_sent_failures_total",
-        "Messages to a peer that got no answer, or a refusal.",
+        "Messages to a peer that got no reply, or a refusal.",
         to,
         {peer: each.unanswered for peer, each in calls.items()},
     )
@@ -312,7 +311,7 @@ def _peers(m: Metrics) -> Iterator[Metric]:
     )
     yield _gauges(
         "zconsensus_peer_last_contact_seconds",
-        "At the leader: the time since a peer has last answered; infinite if it never did.",
+        "At the leader: the time since a peer last replied; infinite if it never did.",
         to,
         {peer: each.last_contact for peer, each in peers.items()},
     )
@@ -415,12 +414,12 @@ def _quota(machine: KeyValueMachineBase, limit: int) -> Iterator[Metric]:
         "Approximate memory of the store's keys, and of their values unless those are on disk.",
         machine.memory_bytes,
     )
-    yield _gauge("zconsensus_store_quota_bytes", "The memory from which on this node, as leader, refuses puts.", limit)
+    yield _gauge("zconsensus_store_quota_bytes", "The memory use at which this node, as leader, refuses puts.", limit)
 
 
 def _store(machine: KeyValueMachineBase, m: Metrics, site: LimitedSite | None) -> Iterator[Metric]:
-    answered = {} if site is None else site.requests
-    read = sum(sum(times.counts) for what, times in answered.items() if what in (("get", "ok"), ("range", "ok")))
+    served = {} if site is None else site.requests
+    read = sum(sum(times.counts) for what, times in served.items() if what in (("get", "ok"), ("range", "ok")))
     yield _counter(
         "etcd_mvcc_put_total", "Puts that the node has applied, those in transactions included.", machine.puts
     )
@@ -446,10 +445,10 @@ def _store(machine: KeyValueMachineBase, m: Metrics, site: LimitedSite | None) -
 
 
 def _requests(site: LimitedSite) -> Iterator[Metric]:
-    """Yield what clients ask for, and what they are refused."""
+    """Yield the metrics of client requests and refusals."""
     yield _histogram(
         "zconsensus_request_duration_seconds",
-        "How long answers to clients took, by what the request does (get, put, delete, range, txn, "
+        "How long responses to clients took, by what the request does (get, put, delete, range, txn, "
         "session, app, ui, administration, probe or other), and outcome: ok, refused "
         "(4xx; a missing key is ok) or failed (5xx).",
         ("operation", "outcome"),
@@ -460,16 +459,16 @@ def _requests(site: LimitedSite) -> Iterator[Metric]:
         "Bytes that clients have sent. etcd's clients use gRPC, ours HTTP.",
         site.received,
     )
-    yield _counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of answers to clients.", site.sent)
+    yield _counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of responses to clients.", site.sent)
     yield _gauge("zconsensus_connections", "Open connections of clients.", site.connections)
     yield _gauge("zconsensus_connections_limit", "The most connections that clients can have.", site.limits.connections)
     yield _counter(
         "zconsensus_overload_refusals_total",
-        "Requests of clients that were refused because there was no place or no memory for them.",
+        "Requests of clients that were refused because there was no slot or no memory for them.",
         site.admission.refused,
     )
     yield _gauge(
         "zconsensus_request_memory_bytes",
-        "Memory that is taken by unfinished requests, and by answers that clients do not read.",
+        "Memory that is taken by unfinished requests, and by responses that clients do not read.",
         site.admission.kept,
     )

@@ -17,7 +17,7 @@ __all__ = ["MountedResource"]
 
 
 class MountedResource(Resource):
-    """Passes each request on to ``target``, as if that were the root of a site.
+    """Passes each request to ``target``, as if it were the root of a site.
 
     :param target: serves the requests; replace the attribute when the node has started.
     """

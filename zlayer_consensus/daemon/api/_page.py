@@ -1,4 +1,4 @@
-"""Serves the files of the web page. They are public: what they show comes from the stream, which asks for a token."""
+"""Serves the web page's files. They are public; the data comes from the event stream, which needs a token."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ _TYPES: Final = {
     "txt": b"text/plain; charset=utf-8",
 }
 _HEADERS: Final = {
-    # Nothing runs or loads but these files. The page connects to other members, and new ones come while it is open.
+    # Only these files may load or run. connect-src is open because the page connects to other members, including ones
+    # added later.
     b"content-security-policy": b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     b"connect-src 'self' http: https:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     b"require-trusted-types-for 'script'",
@@ -30,7 +31,7 @@ _HEADERS: Final = {
     b"referrer-policy": b"no-referrer",
     b"cross-origin-opener-policy": b"same-origin",
     b"cross-origin-resource-policy": b"same-origin",
-    b"cache-control": b"no-cache",  # the browser asks whether its copy is the latest
+    b"cache-control": b"no-cache",  # the browser revalidates its copy
 }
 
 

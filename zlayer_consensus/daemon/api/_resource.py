@@ -18,12 +18,12 @@ from ..config._clients import Clients
 from ._access import Gate, Principal
 from ._admin import AdminApi
 from ._backup import BackupApi
+from ._components import Components
 from ._errors import DirectResource, ErrorResponses
-from ._events import WatchApi
+from ._events import EventsApi
 from ._http import ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi, NodeCollector
-from ._surroundings import Surroundings
 
 if TYPE_CHECKING:
     from ._routes import Endpoint, Routes
@@ -37,7 +37,7 @@ def client_resource(
     node: ConsensusNode,
     machine: Any,
     clock: Any = None,
-    around: Surroundings | None = None,
+    components: Components | None = None,
     *,
     max_proposal_bytes: int = _DEFAULTS.max_proposal_bytes,
     read_timeout: float = 5.0,
@@ -51,8 +51,8 @@ def client_resource(
     :param machine: its state machine. The paths of the key-value store exist only if it is a
         :class:`~zlayer_consensus.kv.KeyValueMachineBase`.
     :param clock: an ``IReactorTime``, by default the reactor.
-    :param around: what the status and the metrics show beside the node.
-    :param max_proposal_bytes: that of the node's settings, which limits the body of a value.
+    :param components: the other components that status and metrics report on.
+    :param max_proposal_bytes: the node's setting of this name, which limits the size of a value.
     :param read_timeout: timeout in seconds for values that are read from disk, unless a request sets another.
     :param allowed_hosts: DNS names at which clients reach this node, besides those of members and of this machine.
     :param clients: the clients that the node knows; None if everybody may do anything.
@@ -67,14 +67,14 @@ def client_resource(
     store = None
     if isinstance(machine, KeyValueMachineBase):
         store = KeyValueApi(node, machine, clock, read_timeout)
-    around = around or Surroundings()
-    errors = around.errors or ErrorResponses(node)
-    around = attrs.evolve(around, errors=errors)
+    components = components or Components()
+    errors = components.errors or ErrorResponses(node)
+    components = attrs.evolve(components, errors=errors)
     clients = Clients() if clients is None else clients
-    admin = AdminApi(node, machine, around, clients)
-    metrics = MetricsApi(NodeCollector(node, machine, around), clock)
-    site = around.site
-    watch = WatchApi(node, clock) if site is None else WatchApi(node, clock, site.limits.reserved // 4)
+    admin = AdminApi(node, machine, components, clients)
+    metrics = MetricsApi(NodeCollector(node, machine, components), clock)
+    site = components.site
+    watch = EventsApi(node, clock) if site is None else EventsApi(node, clock, site.limits.reserved // 4)
     routes = Routes(errors, admin, metrics, BackupApi(node, machine, clock), watch, store, pages)
     return ClientResource(routes, Gate(node, clients, allowed_hosts, clock.seconds), errors, max_proposal_bytes)
 

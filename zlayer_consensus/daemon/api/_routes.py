@@ -23,7 +23,7 @@ from ._access import Policy, Principal
 from ._admin import AdminApi
 from ._backup import BackupApi
 from ._errors import ErrorResponses
-from ._events import WatchApi
+from ._events import EventsApi
 from ._http import MAX_JSON_BYTES, ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi
@@ -115,7 +115,7 @@ class Routes:
         admin: AdminApi,
         metrics: MetricsApi,
         backup: BackupApi,
-        watch: WatchApi,
+        watch: EventsApi,
         store: KeyValueApi | None,
         pages: IResource | None,
     ) -> None:
@@ -140,7 +140,7 @@ class Routes:
             depth -= 1
         if found is not None:
             return found.get(method) or found.get(_OTHERS) or _refusal(_not_allowed(found))
-        # Klein joins the segments again, so it must not get any that would then read differently.
+        # Klein rejoins the segments, so refuse any that would change meaning when joined.
         if not all(segments) or any(b"/" in segment for segment in segments):
             return _refusal(_not_found())
         try:
@@ -169,7 +169,7 @@ class Routes:
     def _delete(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
         return self._key_values().delete(head, principal)
 
-    # The application's paths have no keys, so they need a right for all.
+    # The application's paths do not name keys, so they need the right for all keys.
     @_child("GET HEAD OPTIONS", "/app", Policy(Right.READ, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
     @_child(_OTHERS, "/app", Policy(Right.WRITE, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
     def _application(self, _request: IRequest) -> IResource:
@@ -180,7 +180,7 @@ class Routes:
     def _page(self, _request: IRequest) -> IResource:
         return self._ui
 
-    # HAProxy checks with OPTIONS, unless it is told otherwise.
+    # HAProxy checks with OPTIONS, by default.
     @_route("GET OPTIONS", "/health", _HEALTH)
     def _health(self, request: IRequest) -> bytes:
         return self._admin.health(request)
@@ -195,17 +195,17 @@ class Routes:
 
     @_route("GET", "/v1/cluster", _STATUS)
     async def _cluster(self, request: IRequest) -> bytes:
-        return await self._watch.look(request)
+        return await self._watch.cluster_state(request)
 
-    # Those who watch have a limit of their own, in WatchApi.
+    # Watchers have their own limit, in EventsApi.
     @_route("GET", "/v1/events", attrs.evolve(_STATUS, for_members_pages=True))
     async def _events(self, request: IRequest) -> bytes:
         return await self._watch.watch(request)
 
-    # A browser asks without a token whether it may send one.
+    # The CORS preflight request, which carries no token.
     @_route("OPTIONS", "/v1/events", attrs.evolve(_HEALTH, for_members_pages=True))
     def _permit_events(self, request: IRequest) -> bytes:
-        return self._watch.permit(request)
+        return self._watch.preflight(request)
 
     @_route("GET", "/metrics", _STATUS)
     def _show_metrics(self, request: IRequest) -> Deferred[bytes]:

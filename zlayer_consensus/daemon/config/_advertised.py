@@ -1,6 +1,6 @@
 """Checks that advertised addresses lead to this node's listeners, as far as the configuration shows.
 
-What it does not show, the running node finds out by calling its own addresses.
+The running node checks the rest by connecting to its own addresses.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def loopback_warning(endpoint: str, bound: str, address: str) -> str | None:
 
 
 def bound_to(endpoint: str) -> tuple[IPv4Address | IPv6Address, int] | None:
-    """Return interface and port of a TCP endpoint, or None if they cannot be told from the description."""
+    """Return interface and port of a TCP endpoint, or None if they cannot be determined from the description."""
     kind, *arguments = (part.replace("\\", "") for part in _SEPARATOR.split(endpoint))
     named = dict(argument.split("=", 1) for argument in arguments if "=" in argument)
     plain = [argument for argument in arguments if "=" not in argument]

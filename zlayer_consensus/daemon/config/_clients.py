@@ -26,7 +26,7 @@ _log = Logger("zlayer_consensus.daemon")
 
 
 class Right(Enum):
-    """What a client may do. The first two hold for keys with certain prefixes."""
+    """What a client may do. The first two apply for keys with certain prefixes."""
 
     READ = "read"
     WRITE = "write"
@@ -76,8 +76,8 @@ class _TokenFile:
 class Clients:
     """Recognises clients by a token or by the name in their certificate. Without any client, everybody may do anything.
 
-    Tokens themselves are not kept, only digests under a random key. So no traceback or dump shows a token, and the time
-    of a look-up tells nothing about one.
+    Tokens themselves are not kept, only digests under a random key. So no traceback or dump shows a token, and the
+    timing of a lookup reveals nothing about one.
     """
 
     def __init__(self) -> None:
@@ -131,7 +131,7 @@ class Clients:
     def operators_token(self) -> str:
         """Return the path of the file with the token of a client that may administer, or an empty string.
 
-        If there are several, it is that of the one with the most other rights.
+        If there are several such clients, choose the one with the most other rights.
         """
         files = [each for each in self._files if each.digests and each.client.may(Right.ADMINISTER)]
         best = max(files, key=lambda each: sum(map(each.client.may, Right)), default=None)

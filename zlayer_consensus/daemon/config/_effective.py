@@ -62,9 +62,9 @@ def effective_config(config: NodeConfig) -> EffectiveConfig:
     if config.name not in ("", name):
         note("node.name", config.name, f"the cluster knows this node as {name}")
     if identity.origin:
-        begun, given = decode_members(identity.origin)[0], config.consensus.cluster_name
-        if given not in (begun, ConsensusConfig().cluster_name):
-            note("node.cluster_name", given, f"the cluster was created as {json.dumps(begun, ensure_ascii=False)}")
+        original, given = decode_members(identity.origin)[0], config.consensus.cluster_name
+        if given not in (original, ConsensusConfig().cluster_name):
+            note("node.cluster_name", given, f"the cluster was created as {json.dumps(original, ensure_ascii=False)}")
     _check_certificate(config, name or default_name(identity.node_id))
     return EffectiveConfig(
         attrs.evolve(config, node_id=identity.node_id, name=name), identity.cluster_id, tuple(ignored)

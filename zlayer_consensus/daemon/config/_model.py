@@ -46,7 +46,7 @@ class Sources:
     """Where the settings come from.
 
     :param path: the configuration file, as the user gave it.
-    :param variables: the environment variable for each key that one has set, by dotted key.
+    :param variables: the name of the environment variable behind each overridden setting, by dotted key.
     """
 
     path: str
@@ -78,7 +78,7 @@ class StorageConfig:
     :param segment_bytes: size of one segment file of the log. Purging frees whole segments.
     :param reserve_bytes: size of the file that is reserved for the log when the disk is full.
     :param values: where the key-value store keeps its values: ``memory`` or ``disk``.
-    :param quota_bytes: the memory from which on the key-value store accepts no more puts.
+    :param quota_bytes: the memory use at which the key-value store stops accepting puts.
     """
 
     segment_bytes: int = 16 << 20
@@ -130,7 +130,7 @@ class NodeConfig:
     :param allowed_hosts: other DNS names at which clients reach this node.
     :param members: the initial members. Later their addresses help to find members that have moved.
     :param join: peer addresses of running members, or empty if the node bootstraps the cluster.
-    :param existing: whether the cluster exists, so that a node without data never begins one.
+    :param existing: whether the cluster already exists, so that a node without data never bootstraps a new one.
     :param first_start_errors: errors that prevent a node's first start with this file. They do not matter once the data
         directory has the node's identity.
     :param consensus: the settings of the Raft member.

@@ -50,12 +50,12 @@ _PORT_OF_ENDPOINT = re.compile(r"tcp6?:(?:port=)?(-?[0-9]+)(?::|$)")
 _PLAIN_ENDPOINT = re.compile(r"(?:haproxy:)*(?:tcp6?|unix|systemd)(?::|$)")
 _DOTTED = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 _Tls = TypeVar("_Tls", bound="ListenerTls")
-_MONSTERS = {
+_PATHOLOGICAL = {
     "a number of more than 1000 digits": re.compile(r"(?<![0-9_])[0-9][0-9_]{1000}"),
     "a key of more than 50 parts": re.compile(r"(?<![\w-])(?:[\w-]++[ \t]*\.[ \t]*){50}"),
 }
-"""Text that tomllib needs minutes for, or refuses without a line number."""
-_DEEPEST = 8
+"""Input that tomllib takes minutes to parse, or refuses without a line number."""
+_MAX_DEPTH = 8
 _VARIABLE = "ZCONSENSUS_"
 
 
@@ -65,7 +65,7 @@ def load_config(path: str, environment: Mapping[str, str] = os.environ, *, with_
     The variable of ``data_dir`` in the table ``[node]`` is ``ZCONSENSUS_NODE__DATA_DIR``. The two underscores keep the
     settings apart from other variables, such as those that Kubernetes sets for a service named ``zconsensus``.
 
-    :param with_keys: False if the configuration is only to call nodes. Its listeners then cannot be used.
+    :param with_keys: False if the configuration is only used for calling nodes. Its listeners then cannot be used.
     :raises ConfigFileError: if the file cannot be read, or a setting has an error.
     """
     try:
@@ -90,7 +90,7 @@ def _toml(text: str) -> dict[str, Any]:
 
     :raises ValueError, RecursionError: if it is invalid.
     """
-    for what, pattern in _MONSTERS.items():
+    for what, pattern in _PATHOLOGICAL.items():
         if found := pattern.search(text):
             raise ValueError(f"{what} (at line {text.count(chr(10), 0, found.start()) + 1})")
     return tomllib.loads(text)
@@ -132,7 +132,7 @@ def _value(text: str) -> object:
 
 def _check_extent(sources: Sources, key: str, value: object, depth: int) -> None:
     """Refuse numbers beyond 64 bits, as TOML demands, and deep nesting. Errors could not even show such values."""
-    if depth > _DEEPEST:
+    if depth > _MAX_DEPTH:
         raise ConfigFileError(sources.of(key), key, MISSING, "is nested too deeply")
     if isinstance(value, dict):
         for name, each in value.items():
@@ -542,7 +542,7 @@ def _consensus(raft: Table, cluster_name: str) -> ConsensusConfig:
     if "cluster_name" in raft._values:
         raft.refuse("cluster_name", raft._values["cluster_name"], "unknown key; it belongs in [node]")
     raft.finish()
-    if values.get("barrier_interval_ms") == 0:  # which is for simulations
+    if values.get("barrier_interval_ms") == 0:  # 0 is meant for simulations only
         raft.refuse("barrier_interval_ms", 0, "must be at least 1; without this check, the node would never be ready")
     try:
         return ConsensusConfig(cluster_name=cluster_name, **values)

@@ -3,17 +3,11 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
 
 import attrs
 
 from ...config import ConsensusConfig
-from ._model import (
-    StorageConfig,
-)
-
-if TYPE_CHECKING:
-    pass
+from ._model import StorageConfig
 
 __all__ = ["sample_config"]
 
@@ -49,7 +43,7 @@ client = "tcp:8001:interface=127.0.0.1"
 
 # [tls.peer]
 # TLS between members; required if others than this machine can reach listen.peer. Paths are relative to this file.
-# "zconsensus certs" makes the files. New files are taken up without a restart.
+# "zconsensus certs" makes the files. New files are loaded without a restart.
 # certificate = "certificate.pem"
 # key = "key.pem"
 # authority = "authority.pem"
@@ -90,7 +84,7 @@ members = [
 ]
 # For the first start of a node that joins later: peer addresses of running members.
 # join = ["127.0.0.1:7001"]
-# Say true once the cluster has begun: a node that has lost its data then never begins a new one.
+# Set this to true once the cluster exists: a node that has lost its data then never bootstraps a new one.
 # existing = false
 
 # [backup]

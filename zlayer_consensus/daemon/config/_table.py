@@ -5,20 +5,14 @@ from __future__ import annotations
 import difflib
 import os
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
-from ._model import (
-    MISSING,
-    ConfigFileError,
-    Sources,
-)
-
-if TYPE_CHECKING:
-    pass
+from ._model import MISSING, ConfigFileError, Sources
 
 __all__ = ["Table", "text_rule"]
 _SECRET_FILES = ("token", "key")
-"""Keys that name a file with a secret. Errors show no other value, which may be the secret in the wrong place."""
+"""Keys that name a file with a secret. Errors show their value only if it is an existing path, since it might be the
+secret itself."""
 
 
 class Table:
@@ -116,7 +110,7 @@ class Table:
 
 
 def text_rule(value: str) -> str | None:
-    """Return the rule that a text for people breaks, or None if it is valid."""
+    """Return the rule that a human-readable text breaks, or None if it is valid."""
     if not value or any(ord(each) < 32 or ord(each) == 127 or 0xD800 <= ord(each) < 0xE000 for each in value):
         return "must not be empty or have control characters"
     return None

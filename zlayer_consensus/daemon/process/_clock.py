@@ -17,7 +17,7 @@ __all__ = ["install_monotonic_clock"]
 def install_monotonic_clock(reactor: Any) -> None:
     """Make a reactor use the monotonic clock.
 
-    :raises RuntimeError: if calls are scheduled already, since their times are of the old clock.
+    :raises RuntimeError: if calls are scheduled already, since their times refer to the old clock.
     """
     if reactor.getDelayedCalls():
         raise RuntimeError("the clock must be installed before anything is scheduled")

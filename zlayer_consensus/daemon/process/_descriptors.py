@@ -13,18 +13,18 @@ from twisted.internet.selectreactor import SelectReactor
 
 __all__ = ["ConnectionLimits", "connection_limits", "descriptor_limit", "raise_descriptor_limit"]
 
-_MOST: Final = 65_536
+_MAX_DESCRIPTORS: Final = 65_536
 """More than a node can use. Some programs loop over all descriptors up to the limit, so it should not be huge."""
 _SELECT: Final = 1024
 """FD_SETSIZE: ``select`` cannot watch higher descriptors, whatever the limit is."""
 _FILES: Final = 64
 """Descriptors for log, snapshots, values, backups, standard streams and the event loop. About 20 are used."""
 _PEERS: Final = 1000
-"""Most connections from peers, and to them. A member opens at most 54 to each other member."""
+"""Maximum connections from peers, and also to them. A member opens at most 54 to each other member."""
 
 
 class ConnectionLimits(NamedTuple):
-    """The most connections that clients and peers may have open at a time.
+    """The maximum number of connections that clients and peers may have open at a time.
 
     :param peers: connections from peers. The same number is reserved for connections to them.
     """
@@ -36,13 +36,13 @@ class ConnectionLimits(NamedTuple):
 def descriptor_limit(reactor: Any) -> int:
     """Return the number of descriptors that the process can use."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return min(_finite(soft), _SELECT if isinstance(reactor, SelectReactor) else _MOST)
+    return min(_finite(soft), _SELECT if isinstance(reactor, SelectReactor) else _MAX_DESCRIPTORS)
 
 
 def raise_descriptor_limit(reactor: Any) -> int:
     """Raise the soft limit of open files to the hard limit; return the number of usable descriptors."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = min(_finite(hard), _MOST)
+    wanted = min(_finite(hard), _MAX_DESCRIPTORS)
     if wanted > _finite(soft) and not isinstance(reactor, SelectReactor):
         # macOS has a second, lower limit, which getrlimit does not show.
         with suppress(OSError, ValueError):
@@ -51,7 +51,7 @@ def raise_descriptor_limit(reactor: Any) -> int:
 
 
 def _finite(limit: int) -> int:
-    return _MOST if limit == resource.RLIM_INFINITY else limit
+    return _MAX_DESCRIPTORS if limit == resource.RLIM_INFINITY else limit
 
 
 def connection_limits(limit: int) -> ConnectionLimits:

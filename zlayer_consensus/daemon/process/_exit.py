@@ -1,8 +1,8 @@
 """How the process ends: one line, and an exit code that a supervisor can act on.
 
-``twistd`` ends with 0 when a service fails after the reactor has started, and with 1 and a traceback before that
-(``app.run``); neither tells a supervisor whether a restart is worth while. So the code is handed to the
-interpreter's own exit, after twistd has tidied up.
+``twistd`` exits with 0 when a service fails after the reactor has started, and with 1 and a traceback before that
+(``app.run``). Neither tells a supervisor whether a restart would help. So the exit code is set in an ``atexit``
+handler, after twistd has cleaned up.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from twisted.internet.error import CannotListenError, ReactorNotRunning
 from ...errors import ConsensusError, ExitCode, NodeStopped, exit_code_for
 from ._log_writer import BackgroundWriter
 
-__all__ = ["ProcessExit", "exit_on_error", "explain", "say", "stop_on_signals"]
+__all__ = ["ProcessExit", "exit_on_error", "explain", "print_error", "stop_on_signals"]
 
 
 def explain(error: BaseException) -> tuple[ExitCode, str]:
@@ -36,10 +36,10 @@ def explain(error: BaseException) -> tuple[ExitCode, str]:
     return code, " ".join(text.split())
 
 
-def say(line: str) -> None:
+def print_error(line: str) -> None:
     """Write one line to the real standard error, which twistd's logging has replaced by then.
 
-    It takes a second at most, also if standard error is a pipe that nobody reads.
+    It takes at most a second, even if standard error is a pipe that nobody reads.
     """
     if sys.__stderr__ is not None:
         writer = BackgroundWriter(sys.__stderr__)
@@ -54,16 +54,16 @@ def exit_on_error() -> Iterator[None]:
         yield
     except ConsensusError as error:
         code, line = explain(error)
-        say(line)
+        print_error(line)
         raise SystemExit(int(code)) from None
 
 
 def stop_on_signals(reactor: Any, daemonised: bool = False) -> None:
-    """Stop in order on SIGHUP too, and ignore further signals during the stop.
+    """Shut down cleanly on SIGHUP too, and ignore further signals during the stop.
 
-    SIGHUP says that the terminal was closed; Twisted leaves it to end the process at once.
-    A daemonised process has no terminal. There the signal comes from what rotates logs, or wants settings to be read
-    again, and must not cost a node: it is ignored. ``nohup`` stays in force, too.
+    SIGHUP means that the terminal was closed, and by default it kills the process immediately. A daemonised process has
+    no terminal: there the signal comes from log rotation or a reload request, and is ignored so that it cannot take
+    down a node. ``nohup`` is respected too.
     """
     stop = reactor.stop
 
@@ -74,14 +74,14 @@ def stop_on_signals(reactor: Any, daemonised: bool = False) -> None:
     reactor.stop = stop_once  # which Twisted's signal handlers call
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         return
-    # What Twisted does on SIGTERM: at the end the signal that came ends the process.
+    # Use Twisted's SIGTERM handler: after the shutdown, the received signal terminates the process.
     signal.signal(signal.SIGHUP, signal.SIG_IGN if daemonised else reactor.sigTerm)
 
 
 class ProcessExit:
     """The exit code of a process whose exit belongs to twistd.
 
-    Make it before anything else registers with :mod:`atexit`: handlers run in reverse order, so this one comes last.
+    Install it before anything else registers with :mod:`atexit`: handlers run in reverse order, so this one comes last.
     A forked child inherits it, which is what daemonising needs.
     """
 

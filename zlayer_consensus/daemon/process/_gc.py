@@ -21,12 +21,12 @@ _Repeat = Callable[[str, Callable[[], None], float], LoopingCall]
 _LONG: Final = 0.01
 """After a full collection that took more seconds than this, the surviving objects are frozen."""
 _THRESHOLDS: Final = (10_000, 3, 1)
-"""Of the three generations. The first is larger than by default, because a batch of entries allocates thousands of
-objects that live for milliseconds. The others are small, so that no collection meets more than about 80,000 new
-objects; that takes 10 ms, or 20 ms on a slow machine."""
+"""The thresholds of the three generations. The first is larger than by default, because a batch of entries allocates
+thousands of objects that live for milliseconds. The others are small, so that no collection visits more than about
+80,000 new objects; that takes 10 ms, or 20 ms on a slow machine."""
 _INTERVAL: Final = 0.2
-"""Seconds between two rounds. Every round visits the objects of all proposals that are under way, so more rounds would
-take more processor time, and hardly shorten any of them."""
+"""Seconds between two rounds. Every round visits the objects of all proposals that are in progress, so more rounds
+would take more processor time, and hardly shorten any of them."""
 _IDLE_INTERVAL: Final = 0.5
 """Seconds between two rounds while the event loop is idle. Every round wakes the processor."""
 _IDLE_SHARE: Final = 0.1
@@ -50,14 +50,14 @@ class CollectorStats:
         self.longest_young = 0.0
         """The longest collection that was not full."""
         self._clock = clock
-        self._began = 0.0
+        self._started = 0.0
 
     def note(self, phase: str, info: dict[str, int]) -> None:
         """Record the start or end of a collection; see :data:`gc.callbacks`."""
         if phase == "start":
-            self._began = self._clock()
+            self._started = self._clock()
             return
-        seconds = self._clock() - self._began
+        seconds = self._clock() - self._started
         if info["generation"] < 2:
             self.longest_young = max(self.longest_young, seconds)
             return
@@ -86,7 +86,8 @@ def collect_periodically(repeat: _Repeat, work: Callable[[], float] = time.threa
     """Run a small collection every 200 ms, or 500 ms while the event loop is idle.
 
     The collector triggers on allocations minus deallocations. A cache that drops an old object for each new one keeps
-    that difference constant, so no collection runs for seconds, and the next one meets all objects made meanwhile.
+    that difference constant, so no collection runs for seconds, and the next one has to visit all objects created in
+    the meantime.
 
     :param repeat: the node's method of this name.
     :param work: returns the processor seconds that the calling thread has used.

@@ -76,7 +76,7 @@ class SiteListener:
         factory = self.site if self._tls is None else self._tls.listen(self.site, self._reactor)
         results: list[IListeningPort | Failure] = []
         _ = listen(self._reactor, self._endpoint, factory).addBoth(results.append)
-        [result] = results  # all kinds of endpoints that the configuration allows bind at once
+        [result] = results  # all endpoint types that the configuration allows bind synchronously
         if not isinstance(result, Failure):
             self._port = result
             return result.getHost()
@@ -94,7 +94,7 @@ class SiteListener:
         try:
             await maybeDeferred(port.stopListening)
         except Exception as error:
-            # For example because its unix socket was removed. The node still stops in order.
+            # For example because its unix socket was removed. The node still shuts down cleanly.
             _log.warn("{setting} failed to close: {error}", setting=self._setting, error=error)
 
     async def disconnect(self, after: float = 0.0) -> None:
@@ -119,7 +119,7 @@ def listen(reactor: Any, description: str, factory: IProtocolFactory) -> Deferre
 
 
 def _pace_closing(port: Any, turns: Turns) -> IListeningPort:
-    """Spread the work for connections that their callers close over several turns of the event loop.
+    """Spread the handling of connections closed by their clients over several turns of the event loop.
 
     Closing one takes 0.15 ms with TLS. A client can close thousands at once, and the reactor handles all pending events
     before it runs any timer.
@@ -175,7 +175,7 @@ class _Sockets:
 
 
 class _Port(tcp.Port):
-    """Accepts a limited number of connections in a turn, and all that wait before it closes.
+    """Accepts a limited number of connections per turn, and the whole backlog just before it closes.
 
     Closing would reset them. Their clients may have sent requests, and could not know whether these were executed.
     """
@@ -217,8 +217,8 @@ def _remove_dead_socket(path: str) -> None:
         with socket.socket(socket.AF_UNIX) as probe:
             # Any other error, such as a full backlog, means that a process listens.
             probe.setblocking(False)
-            answer = probe.connect_ex(path)
-        if answer == errno.ECONNREFUSED:
+            result = probe.connect_ex(path)
+        if result == errno.ECONNREFUSED:
             with suppress(FileNotFoundError):
                 os.unlink(path)
             return

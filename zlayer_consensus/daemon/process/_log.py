@@ -37,7 +37,7 @@ _LEGACY: Final = frozenset({"format", "isError", "message", "system", "time", "w
 """What ``twisted.python.log`` adds to its events. It repeats the text and the other fields."""
 
 # At "info", Twisted logs sockets and factories, which only help when debugging.
-_CHATTY = ("twisted", "log_legacy")
+_VERBOSE_NAMESPACES = ("twisted", "log_legacy")
 
 
 def level_filter(level: str) -> LogLevelFilterPredicate:
@@ -45,7 +45,7 @@ def level_filter(level: str) -> LogLevelFilterPredicate:
     least = LogLevel.levelWithName(level)
     predicate = LogLevelFilterPredicate(defaultLogLevel=least)
     if least is LogLevel.info:
-        for namespace in _CHATTY:
+        for namespace in _VERBOSE_NAMESPACES:
             predicate.setLogLevelForNamespace(namespace, LogLevel.warn)
     return predicate
 
@@ -79,7 +79,7 @@ def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: A
     """Return the observer for twistd's options, or None if the options choose another.
 
     :param twistd: the options of ``twistd`` itself, or None if twistd does not run the service.
-    :param reactor: its end waits a moment for the last lines, because a signal then ends the process at once.
+    :param reactor: its shutdown waits briefly for the last lines, because a signal then terminates the process.
     """
     if twistd is None or twistd.get("logger") or twistd.get("syslog"):
         return None

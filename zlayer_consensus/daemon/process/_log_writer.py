@@ -1,6 +1,6 @@
 """Writes log lines in a thread, so that the event loop never waits for whoever reads them.
 
-Standard output is often a pipe. If its reader stalls, a write blocks for as long as that lasts, and with it would stop
+Standard output is often a pipe. If its reader stalls, a write blocks for as long as that lasts, which would stop
 heartbeats, clients, and even SIGTERM.
 """
 
@@ -20,31 +20,31 @@ from twisted.logger import LogEvent, LogLevel, formatEventAsClassicLogText
 
 __all__ = ["BackgroundWriter"]
 
-_ROOM: Final = 1 << 20
-"""Most characters that wait to be written."""
-_LAST_WORDS: Final = 1.0
-"""Seconds that the end of the process waits for the last lines."""
+_MAX_QUEUED: Final = 1 << 20
+"""Maximum number of characters waiting to be written."""
+_DRAIN_SECONDS: Final = 1.0
+"""Seconds to wait for the last lines when the process exits."""
 
 
 class BackgroundWriter:
     """A text file, written by a thread of its own, that never blocks and never raises.
 
-    If the lines are not written in time, the oldest ones that wait are dropped. In their place the file says how many.
+    If the file cannot keep up, the oldest waiting lines are dropped, and a notice with their number replaces them.
 
     :param file: the real file.
-    :param show: returns a log event as a line, for what the writer itself has to say.
+    :param show: formats a log event as a line, for the writer's own notices.
     """
 
     def __init__(self, file: Any, show: Callable[[LogEvent], str | None] = formatEventAsClassicLogText) -> None:
         self._write = _writer_of(file)
         self._show = show
-        self._begin()
+        self._reset()
         atexit.register(self.drain)
         # twistd forks after the first lines. A lock that another thread holds then would stay locked in the child.
-        os.register_at_fork(before=self.drain, after_in_child=self._begin)
+        os.register_at_fork(before=self.drain, after_in_child=self._reset)
 
-    def _begin(self) -> None:
-        """Begin without lines. A forked process leaves those that wait to the other one."""
+    def _reset(self) -> None:
+        """Start with an empty queue. After a fork, the waiting lines are left to the parent."""
         self._lock = Lock()
         self._lines: deque[str] = deque()
         self._size = 0
@@ -57,7 +57,7 @@ class BackgroundWriter:
         with self._lock:
             self._lines.append(text)
             self._size += len(text)
-            while self._size > _ROOM and len(self._lines) > 1:
+            while self._size > _MAX_QUEUED and len(self._lines) > 1:
                 self._size -= len(self._lines.popleft())
                 self._dropped += 1
             if self._writes:
@@ -67,13 +67,13 @@ class BackgroundWriter:
         try:
             thread.start()
             self._thread = thread
-        except RuntimeError:  # while the interpreter ends, there are no new threads, and no event loop that could wait
+        except RuntimeError:  # the interpreter is exiting: no new threads, and no event loop to block
             self._run()
 
     def flush(self) -> None:
         """Do nothing: each line is written as soon as possible."""
 
-    def drain(self, seconds: float = _LAST_WORDS) -> None:
+    def drain(self, seconds: float = _DRAIN_SECONDS) -> None:
         """Wait until everything is written, for a limited time. Call it before the process ends."""
         if self._thread is not None:
             self._thread.join(seconds)
@@ -90,7 +90,7 @@ class BackgroundWriter:
                 dropped, self._dropped = self._dropped, 0
             try:
                 self._write((self._show(_notice(dropped)) or "") + text if dropped else text)
-            except Exception:  # a full disk, a closed terminal: the next line that can be written says it
+            except Exception:  # a full disk or a closed terminal; reported with the next line that succeeds
                 with self._lock:
                     self._dropped += dropped + 1
 

@@ -1,23 +1,23 @@
-// What the state of the cluster means. Nothing here knows the page.
+// Interprets the state of the cluster. Independent of the DOM.
 
-/** Whether a member has answered the last questions. */
-export const answers = (member) => Boolean(member.status) && !member.silence;
+/** Whether a member responded to the last poll. */
+export const responds = (member) => Boolean(member.status) && !member.silence;
 
 /** The leader in the newest term, or undefined. */
 export function leaderOf(members) {
-  const leaders = members.filter((each) => answers(each) && each.status.role === "leader");
+  const leaders = members.filter((each) => responds(each) && each.status.role === "leader");
   return leaders.sort((a, b) => b.status.term - a.status.term)[0];
 }
 
 /**
- * By the id of each follower: how many entries it lacks, or null if nobody knows. A new leader does not know that of
- * silent members, so their last status counts.
+ * Each follower's lag in entries, by id; null if unknown. A new leader does not know the lag of unresponsive
+ * members, so their last status is used.
  */
 export function lags(members) {
   const leader = leaderOf(members);
   if (!leader) return new Map();
   const lag = (member) => {
-    const { match, state } = leader.status.followers.find((each) => each.node_id === member.id) ?? {};
+    const { match_index: match, state } = leader.status.followers.find((each) => each.node_id === member.id) ?? {};
     const has = member.data_lost ? 0 : match || state === "snapshot" ? match : member.status?.last;
     return has == null ? null : Math.max(0, leader.status.last - has);
   };
@@ -35,16 +35,16 @@ export function withNames(text, names) {
 
 const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 
-/** What there is to say about a member: a sentence, and whether somebody should look at it. Or null. */
+/** A remark about a member: its text, and whether it needs attention. Null if there is none. */
 function remark(member, leader) {
   const { name, silence, status, votes } = member;
   if (member.data_lost) return { text: `${name} runs without its data: see its log`, matters: true };
-  if (!answers(member)) return silence && { text: `${name} does not answer`, matters: true };
+  if (!responds(member)) return silence && { text: `${name} does not respond`, matters: true };
   if (status.full) return { text: `The disk of ${name} is full`, matters: true };
   return leader && status.problem ? { text: `${name}: ${status.problem}`, matters: votes } : null;
 }
 
-/** Count the voters that pass a test, where a majority of them is hardest to get: there are two quorums during a change. */
+/** Count the voters that pass a test, in the quorum with the smallest margin. A joint configuration has two. */
 function weakest({ members, quorums }, test) {
   const counts = quorums.map((ids) => {
     const passed = members.filter((each) => ids.includes(each.id) && test(each)).length;
@@ -65,16 +65,16 @@ export function judge(state) {
     const summary = status.problem ? `${name} waits: ${status.problem}.` : `${name} is starting.`;
     return { health: "warn", verdict: "Not in a cluster", summary, remarks: [] };
   }
-  const { voters, majority, passed, spare } = weakest(state, answers);
+  const { voters, majority, passed, spare } = weakest(state, responds);
   if (spare < 0) {
     const summary = `${majority} of ${counted(voters, "voter")} are needed, and ${passed || "none"} ` +
-      `answer${passed === 1 ? "s" : ""}. Writes are refused until more are back.`;
+      `respond${passed === 1 ? "s" : ""}. Writes are refused until more are back.`;
     return { health: "bad", verdict: "No quorum", summary, remarks };
   }
   if (!leader) {
     return { health: "warn", verdict: "Electing a leader", summary: "Writes wait for the next leader.", remarks };
   }
-  if (weakest(state, (each) => answers(each) && !each.status.full).spare < 0) {
+  if (weakest(state, (each) => responds(each) && !each.status.full).spare < 0) {
     const summary = "Too few members have space left. Only reads and deletions work until there is room.";
     return { health: "bad", verdict: "Disks full", summary, remarks };
   }

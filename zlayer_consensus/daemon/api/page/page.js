@@ -1,12 +1,12 @@
-// The page: shows what the stream tells.
+// Renders the event stream on the page.
 
-import { answers, judge, lags, leaderOf, withNames } from "./cluster.js";
+import { judge, lags, leaderOf, responds, withNames } from "./cluster.js";
 import { Plot, colourOf } from "./plots.js";
 import { follow } from "./stream.js";
 
-const MOST_EVENTS = 100;
-const FIRST_EVENTS = 12; // that are shown without a click
-const LEAST_SECONDS = 0.5; // a rate over less says little
+const MAX_EVENTS = 100;
+const FIRST_EVENTS = 12; // shown before "Show all" is clicked
+const MIN_RATE_SECONDS = 0.5; // a rate over a shorter interval is too noisy
 const SAME_EVENT_MS = 10_000; // members log the same thing within moments
 
 const names = new Map(); // by member id
@@ -77,11 +77,11 @@ let offset = 0; // from the clock of the node that serves the stream to ours
 
 function plot(state) {
   const { members, seconds, node } = state;
-  const commit = Math.max(0, ...members.filter((each) => each.status).map((each) => each.status.commit));
+  const commit = Math.max(0, ...members.filter((each) => each.status).map((each) => each.status.commit_index));
   const leader = leaderOf(members);
   const now = { seconds, node, commit, leader: leader?.id, writes: leader?.status.writes, us: leader?.status.write_us };
   if (before?.node !== node) offset = Date.now() / 1000 - seconds;
-  else if (seconds - before.seconds < LEAST_SECONDS) return;
+  else if (seconds - before.seconds < MIN_RATE_SECONDS) return;
   const time = seconds + offset;
   if (before?.node === node) {
     const rate = Math.max(0, commit - before.commit) / (seconds - before.seconds);
@@ -97,9 +97,9 @@ function plot(state) {
 // The members.
 
 const rows = new Map();
-const lastHeard = new Map(); // by member id: its status, and when it came
+const lastHeard = new Map(); // by member id: its status, and when it arrived
 
-/** Remember what members have said, because the node that goes on with the stream may never have heard them. */
+/** Cache each member's last status: after a failover, the new node may never have heard from it. */
 function remember(member) {
   if (member.status) {
     lastHeard.set(member.id, { status: member.status, at: Date.now() - 1000 * member.age });
@@ -139,10 +139,10 @@ function makeRow(id) {
   return row;
 }
 
-/** Say in a word what a member is to the cluster. */
+/** A member's role, as a short label. */
 function roleOf(member, { quorums }) {
   if (member.data_lost) return "no data";
-  if (!answers(member)) return "silent";
+  if (!responds(member)) return "silent";
   if (!quorums.length) return "waiting";
   return member.status.role === "follower" && !member.votes ? "learner" : member.status.role;
 }
@@ -158,7 +158,7 @@ function showMembers(state) {
     const row = rows.get(member.id) ?? makeRow(member.id);
     rows.set(member.id, row);
     const status = member.data_lost ? null : member.status;
-    const present = answers(member);
+    const present = responds(member);
     row.element.dataset.state = present ? status.role : "silent";
     write(row.name, member.name);
     write(row.address, member.client_address || member.peer_address);
@@ -193,7 +193,7 @@ function showMembers(state) {
 }
 
 function since({ age, silence }) {
-  if (age == null) return silence ? "has not answered" : "";
+  if (age == null) return silence ? "has not responded" : "";
   return age < 90 ? `for ${Math.round(age)} s` : `for ${Math.round(age / 60)} min`;
 }
 
@@ -203,7 +203,7 @@ let events = [];
 
 function addEvents(news) {
   for (const { node, at_ms: at, level, text } of news) {
-    // What lasts is logged again and again: only the last time is shown.
+    // A persistent problem is logged repeatedly: show only its latest occurrence.
     const repeats = (each) => each.nodes.has(node) || Math.abs(each.at - at) < SAME_EVENT_MS;
     const same = events.find((each) => each.text === text && repeats(each));
     if (same) {
@@ -213,7 +213,7 @@ function addEvents(news) {
       events.push({ at, level, text, nodes: new Set([node]) });
     }
   }
-  events = events.sort((a, b) => b.at - a.at).slice(0, MOST_EVENTS);
+  events = events.sort((a, b) => b.at - a.at).slice(0, MAX_EVENTS);
 }
 
 function showEvents() {
@@ -255,7 +255,7 @@ const login = follow({
       colourOf(id); // in the order of the table
     }
     data.members.forEach(remember);
-    find("details").hidden = false; // first, because plots measure their place
+    find("details").hidden = false; // first, because plots measure their container
     write(find("cluster"), data.cluster);
     showHealth(judge(data), data.cluster);
     find("plots").hidden = !data.members.some((each) => each.votes); // a node alone has nothing to plot
@@ -271,8 +271,8 @@ const login = follow({
   lost(reason) {
     document.body.dataset.live = "no";
     write(find("source-text"), "Trying to connect");
-    const cause = reason ? reason[0].toUpperCase() + reason.slice(1) : "No member answers";
-    const summary = `${cause}. This page goes on as soon as it can.`;
+    const cause = reason ? reason[0].toUpperCase() + reason.slice(1) : "No member responds";
+    const summary = `${cause}. This page reconnects as soon as possible.`;
     showHealth({ health: "unknown", verdict: "Not connected", summary, remarks: [] }, find("cluster").textContent);
   },
   login(refused) {

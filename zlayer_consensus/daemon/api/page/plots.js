@@ -1,6 +1,6 @@
 // The plots: the last five minutes of a few measurements, drawn by uPlot.
 
-// Seconds that a plot shows: the first while there is little to show, the second at most.
+// Seconds that a plot shows: FIRST_WINDOW initially, growing to at most WINDOW.
 const FIRST_WINDOW = 60;
 const WINDOW = 300;
 const FONT = "11px system-ui, sans-serif";
@@ -18,8 +18,8 @@ export function colourOf(id) {
 /**
  * One plot.
  *
- * figure: its element, with a place for the plot and one for the latest value, or the one under the pointer.
- * show(values, incomplete): the text of that value. scale(number): that of a number on the axis. least: the upper end of the scale
+ * figure: the element that contains the plot and the readout (the latest value, or the one under the pointer).
+ * show(values, incomplete): formats the readout. scale(number): formats an axis label. least: the axis maximum
  * for small values, so that noise looks like noise. fill: whether the area below the line is tinted.
  */
 export class Plot {
@@ -27,7 +27,7 @@ export class Plot {
   #values = new Map(); // by series: one value for each time
   #incomplete = []; // for each time
   #plot;
-  #place;
+  #container;
   #output;
   #show;
   #scale;
@@ -35,13 +35,13 @@ export class Plot {
   #fill;
 
   constructor(figure, { show, scale = short, least, fill = false }) {
-    this.#place = figure.querySelector(".plot");
+    this.#container = figure.querySelector(".plot");
     this.#output = figure.querySelector(".value");
     this.#show = show;
     this.#scale = scale;
     this.#least = least;
     this.#fill = fill;
-    new ResizeObserver(() => this.#plot?.setSize(this.#size())).observe(this.#place);
+    new ResizeObserver(() => this.#plot?.setSize(this.#size())).observe(this.#container);
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.#plot?.redraw(false));
   }
 
@@ -64,7 +64,7 @@ export class Plot {
     }
     if (!this.#plot || changed) this.#draw();
     else this.#plot.setData(this.#data());
-    this.#tell(this.#plot.cursor.idx);
+    this.#updateReadout(this.#plot.cursor.idx);
   }
 
   #data() {
@@ -72,10 +72,10 @@ export class Plot {
   }
 
   #size() {
-    return { width: this.#place.clientWidth, height: this.#place.clientHeight };
+    return { width: this.#container.clientWidth, height: this.#container.clientHeight };
   }
 
-  #tell(index) {
+  #updateReadout(index) {
     const at = index ?? this.#times.length - 1;
     const values = new Map([...this.#values].map(([name, column]) => [name, column[at]]));
     this.#output.textContent = this.#show(values, this.#incomplete[at]);
@@ -111,9 +111,9 @@ export class Plot {
           points: { show: false },
         })),
       ],
-      hooks: { setCursor: [(plot) => this.#tell(plot.cursor.idx)] },
+      hooks: { setCursor: [(plot) => this.#updateReadout(plot.cursor.idx)] },
     };
-    this.#plot = new uPlot(options, this.#data(), this.#place);
+    this.#plot = new uPlot(options, this.#data(), this.#container);
   }
 }
 

@@ -1,4 +1,4 @@
-// The stream of the cluster's state. When the node that serves it dies, the stream goes on at another member.
+// The stream of the cluster's state. When the node that serves it dies, it fails over to another member.
 
 const SILENCE_MS = 6000; // a state comes every second
 const PAUSE_MS = 1000;
@@ -7,13 +7,14 @@ const TOKEN = "token";
 /**
  * Follow the cluster.
  *
- * on.message(event, data) gets each message; on.live(address) says who serves it; on.lost(reason) that nobody does for
- * now, and what a node has said, if one did; on.login(refused) that a token is needed, and whether one was refused. Returns a function that takes the token.
+ * Callbacks: on.message(event, data) for each message; on.live(address) when a node serves the stream;
+ * on.lost(reason) when none does, with a node's error message if there was one;
+ * on.login(refused) when a token is needed, with whether one was refused. Returns a function that takes the token.
  */
 export function follow(on) {
   const home = new URL("../v1/events", location.href);
   let members = [];
-  let cluster = ""; // from here, the address of a member may lead to another cluster
+  let cluster = ""; // from this browser, the address of a member may lead to another cluster
   let wake = () => {};
   let reason = "";
 

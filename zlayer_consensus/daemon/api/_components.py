@@ -1,4 +1,4 @@
-"""What is around a node in its process: the status and the metrics show it beside the node itself."""
+"""The components around a node that the status and the metrics report on."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from ._errors import ErrorResponses
 if TYPE_CHECKING:
     from ...tls import ListenerTls
 
-__all__ = ["Surroundings"]
+__all__ = ["Components"]
 
 
 @attrs.frozen(kw_only=True)
-class Surroundings:
-    """What is around a node. A process that lacks something leaves it out.
+class Components:
+    """The components around a node. Those that a process does not have are left out.
 
     :param collector_stats: statistics of the process's garbage collector.
     :param site: the clients' site, with its connections and refused requests.
@@ -31,7 +31,7 @@ class Surroundings:
     :param certificates: the TLS of both listeners, by ``peer`` and ``client``.
     :param syncs: the durations of syncs, by ``log`` and ``snapshots``.
     :param traffic: the bytes to and from each peer.
-    :param backups: takes backups by schedule.
+    :param backups: takes backups on a schedule.
     :param quota_bytes: the quota of the key-value store.
     """
 
