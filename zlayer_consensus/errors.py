@@ -872,7 +872,11 @@ class ClientClosed(ConsensusError):
 
 
 class PeerUnreachable(ConsensusError):
-    """Another node gave no usable reply. If ``sent`` is false, it certainly did not execute the request."""
+    """Another node gave no usable reply. If ``sent`` is false, it certainly did not execute the request.
+
+    ``refused`` is true if the connection was refused, or closed before the reply, as happens when the peer's process
+    has ended. It is false after a timeout, a TLS alert or an error reply.
+    """
 
     code = "peer_unreachable"
     http_status = 502
@@ -880,11 +884,12 @@ class PeerUnreachable(ConsensusError):
     travels = True
     exit_code = ExitCode.UNAVAILABLE
 
-    def __init__(self, address: str, reason: str, sent: bool) -> None:
+    def __init__(self, address: str, reason: str, sent: bool, refused: bool = False) -> None:
         super().__init__(f"no reply from {address}: {reason}")
         self.address = address
         self.reason = reason
         self.sent = sent
+        self.refused = refused
 
 
 class PeerRefused(ConsensusError):

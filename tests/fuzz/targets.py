@@ -231,6 +231,9 @@ class _Peer:
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
         pass
 
+    def disconnected(self, envelope: Envelope) -> None:
+        """Do nothing."""
+
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         return succeed(REPLIES[ENDPOINT_OF[type(request)].name])
 

@@ -626,7 +626,8 @@ class DocumentationTests(SynchronousTestCase):
             for schema in (endpoint.request, endpoint.reply):
                 rows = "".join(f"   * - ``{name}``\n     - {field.form}\n" for name, field in schema.fields)
                 head = "   :header-rows: 1\n   :widths: 20 80\n\n   * - Field\n     - Must be\n"
-                self.assertIn(f"``{schema.name}``\n\n.. list-table::\n{head}{rows}", self.page)
+                if rows:
+                    self.assertIn(f"``{schema.name}``\n\n.. list-table::\n{head}{rows}", self.page)
 
     def test_rpcs_have_their_numbers_in_a_stream(self) -> None:
         rows = [self.page.index(f"``/raft/{name}``") for name in RPCS[1:]]

@@ -35,6 +35,9 @@ class Recorder:
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
         """Admit everybody."""
 
+    def disconnected(self, envelope: Envelope) -> None:
+        """Do nothing."""
+
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         assert isinstance(request, HeartbeatRequest)
         self.envelopes.append(envelope)

@@ -48,6 +48,9 @@ class Service:
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
         pass
 
+    def disconnected(self, envelope: Envelope) -> None:
+        """Do nothing."""
+
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         self.callers.append(envelope.sender_name)
         return succeed(REPLIES["vote"])

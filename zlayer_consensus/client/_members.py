@@ -190,6 +190,8 @@ class Members:
 
     def _avoid(self, url: str) -> None:
         self._silent[url] = self._clock.seconds() + _AVOID_SECONDS
+        if url == self._current:
+            self._next_discovery = 0.0  # it may have been the leader
 
     def _order(self) -> list[str]:
         """Return the members to ask, the best one first."""

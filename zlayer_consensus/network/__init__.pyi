@@ -33,6 +33,8 @@ from ._messages import (
     IdentifyRequest as IdentifyRequest,
     OperateReply as OperateReply,
     OperateRequest as OperateRequest,
+    ProbeReply as ProbeReply,
+    ProbeRequest as ProbeRequest,
     ProposeReply as ProposeReply,
     ProposeRequest as ProposeRequest,
     SnapshotChunk as SnapshotChunk,

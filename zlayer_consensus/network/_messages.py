@@ -27,6 +27,8 @@ __all__ = [
     "IdentifyRequest",
     "OperateReply",
     "OperateRequest",
+    "ProbeReply",
+    "ProbeRequest",
     "ProposeReply",
     "ProposeRequest",
     "SnapshotChunk",
@@ -338,3 +340,15 @@ class StatusReply:
     followers: tuple[FollowerStatus, ...]
     events: tuple[Event, ...]
     application_version: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeRequest:
+    """Asks a member whether it leads. A transport that has connections sends it over a new one."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeReply:
+    """The reply to a :class:`ProbeRequest`."""
+
+    leads: bool

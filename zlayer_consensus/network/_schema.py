@@ -53,6 +53,8 @@ from ._messages import (
     IdentifyRequest,
     OperateReply,
     OperateRequest,
+    ProbeReply,
+    ProbeRequest,
     ProposeReply,
     ProposeRequest,
     SnapshotChunk,
@@ -558,6 +560,7 @@ _ENDPOINTS = (
         # A character has up to 4 bytes.
         MAX_EVENTS * (4 * 1024 + 32) + MAX_FOLLOWERS * 32 + 2 * _FRAME,
     ),
+    Endpoint("probe", "probe", _schema(ProbeRequest), _schema(ProbeReply, leads=_BOOL), _FRAME, _FRAME),
 )
 
 ENDPOINTS = {endpoint.name: endpoint for endpoint in _ENDPOINTS}

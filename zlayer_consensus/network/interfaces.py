@@ -21,6 +21,8 @@ from ._messages import (
     IdentifyRequest,
     OperateReply,
     OperateRequest,
+    ProbeReply,
+    ProbeRequest,
     ProposeReply,
     ProposeRequest,
     SnapshotChunk,
@@ -31,9 +33,20 @@ from ._messages import (
 
 __all__ = ["Envelope", "INetwork", "IRaftService", "Progress", "RpcReply", "RpcRequest"]
 
-RpcRequest = Request | SnapshotChunk | ProposeRequest | OperateRequest | IdentifyRequest | DigestRequest | StatusRequest
+RpcRequest = (
+    Request
+    | SnapshotChunk
+    | ProposeRequest
+    | OperateRequest
+    | IdentifyRequest
+    | DigestRequest
+    | StatusRequest
+    | ProbeRequest
+)
 """Any request between nodes. Requests and replies are immutable."""
-RpcReply = Reply | SnapshotChunkReply | ProposeReply | OperateReply | IdentifyReply | DigestReply | StatusReply
+RpcReply = (
+    Reply | SnapshotChunkReply | ProposeReply | OperateReply | IdentifyReply | DigestReply | StatusReply | ProbeReply
+)
 """The reply to an :data:`RpcRequest`: each type of request has one type of reply."""
 Progress = Callable[[int], object]
 """Called while a large request is being sent, with the number of bytes that have arrived so far."""
@@ -93,6 +106,16 @@ class IRaftService(Interface):
         :raises NodeRemoved: if the committed configuration says that the *sender* was removed.
         :raises NodeStopped: if this node has stopped or has not started yet.
         :raises Overloaded: if too many requests are in progress.
+        """
+
+    def disconnected(envelope: Envelope) -> None:
+        """Note that the last connection from a caller has closed.
+
+        If the caller is the leader, the node sends it a :class:`ProbeRequest`. If that fails with a ``PeerUnreachable``
+        whose ``refused`` is true, an election starts at once. A transport need not call this; a dead leader is then
+        noticed by the election timeout.
+
+        :param envelope: that of any request from this caller.
         """
 
 

@@ -21,6 +21,7 @@ from ..raft import (
     Answer,
     Effects,
     Entry,
+    LeaderContact,
     LogId,
     LogRead,
     Membership,
@@ -189,6 +190,10 @@ class Driver(Part):
     def campaign(self) -> None:
         """Start an election."""
         self._input(self._core.campaign)
+
+    def leader_down(self, contact: LeaderContact) -> None:
+        """The leader's process has ended; see ``RaftCore.leader_down``."""
+        self._input(self._core.leader_down, contact)
 
     def heartbeat(self) -> None:
         """Send heartbeats now."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Any, Generic, Protocol, TypeVar
@@ -366,6 +367,11 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             return self._running().requests.handle(envelope, request)
         except NodeStopped as error:
             return fail(error)
+
+    def disconnected(self, envelope: Envelope) -> None:
+        """Note that a peer's last connection has closed; see :class:`~zlayer_consensus.network.IRaftService`."""
+        with suppress(NodeStopped):
+            self._running().leader_probe.disconnected(envelope)
 
     # Writing.
 

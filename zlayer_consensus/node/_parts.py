@@ -42,6 +42,7 @@ from .health._readiness import Readiness
 from .health._status import StatusReports
 from .members._address_book import AddressBook
 from .members._bootstrap import Bootstrap
+from .members._leader_probe import LeaderProbe
 from .members._peers import Peers
 from .members._run_ids import RunIds
 from .members._self_check import Reach
@@ -104,6 +105,7 @@ class Parts:
             run_ids,
             lost_data=lambda node_id: self.admin.lost_data(node_id),
         )
+        self.leader_probe = LeaderProbe(node, core, self.driver, self.peers)
 
         # From a proposal to the applied entry.
         self.space = Space(

@@ -40,6 +40,8 @@ from ..network import (
     IdentifyRequest,
     OperateReply,
     OperateRequest,
+    ProbeReply,
+    ProbeRequest,
     ProposeReply,
     ProposeRequest,
     RpcReply,
@@ -197,6 +199,8 @@ class PeerRequests(Part):
             return self._snapshots.chunk(sender, request)
         if isinstance(request, DigestRequest):
             return succeed(self._digests.answer(request))
+        if isinstance(request, ProbeRequest):
+            return succeed(ProbeReply(self._core.role is Role.LEADER))
         if isinstance(request, StatusRequest):
             return succeed(self._status.answer(request))
         if isinstance(request, ProposeRequest):

@@ -75,6 +75,7 @@ from ._types import (
     EntryKind as EntryKind,
     FeatureLevels as FeatureLevels,
     HardState as HardState,
+    LeaderContact as LeaderContact,
     LogId as LogId,
     NewEntry as NewEntry,
     Role as Role,

@@ -12,7 +12,7 @@ from typing import TypeVarTuple
 
 from ..config import ConsensusConfig
 from ..errors import InvalidMessage, InvariantBroken, NodeStopped, OutOfSpace, TransferInProgress, VersionTooOld
-from . import _changes, _election, _follower, _leader, _non_members, _reads, _replication
+from . import _changes, _election, _failover, _follower, _leader, _non_members, _reads, _replication
 from ._effects import Effects, LogRead, Proposed, RecoveredState, Refused, SendSnapshot, SnapshotPoint, Token
 from ._elapsed import advance_time
 from ._membership import Member, Membership, MembershipChange
@@ -32,7 +32,18 @@ from ._messages import (
 )
 from ._progress import PeerProgress
 from ._state import State
-from ._types import FIRST_LEVELS, MAX_TERM, NO_LOG, Entry, EntryKind, FeatureLevels, LogId, NewEntry, Role
+from ._types import (
+    FIRST_LEVELS,
+    MAX_TERM,
+    NO_LOG,
+    Entry,
+    EntryKind,
+    FeatureLevels,
+    LeaderContact,
+    LogId,
+    NewEntry,
+    Role,
+)
 
 __all__ = ["RaftCore"]
 
@@ -135,6 +146,11 @@ class RaftCore:
     def leader_id(self) -> int | None:
         """The leader of :attr:`term`, if it is known."""
         return self._s.leader_id
+
+    @property
+    def leader_contact(self) -> LeaderContact | None:
+        """The argument for :meth:`leader_down`; None at a leader, without a leader, and without pre-vote."""
+        return _failover.leader_contact(self._s)
 
     @property
     def commit_index(self) -> int:
@@ -465,6 +481,15 @@ class RaftCore:
     def campaign(self, now: float) -> Effects:
         """Start an election now, pre-vote included. Does nothing at a leader or at a member without a vote."""
         return self._step(now, _election.campaign, self._s)
+
+    def leader_down(self, contact: LeaderContact, now: float) -> Effects:
+        """Handle evidence that the leader's process has ended: stop refusing votes, and start a pre-vote shortly.
+
+        Wrong evidence is safe. It leads to an election only if a majority has lost the leader, too.
+
+        :param contact: :attr:`leader_contact` from before the evidence was sought. If it has changed, nothing happens.
+        """
+        return self._step(now, _failover.on_leader_down, self._s, contact)
 
     def heartbeat(self, now: float) -> Effects:
         """Send heartbeats now, if this member leads."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from ._effects import Token
+from ._failover import on_pre_vote_request, repeat_pre_vote
 from ._leader import become_leader
 from ._messages import TimeoutNowReply, TimeoutNowRequest, VoteReply, VoteRequest
 from ._non_members import is_member
@@ -68,7 +69,7 @@ def _ask(s: State, voters: frozenset[int] | set[int]) -> None:
 
 
 def ask_again(s: State) -> None:
-    """Repeat the vote requests that were lost."""
+    """Repeat the vote requests that were lost, or refused during a failover."""
     voters, s.unasked, s.ask_again_at = s.unasked, set(), math.inf
     _ask(s, voters & s.membership.all_voters)
 
@@ -93,6 +94,7 @@ def on_vote_request(s: State, token: Token, sender: int, message: VoteRequest) -
     fit = not s.repair and message.last >= s.log.last
     if message.pre_vote:
         granted = message.term > s.term and not sticky and fit
+        granted = on_pre_vote_request(s, sender, message, granted)
         s.answer(token, VoteReply(s.term, message.campaign, True, granted, s.repair))
         return
     if message.term > s.term and not sticky:
@@ -133,6 +135,8 @@ def on_vote_reply(s: State, peer: int, request: VoteRequest, reply: VoteReply) -
         return
     if not request.pre_vote and reply.term != s.term:
         return  # a reply to this election must carry its term
+    if request.pre_vote and not reply.granted and repeat_pre_vote(s, peer):
+        return
     (s.granted if reply.granted else s.refused).add(peer)
     _count(s)
 

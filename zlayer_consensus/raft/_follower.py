@@ -64,6 +64,8 @@ def _follow(s: State, sender: int, term: int) -> None:
         s.become_follower(term, sender, "newer_term", sender)
         note_leader(s, sender)
     s.leader_contact = s.now
+    s.leader_messages += 1
+    s.failover = None
     s.election_deadline = s.now + s.random_timeout()
 
 

@@ -7,9 +7,9 @@ Rule: a message that depends on durable state is sent through :meth:`State.when_
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from ..config import ConsensusConfig
@@ -35,7 +35,7 @@ from ._messages import AppendReply, AppendRequest, ReadIndexReply, Request
 from ._progress import LeaderState, PendingRead
 from ._types import MAX_INDEX, NO_LOG, Entry, FeatureLevels, HardState, LogId, Role, schema_id
 
-__all__ = ["Inbox", "Issued", "State"]
+__all__ = ["Failover", "Inbox", "Issued", "State"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +69,18 @@ def _last_times(start: RecoveredState) -> tuple[int, int]:
     if start.last != NO_LOG:
         raise ValueError(f"the last entry, {start.last}, is neither in the tail nor in the snapshot")
     return 0, 0
+
+
+@dataclass(slots=True)
+class Failover:
+    """The time after this member has learned that the leader of ``term`` is down.
+
+    :param repeats: by voter, how often a refused pre-vote was sent again.
+    """
+
+    term: int
+    deadline: float
+    repeats: Counter[int] = field(default_factory=Counter)
 
 
 class State:
@@ -118,6 +130,8 @@ class State:
         """``(term, node id, index, cluster time)`` of the last non-member that this member followed. Index and time
         describe the last entry before the claim; the index is 0 if that entry has an older term."""
         self.leader_contact = float("-inf")
+        self.leader_messages = 0
+        self.failover: Failover | None = None
         self.election_deadline = now
         self.campaign = 0
         self.granted: set[int] = set()

@@ -25,6 +25,7 @@ __all__ = [
     "EntryKind",
     "FeatureLevels",
     "HardState",
+    "LeaderContact",
     "LogId",
     "NewEntry",
     "Role",
@@ -235,3 +236,14 @@ class NewEntry(NamedTuple):
     session: int = 0
     sequence: int = 0
     frees: bool = False
+
+
+class LeaderContact(NamedTuple):
+    """What a follower has heard from its leader. Every message from the leader changes it.
+
+    :param messages: how many messages the follower has accepted from leaders since it started.
+    """
+
+    term: int
+    leader_id: int
+    messages: int

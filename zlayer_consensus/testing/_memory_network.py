@@ -156,6 +156,8 @@ class MemoryNetwork:
         self.aliases: dict[str, str] = {}
         """Addresses that are redirected to other addresses, like a DNS name that points to a new machine."""
         self._services: dict[str, tuple[IRaftService, Enter]] = {}
+        self._callers: dict[tuple[str, str], Envelope] = {}
+        """By source and target: the envelope of the last request that has arrived."""
         self._endpoints: dict[str, _Endpoint] = {}
         self._calls: dict[_Call, None] = {}
         self._streams: dict[tuple[str, str, str], _Stream] = {}
@@ -186,7 +188,8 @@ class MemoryNetwork:
     def detach(self, address: str, *, silent: bool = False) -> None:
         """Remove the service of an address: calls that it is executing fail, and their replies are dropped.
 
-        :param silent: let these calls time out instead, as after a power loss, when nothing resets the connections.
+        :param silent: let these calls time out instead, and do not notify the nodes that this one has called,
+            as after a power loss, when nothing resets the connections.
         """
         for call in self._close(address, silent):
             call.enter(call.fail, "the connection was lost")
@@ -195,12 +198,21 @@ class MemoryNetwork:
         if self._services.pop(address, None) is None:
             return []
         streams = [key for key in self._streams if key[1] == address]
+        for source, target in [pair for pair in self._callers if pair[0] == address]:
+            envelope = self._callers.pop((source, target))
+            if not silent:  # after the messages that are on their way
+                delay = self._settings(source, target).delay[1]
+                self.clock.callLater(delay, self._disconnected, source, target, envelope)
         if silent:
             for key in streams:
                 self._streams[key].stuck = True
             return []
         lost = [call for key in streams for call in self._streams.pop(key).close()]
         return lost + [each for each in self._calls if each.target == address and each.delivered and not each.stream]
+
+    def _disconnected(self, source: str, target: str, envelope: Envelope) -> None:
+        if (attached := self._services.get(target)) is not None and self._passes(source, target):
+            attached[1](attached[0].disconnected, envelope)
 
     def sever(self, source: str, target: str) -> None:
         """Break the streams from ``source`` to ``target``: all calls over them fail, and their messages are lost."""
@@ -335,10 +347,11 @@ class MemoryNetwork:
         attached = self._services.get(target)
         if attached is None:
             # The refusal can be lost like any other message. Another copy of the request may still be executed.
-            refused = PeerUnreachable(target, "the connection was refused", sent=done.copies > 1)
+            refused = PeerUnreachable(target, "the connection was refused", sent=done.copies > 1, refused=True)
             self._return(source, target, done, Failure(refused))
             return
         done.delivered = True
+        self._callers[source, target] = frame[0]
         attached[1](self._serve, source, target, frame, done, attached[0])
 
     def _serve(self, source: str, target: str, frame: tuple[Envelope, Any], done: _Call, service: IRaftService) -> None:

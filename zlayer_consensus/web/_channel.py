@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from io import BytesIO
 from typing import Any, Protocol
 
@@ -26,6 +26,7 @@ class _Connection(Protocol):
     site: LimitedSite
     network: str
     blocked: bool
+    on_close: Callable[[], object] | None
 
     def start_response(self, status: int, reason: bytes, headers: bytes, *, is_stream: bool) -> None: ...
     def write(self, data: bytes) -> None: ...

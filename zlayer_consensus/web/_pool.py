@@ -235,6 +235,7 @@ def make_pool(reactor: Any, idle_connections: int, idle_timeout: float) -> HTTPC
     :param idle_timeout: seconds after which an unused connection is closed.
     """
     pool = _Pool(reactor)
+    pool.persistent = idle_connections > 0
     pool.maxPersistentPerHost = idle_connections
     pool.cachedConnectionTimeout = idle_timeout  # type: ignore[assignment]  # callLater takes fractions
     pool.retryAutomatically = False

@@ -7,6 +7,7 @@ byte, and serves all pipelined requests in one turn of the event loop.
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
 from functools import lru_cache, partial
@@ -117,6 +118,8 @@ class Connection(Protocol):
         """Whether the next step waits for a later turn of the event loop."""
         self.blocked = False
         """Whether the transport's buffer is full, because the client does not read."""
+        self.on_close: Callable[[], object] | None = None
+        """A resource may set this. It is called when the connection has closed."""
         self._clock = site.reactor
         self._reading_paused = False
         self._deadline = 0.0
@@ -208,6 +211,8 @@ class Connection(Protocol):
             channel.disconnected(reason)
         elif result is not None:
             result.cancel()
+        if self.on_close is not None:
+            self.on_close()
 
     # Reading a request
 

@@ -139,11 +139,11 @@ class CallTests(LoopbackCase):
         self.assertEqual(here.received, {called: self.served.sent[caller]})
 
     async def test_connections_are_kept(self) -> None:
-        """One for each kind of traffic, however many calls follow each other."""
+        """One for each kind of traffic, however many calls follow each other, and one for each probe."""
         for _ in range(5):
             for request in REQUESTS.values():
                 await self.call(request)
-        self.assertEqual(self.made, len({endpoint.lane for endpoint in ENDPOINTS.values()}))
+        self.assertEqual(self.made, len({endpoint.lane for endpoint in ENDPOINTS.values()} - {"probe"}) + 5)
 
     async def test_connections_leave_no_lines_in_the_log(self) -> None:
         """Twisted logs each by default, and a peer that is down is called several times a second."""

@@ -53,6 +53,9 @@ class Node:
         if self.stranger is not None:
             raise self.stranger
 
+    def disconnected(self, envelope: Envelope) -> None:
+        """Do nothing."""
+
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         self.asked.append((envelope, request))
         if isinstance(self.answer, Exception):

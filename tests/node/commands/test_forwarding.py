@@ -64,6 +64,9 @@ class Watched:
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
         self.node.admit(envelope, kind)
 
+    def disconnected(self, envelope: Envelope) -> None:
+        """Do nothing."""
+
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         if not isinstance(request, ProposeRequest):
             return self.node.handle(envelope, request)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from treq.client import HTTPClient
 from twisted.internet.defer import Deferred, fail
+from twisted.internet.error import ConnectError, ConnectionAborted, ConnectionClosed
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
@@ -24,6 +26,7 @@ from ...web import (
     BytesProducer,
     Endpoints,
     base_url,
+    cause_of,
     make_client,
     make_pool,
     ready_url,
@@ -41,7 +44,7 @@ if TYPE_CHECKING:
 
 __all__ = ["HttpNetwork"]
 
-_LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32}
+_LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32, "probe": 0}
 """The traffic classes (lanes), which never share connections, and the idle connections that each keeps per peer."""
 
 _MAX_PEERS = 1024
@@ -95,7 +98,8 @@ class HttpNetwork:
         the peer's site (75 for ours, 60 for twisted.web's); otherwise a request may be lost when the peer closes first.
     :param tls: enables TLS for all calls, with this node's certificate. A call then reaches the intended member or
         fails. With None, calls are neither encrypted nor authenticated.
-    :param agent_factory: returns the agent for a kind of traffic (``control``, ``append``, ``snapshot``, ``forward``),
+    :param agent_factory: returns the agent for a kind of traffic (``control``, ``append``, ``snapshot``, ``forward``,
+        ``probe``),
         instead of the default with a connection pool.
     """
 
@@ -302,9 +306,9 @@ class _Call:
         self._exchange = exchange
         _ = exchange.addCallbacks(self._respond, self._fail)
 
-    def abandon(self, reason: str) -> None:
+    def abandon(self, reason: str, *, refused: bool = False) -> None:
         """Fail the call, and close its connection."""
-        self._finish(Failure(PeerUnreachable(self.address, reason, sent=self._body.is_written)))
+        self._finish(Failure(PeerUnreachable(self.address, reason, self._body.is_written, refused)))
         self._disconnect()
 
     def complete(self, status: int, headers: Headers, body: bytes) -> None:
@@ -337,7 +341,7 @@ class _Call:
         if self._progressed_at is None:
             # The peer is down. It may come back with another version.
             self._peer.version = PROTOCOL_VERSION
-        self.abandon(reason_of(failure))
+        self.abandon(reason_of(failure), refused=_is_refusal(cause_of(failure)))
 
     def _finish(self, result: RpcReply | Failure) -> None:
         if self in self._calls:
@@ -365,6 +369,13 @@ class _Call:
             reader.disconnect()
 
 
+def _is_refusal(error: Exception) -> bool:
+    """Return whether the peer's machine has refused or closed the connection."""
+    if isinstance(error, ConnectError):
+        return error.osError in (errno.ECONNREFUSED, errno.ECONNRESET)
+    return isinstance(error, ConnectionClosed) and not isinstance(error, ConnectionAborted)
+
+
 class _Reader(Protocol):
     """Reads the body of a reply up to a limit."""
 
@@ -381,7 +392,10 @@ class _Reader(Protocol):
             self._call.abandon("the reply is larger than its limit")
         else:
             self._parts.append(data)
-            if self._call.endpoint.lane != "control":  # those replies are small, and some come from unknown servers
+            if self._call.endpoint.lane not in (
+                "control",
+                "probe",
+            ):  # those replies are small, and some come from unknown servers
                 self._call.progressed()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:

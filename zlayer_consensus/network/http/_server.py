@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -89,6 +90,8 @@ class RpcServer:
         self._limits = request_limits()
         self._frames = request_frame_limits(self._limits)
         self._refusals = RefusalLog(_log, clock.seconds)
+        self._connections: Counter[tuple[int, bytes]] = Counter()
+        """By node id and incarnation: how many open connections the caller has used."""
 
     def route(self, name: str, head: Head) -> Route:
         """Return the limit for the body of a request to the RPC ``name``, and whether the request is refused."""
@@ -154,8 +157,23 @@ class RpcServer:
         host = head.caller
         ends = self._service, caller, version, self._frames, refuse
         stream = ServerStream(*ends, self._clock, self._turns, host, self._traffic)
+        self._track(channel, caller)
         switch_to_stream(channel, version, stream)
         return NOT_DONE_YET
+
+    def _track(self, channel: Channel, caller: Envelope) -> None:
+        """Count a caller's connection, and notify the node when the last one has closed."""
+        key = caller.sender_id, caller.sender_incarnation
+
+        def closed() -> None:
+            self._connections[key] -= 1
+            if not self._connections[key]:
+                del self._connections[key]
+                self._service.disconnected(caller)
+
+        if channel.connection.on_close is None:
+            channel.connection.on_close = closed
+            self._connections[key] += 1
 
     def handle(self, name: str, request: IRequest) -> Deferred[bytes]:
         """Handle a request for the RPC ``name``: set status and headers, and fire with the body. Never fails.
@@ -174,6 +192,8 @@ class RpcServer:
         except (Refused, ConsensusError) as error:
             return succeed(self.refuse(head, error, body).set_up(request))
         self._traffic.received[caller.sender_id] += len(body)
+        if isinstance(channel := getattr(request, "channel", None), Channel):
+            self._track(channel, caller)
 
         def send(response: HttpResponse) -> bytes:
             self._traffic.sent[caller.sender_id] += len(response.body)

@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from ...web import reason_of
-from .._messages import IdentifyRequest
+from .._messages import IdentifyRequest, ProbeRequest
 from .._schema import ENDPOINT_OF
 from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
 from ..stream._client import ClientStream
@@ -78,6 +78,8 @@ class StreamNetwork(HttpNetwork):
         if link is not None and link.stream is not None and link.stream.serves(envelope):
             return link.stream.call(envelope, request, timeout, progress)
         reply = super().call(address, envelope, request, timeout, progress)
+        if isinstance(request, ProbeRequest):
+            return reply  # each needs a new connection
         if isinstance(request, IdentifyRequest):
             return reply  # a node serves this even before it joins the cluster, when it accepts no streams
         return reply.addCallback(self._reached, address, lane, envelope)

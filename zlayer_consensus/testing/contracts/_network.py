@@ -44,6 +44,8 @@ from ...network import (
     IRaftService,
     OperateReply,
     OperateRequest,
+    ProbeReply,
+    ProbeRequest,
     ProposeReply,
     ProposeRequest,
     RpcReply,
@@ -99,6 +101,7 @@ REQUESTS: dict[str, Any] = {
     "identify": IdentifyRequest(b"members"),
     "digest": DigestRequest("store 1", 64, b"d" * 16),
     "status": StatusRequest(1_700_000_000_000),
+    "probe": ProbeRequest(),
 }
 """An example of each request, by the name of its RPC."""
 
@@ -113,6 +116,7 @@ REPLIES: dict[str, Any] = {
     "operate": OperateReply("", b"result"),
     "identify": IdentifyReply(2, b"2" * 16, b"c" * 16, b"m", b"ms", 1, "b", "b:7001", ""),
     "digest": DigestReply("store 1", (DigestAt(64, b"d" * 16), DigestAt(70, b"e")), 71),
+    "probe": ProbeReply(True),
     "status": StatusReply(
         role="leader",
         term=5,
@@ -185,6 +189,9 @@ class RecordingService:
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
         """Admit everybody."""
+
+    def disconnected(self, envelope: Envelope) -> None:
+        """Do nothing."""
 
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         self.arrived.append((envelope, request))

@@ -1,0 +1,67 @@
+"""A follower probes its leader when their last connection has closed."""
+
+from __future__ import annotations
+
+from twisted.internet.defer import Deferred, succeed
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
+
+from tests.kits.node_cluster import NodeCluster
+from zlayer_consensus.network import Envelope, IRaftService, ProbeReply, ProbeRequest, RpcReply, RpcRequest
+
+SOON = 0.5
+"""Seconds; the shortest election timeout is three times as long."""
+
+
+class LeaderProbeTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.cluster = cluster = NodeCluster(self)
+        self.envelopes: dict[tuple[int, int], Envelope] = {}
+        cluster.network.tap = lambda _, each, __: self.envelopes.__setitem__((each.sender_id, each.target_id), each)
+        self.leader = cluster.begin(1, 2, 3)
+        cluster.settle()
+        self.followers = cluster.followers()
+
+    def reset_connections(self) -> None:
+        for each in self.followers:
+            each.disconnected(self.envelopes[self.leader.node_id, each.node_id])
+
+    def assert_leader_kept(self) -> None:
+        self.cluster.run(SOON)
+        self.assertEqual({each.metrics().leader_id for each in self.followers}, {self.leader.node_id})
+
+    def test_a_write_during_the_failover_is_applied_soon(self) -> None:
+        self.cluster.crash(self.leader.node_id)
+        self.cluster.result(self.followers[0].propose(["set", "key", 1]), SOON)
+
+    def test_a_leader_that_replies_is_kept(self) -> None:
+        self.reset_connections()
+        self.assert_leader_kept()
+
+    def test_silence_is_no_evidence(self) -> None:
+        self.cluster.isolate(self.leader)
+        self.reset_connections()
+        self.assert_leader_kept()
+
+    def test_a_member_that_no_longer_leads_says_so(self) -> None:
+        cluster = self.cluster
+        cluster.network.detach(cluster.address(self.leader.node_id), silent=True)
+        _ = cluster.network.endpoint(cluster.address(self.leader.node_id)).stop()
+        cluster.network.attach(cluster.address(self.leader.node_id), Deposed())
+        self.reset_connections()
+        cluster.run(SOON)
+        self.assertIn("leader", {each.metrics().role for each in self.followers})
+
+
+@implementer(IRaftService)
+class Deposed:
+    """A former leader that has restarted, and only replies to probes."""
+
+    def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
+        pass
+
+    def disconnected(self, envelope: Envelope) -> None:
+        pass
+
+    def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
+        return succeed(ProbeReply(False)) if isinstance(request, ProbeRequest) else Deferred()

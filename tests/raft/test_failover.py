@@ -1,0 +1,94 @@
+"""Elections after evidence that the leader's process has ended."""
+
+from __future__ import annotations
+
+from itertools import permutations
+from unittest import TestCase
+
+from tests.kits.core_cluster import Cluster
+from tests.kits.core_scripts import led
+from zlayer_consensus.raft import AppendRequest, Role, VoteRequest
+
+SOON = 0.5
+"""Seconds; the shortest election timeout is three times as long."""
+
+
+def alarm(c: Cluster, *node_ids: int) -> None:
+    for node_id in node_ids:
+        c[node_id].input("leader_down", c[node_id].core.leader_contact)
+
+
+class FailoverTests(TestCase):
+    def assert_elected(self, c: Cluster, term: int) -> None:
+        c.advance(SOON)
+        self.assertNotEqual(c.leader().id, 1)
+        self.assertEqual(c.leader().core.term, term + 1)
+
+    def test_one_election_whoever_notices_first_and_whoever_lags(self) -> None:
+        for size in (3, 5):
+            for order in permutations(range(2, size + 1)):
+                for gap in (0.0, 0.02, 0.1):
+                    for lagging in ((), (2,), (size,), (2, 3)[: size // 2]):
+                        with self.subTest(order=order, gap=gap, lagging=lagging):
+                            self.fail_over(order, gap, lagging)
+
+    def fail_over(self, order: tuple[int, ...], gap: float, lagging: tuple[int, ...]) -> None:
+        c, lead = led(len(order) + 1)
+        c.loses = lambda each: each.source == 1 and each.target in lagging and isinstance(each.message, AppendRequest)
+        lead.write(b"committed")
+        term = lead.core.term
+        lead.crash()
+        for node_id in order:
+            if c[node_id].core.term == term:
+                alarm(c, node_id)
+            c.advance(gap)
+        self.assert_elected(c, term)
+        self.assertEqual(c.leader().commands, [b"committed"])
+
+    def test_pre_votes_that_cross_do_not_split_the_vote(self) -> None:
+        c, lead = led()
+        term = lead.core.term
+        lead.crash()
+        alarm(c, 2, 3)
+        c.sleep(0.1)
+        c[2].input("tick")
+        c[3].input("tick")
+        c.deliver(*c.sent(VoteRequest, 2, 3), *c.sent(VoteRequest, 3, 2))
+        self.assert_elected(c, term)
+
+    def test_a_refused_pre_vote_is_repeated(self) -> None:
+        """The requests of node 3 are lost, so only a repetition by node 2 elects a leader."""
+        c, lead = led()
+        term = lead.core.term
+        lead.crash()
+        c.loses = lambda each: each.source == 3 and isinstance(each.message, VoteRequest)
+        alarm(c, 2)
+        c.advance(0.1)
+        alarm(c, 3)
+        self.assert_elected(c, term)
+
+    def test_a_minority_cannot_depose_a_leader_that_the_others_hear(self) -> None:
+        c, lead = led(5)
+        c.cut_link(1, 2)
+        c.cut_link(1, 3)
+        alarm(c, 2, 3)
+        c.advance(20.0)
+        self.assertEqual((lead.role, lead.stepped_down), (Role.LEADER, []))
+
+    def test_evidence_from_before_the_leaders_last_message_is_ignored(self) -> None:
+        c, _ = led()
+        contact = c[2].core.leader_contact
+        c.advance(0.3)
+        c[2].input("leader_down", contact)
+        self.assertEqual(c[2].core.leader_id, 1)
+
+    def test_the_leaders_next_message_restores_stickiness(self) -> None:
+        c, lead = led()
+        alarm(c, 2)
+        c.advance(0.3)
+        reply = c.ask(2, 3, VoteRequest(lead.core.term + 1, lead.core.last, 1, pre_vote=True))
+        self.assertEqual((c[2].core.leader_id, reply.granted), (1, False))
+
+    def test_not_without_pre_vote(self) -> None:
+        c, _ = led(enable_prevote=False)
+        self.assertIsNone(c[2].core.leader_contact)

@@ -1,0 +1,77 @@
+"""Fast failover: an election without the election timeout, when the leader's process is known to have ended.
+
+The machine of a dead process resets its connections, and refuses new ones. The driver passes that evidence to the core.
+It only affects liveness: the member forgets its leader, and starts a pre-vote, which a majority has to grant. Members
+that still hear the leader refuse it.
+
+All followers get the evidence at about the same time, so the rules here keep them from splitting the vote.
+"""
+
+from __future__ import annotations
+
+from ._messages import VoteRequest
+from ._state import Failover, State
+from ._types import LeaderContact, Role
+
+__all__ = ["leader_contact", "on_leader_down", "on_pre_vote_request", "repeat_pre_vote"]
+
+_STEPS_PER_TIMEOUT = 50
+"""A step is this fraction of the shortest election timeout (30 ms by default), so slow networks get longer steps."""
+_REPEATS = 4
+
+
+def leader_contact(s: State) -> LeaderContact | None:
+    """Return what this member has heard from its leader so far; None if fast failover does not apply to it."""
+    if s.leader_id in (None, s.node_id) or not s.config.enable_prevote:
+        return None
+    assert s.leader_id is not None
+    return LeaderContact(s.term, s.leader_id, s.leader_messages)
+
+
+def on_leader_down(s: State, contact: LeaderContact) -> None:
+    """Forget the leader and schedule a pre-vote, unless the leader has changed or sent a message since ``contact``."""
+    if contact != leader_contact(s):
+        return
+    s.become_follower(s.term, None)
+    s.failover = Failover(s.term, s.now + s.config.election_timeout_min)
+    rank = sum(voter < s.node_id for voter in s.membership.all_voters - {contact.leader_id})
+    # Even the first voter waits a little, because the others refuse it until they have the evidence, too.
+    s.election_deadline = min(s.election_deadline, s.now + (rank + 1 / 3) * _step(s))
+
+
+def on_pre_vote_request(s: State, sender: int, message: VoteRequest, grantable: bool) -> bool:
+    """Return whether to grant a pre-vote. During a failover, also decide which of the two members campaigns.
+
+    :param grantable: whether the usual rules grant it.
+    """
+    if _running(s) is None:
+        return grantable
+    if not grantable:
+        if message.last < s.log.last and s.role is Role.FOLLOWER:
+            s.election_deadline = s.now  # the sender may be unable to win
+        return False
+    if s.role is Role.PRE_CANDIDATE and message.last == s.log.last and s.node_id < sender:
+        return False  # the two requests have crossed, and the sender will grant ours
+    s.failover = None
+    s.become_follower(s.term, None)
+    return True
+
+
+def repeat_pre_vote(s: State, peer: int) -> bool:
+    """Schedule a refused pre-vote again, since the peer may not have noticed the failure yet; return whether it was."""
+    failover = _running(s)
+    if failover is None or (count := failover.repeats[peer]) >= _REPEATS:
+        return False
+    failover.repeats[peer] += 1
+    s.unasked.add(peer)
+    s.ask_again_at = min(s.ask_again_at, s.now + _step(s) * 2**count)
+    return True
+
+
+def _running(s: State) -> Failover | None:
+    failover = s.failover
+    return failover if failover and failover.term == s.term and s.now < failover.deadline else None
+
+
+def _step(s: State) -> float:
+    return s.config.election_timeout_min / _STEPS_PER_TIMEOUT
