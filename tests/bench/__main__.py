@@ -102,7 +102,7 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             with _clusters(home, options.against, also_encrypted=True) as clusters:
                 yield from measure_idle(clusters, 10 if quick else 60)
         case "kills":
-            yield from measure_lost_leaders(home, *((100, 3) if quick else (1000, 30)))
+            yield from measure_lost_leaders(home, *((3, 1) if quick else (30, 10)))
 
 
 @contextmanager

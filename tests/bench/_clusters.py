@@ -65,6 +65,10 @@ class HttpCluster(Cluster):
         """Return where a node serves clients."""
 
     @abstractmethod
+    def restart(self, node: int) -> None:
+        """Start a node again after its process was killed."""
+
+    @abstractmethod
     def put(self, key: bytes, value: bytes) -> bytes:
         """Return a request that sets a key."""
 
@@ -135,6 +139,10 @@ class ZLayer(HttpCluster):
         assert process is not None
         return process.pid
 
+    def restart(self, node: int) -> None:
+        wait_for(lambda: not self.processes.nodes[node + 1].running)
+        self.processes.restart(node + 1)
+
     def status(self, node: int) -> dict[str, Any]:
         """Return a node's status, or nothing while it does not answer."""
         return ask(self.address(node), "/v1/status", tls=self.tls) or {}
@@ -158,25 +166,28 @@ class ZLayer(HttpCluster):
 class Etcd(HttpCluster):
     """Members of etcd, with its JSON gateway.
 
-    :param tls: whether both ports use TLS. Members then verify each other's certificates.
+    :param peer_tls: whether members use TLS between them, and verify each other's certificates.
+    :param client_tls: whether they use TLS towards clients.
     """
 
-    def __init__(self, directory: str, nodes: int = 3, *, tls: bool = False) -> None:
-        self.nodes, self.tls = nodes, tls
-        scheme, certificates = "https" if tls else "http", {}
-        if tls:
-            files = _certificate(os.path.join(directory, "server"))
-            own = {"cert-file": files["certificate"], "key-file": files["key"]}
-            certificates = own | {f"peer-{name}": path for name, path in own.items()}
+    def __init__(self, directory: str, nodes: int = 3, *, peer_tls: bool = False, client_tls: bool = False) -> None:
+        self.nodes, self.tls = nodes, client_tls
+        scheme = "https" if peer_tls else "http"
+        files = _certificate(os.path.join(directory, "server"))
+        own = {"cert-file": files["certificate"], "key-file": files["key"]}
+        certificates = dict(own) if client_tls else {}
+        if peer_tls:
+            certificates |= {f"peer-{name}": path for name, path in own.items()}
             certificates |= {"peer-trusted-ca-file": files["authority"], "peer-client-cert-auth": "true"}
         ports = free_ports(2 * nodes)
         self._clients, peers = ports[:nodes], ports[nodes:]
         members = ",".join(f"n{number}={scheme}://{HOST}:{port}" for number, port in enumerate(peers))
-        self._processes = []
+        self._commands: list[tuple[list[str], str]] = []
         for number in range(nodes):
             home = os.path.join(directory, f"n{number}")
             os.makedirs(home)
-            peer, client = (f"{scheme}://{HOST}:{ports[number]}" for ports in (peers, self._clients))
+            peer = f"{scheme}://{HOST}:{peers[number]}"
+            client = f"{'https' if client_tls else 'http'}://{HOST}:{self._clients[number]}"
             arguments = {
                 "name": f"n{number}",
                 "data-dir": home,
@@ -190,9 +201,18 @@ class Etcd(HttpCluster):
                 "log-level": "error",
                 **certificates,
             }
-            with open(os.path.join(home, "log.txt"), "wb") as log:
-                command = ["etcd", *(f"--{name}={value}" for name, value in arguments.items())]
-                self._processes.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+            command = ["etcd", *(f"--{name}={value}" for name, value in arguments.items())]
+            self._commands.append((command, os.path.join(home, "log.txt")))
+        self._processes = [self._start(number) for number in range(nodes)]
+
+    def _start(self, node: int) -> subprocess.Popen[bytes]:
+        command, path = self._commands[node]
+        with open(path, "ab") as log:
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def restart(self, node: int) -> None:
+        self._processes[node].wait()
+        self._processes[node] = self._start(node)
 
     def wait_ready(self) -> None:
         wait_for(lambda: all(ask(self.address(node), "/health", tls=self.tls) for node in range(self.nodes)))

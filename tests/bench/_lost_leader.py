@@ -1,98 +1,93 @@
-"""How long writes stand still when the leader's process is killed, with default settings."""
+"""How long writes pause when the leader fails under load, with default settings and TLS between the nodes."""
 
 from __future__ import annotations
 
 import os
+import signal
+import threading
 from collections.abc import Iterable, Iterator
-from random import Random
-from time import monotonic
+from contextlib import contextmanager, suppress
+from time import monotonic, sleep
 from typing import Any
 
-from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
-from twisted.trial.unittest import SynchronousTestCase
-
-from tests.kits.node_cluster import NodeCluster
-
-from ._clusters import ZLayer, ask, wait_for
-from ._measure import Row
+from ._clusters import Etcd, HttpCluster, ZLayer, ask, wait_for
+from ._load import send
+from ._measure import OURS, Row
 
 __all__ = ["measure_lost_leaders"]
 
 _RETRY_SECONDS = 0.01
 """After which a client repeats a write that was refused."""
+_TIMEOUT = 0.05
+"""Seconds after which the client tries a new write. etcd would keep one that was sent to a dead leader for 7 s."""
 
 
-def measure_lost_leaders(directory: str, simulated: int, real: int) -> Iterator[Row]:
-    """Kill leaders, and yield how long it took until a client's next write at another node was acknowledged.
+def measure_lost_leaders(directory: str, kills: int, stops: int) -> Iterator[Row]:
+    """Yield how long it takes from the failure of a leader until a write at another node is acknowledged.
 
-    :param directory: for the data of the real nodes.
-    :param simulated: how many leaders are killed on a simulated network, each in a cluster of its own.
-    :param real: how many processes are killed, in one cluster.
+    :param kills: how often the leader's process is killed.
+    :param stops: how often it is suspended instead. To the other nodes, that looks like a machine that has gone silent.
     """
-    yield _row("simulated", map(_simulate, range(1, simulated + 1)))
-    yield _row("real", _kill(directory, real))
+    with ZLayer(os.path.join(directory, "here"), encrypted=True) as ours:
+        yield from _measure(OURS, ours, kills, stops)
+    if not Etcd.missing():
+        with Etcd(os.path.join(directory, "etcd"), peer_tls=True) as etcd:
+            yield from _measure(Etcd.name(), etcd, kills, stops)
 
 
-def _row(nodes: str, seconds: Iterable[float]) -> Row:
+def _measure(name: str, cluster: HttpCluster, kills: int, stops: int) -> Iterator[Row]:
+    yield {"cluster": name, **_row("killed", (_fail(cluster, signal.SIGKILL) for _ in range(kills)))}
+    yield {"cluster": name, **_row("silent", (_fail(cluster, signal.SIGSTOP) for _ in range(stops)))}
+
+
+def _row(failure: str, seconds: Iterable[float]) -> Row:
     ordered = sorted(seconds)
 
     def percentile(percent: float) -> float:
         return round(ordered[min(len(ordered) - 1, int(percent * len(ordered) / 100))], 3)
 
     return {
-        "nodes": nodes,
+        "failure": failure,
         "kills": len(ordered),
         "p50_s": percentile(50),
-        "p99_s": percentile(99),
         "longest_s": percentile(100),
         "percentiles_s": [percentile(percent) for percent in range(101)],
     }
 
 
-class _Case(SynchronousTestCase):
-    """What the cluster of the tests asks for."""
-
-    def runTest(self) -> None:
-        raise NotImplementedError
-
-
-def _simulate(seed: int) -> float:
-    case = _Case()
-    cluster = NodeCluster(case, seed)
-    leader = cluster.begin(1, 2, 3)
-    cluster.run(Random(seed).uniform(1, 2))
-    cluster.crash(leader.node_id)
-    killed, clock = cluster.clock.seconds(), cluster.clock
-    acknowledged: list[float] = []
-
-    def write() -> None:
-        waiting: Deferred[Any] = cluster.followers()[0].propose(["set", "key", seed])
-        _ = waiting.addCallbacks(lambda _: acknowledged.append(clock.seconds()), again)
-
-    def again(_reason: Failure) -> None:
-        clock.callLater(_RETRY_SECONDS, write)
-
-    write()
-    cluster.until(lambda: bool(acknowledged))
-    case.doCleanups()
-    return acknowledged[0] - killed
-
-
-def _kill(directory: str, count: int) -> Iterator[float]:
-    put = {"op": "put", "key": "a2V5", "value": ""}
+def _fail(cluster: HttpCluster, sig: int) -> float:
+    """Send a signal to the leader under load; return the seconds until the next write, and restart the node."""
+    cluster.wait_ready()
+    leader = cluster.leader()
+    other = cluster.address((leader + 1) % cluster.nodes)
+    put = {"key": "a2V5", "value": ""}
+    path, body = ("/v3/kv/put", put) if isinstance(cluster, Etcd) else ("/v1/txn", {"success": [{"op": "put", **put}]})
 
     def written() -> Any:
-        return ask(cluster.address(other), "/v1/txn", {"success": [put]})
+        return ask(other, path, body, _TIMEOUT)
 
-    with ZLayer(os.path.join(directory, "nodes")) as cluster:
-        for _ in range(count):
-            cluster.wait_ready()
-            leader = cluster.leader()
-            other = (leader + 1) % cluster.nodes
-            wait_for(written)
-            cluster.processes.kill(leader + 1)
-            killed = monotonic()
-            wait_for(written, pause=_RETRY_SECONDS)
-            yield monotonic() - killed
-            cluster.processes.restart(leader + 1)
+    wait_for(written)
+    with _load(cluster, leader):
+        sleep(0.5)
+        os.kill(cluster.pid(leader), sig)
+        failed = monotonic()
+        sleep(_RETRY_SECONDS)  # so that the old leader cannot commit the write
+        wait_for(written, pause=_RETRY_SECONDS)
+        seconds = monotonic() - failed
+        os.kill(cluster.pid(leader), signal.SIGKILL)
+    cluster.restart(leader)
+    return seconds
+
+
+@contextmanager
+def _load(cluster: HttpCluster, node: int) -> Iterator[None]:
+    """Send puts to a node on 16 connections, until it is killed."""
+
+    def run() -> None:
+        with suppress(OSError):
+            send(cluster.address(node), [cluster.put(b"load", bytes(100))], 16, seconds=60)
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    yield
+    thread.join()

@@ -33,7 +33,7 @@ def measure_protocols(directory: str, concurrency: Sequence[int], rounds: int, s
         with ExitStack() as stack:
             ours = stack.enter_context(ZLayer(os.path.join(home, "here"), encrypted=tls, client_tls=tls))
             ours.wait_ready()  # otherwise the next cluster may pick the same ports
-            etcd = stack.enter_context(Etcd(os.path.join(home, "etcd"), tls=tls))
+            etcd = stack.enter_context(Etcd(os.path.join(home, "etcd"), peer_tls=tls, client_tls=tls))
             etcd.wait_ready()
             clusters = {OURS: ours, Etcd.name("gRPC"): etcd}
             for kind in ("put", "get"):

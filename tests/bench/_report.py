@@ -92,10 +92,10 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         _MEMORY,
     ),
     "kills": (
-        Column("nodes", "nodes"),
-        Column("kills", "kills"),
+        _CLUSTER,
+        Column("leader", "failure"),
+        Column("times", "kills"),
         Column("50 % (s)", "p50_s"),
-        Column("99 % (s)", "p99_s"),
         Column("longest (s)", "longest_s"),
     ),
 }
@@ -228,11 +228,15 @@ def _draw_growth(rows: Sequence[Row], across: str) -> str:
 
 
 def _draw_kills(rows: Sequence[Row]) -> str:
-    lines = {
-        f"{row['nodes']} nodes": [(at, percent) for percent, at in enumerate(row["percentiles_s"])] for row in rows
-    }
-    panel = Panel("Kills after which writes go on (%)", "seconds since the kill", lines, even=False)
-    return draw("How soon writes go on after the leader was killed", [panel])
+    panels = []
+    for failure in dict.fromkeys(row["failure"] for row in rows):
+        lines = {
+            row["cluster"]: [(at, percent) for percent, at in enumerate(row["percentiles_s"])]
+            for row in rows
+            if row["failure"] == failure
+        }
+        panels.append(Panel(f"Leader {failure}: writes have resumed (%)", "seconds", lines, even=False))
+    return draw("How soon writes resume after the leader has failed", panels)
 
 
 _CHARTS: Final[Mapping[str, Callable[[Sequence[Row]], str]]] = {
