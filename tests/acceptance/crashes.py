@@ -14,23 +14,11 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from tests.kits.crashes import make_log, make_machine_store
 from zlayer_consensus.storage import IExecutor, IFileSystem, ILogStore
 from zlayer_consensus.testing import SimulatedFileSystem
-from zlayer_consensus.testing.crashes import (
-    NODE_SCRIPTS,
-    SCRIPTS,
-    SNAPSHOT_STEPS,
-    CrashViolation,
-    Depth,
-    Explored,
-    GatedExecutor,
-    LogSubject,
-    NodeSubject,
-    SnapshotSubject,
-    explore_crashes,
-    log_story,
-    node_story,
-    random_script,
-    snapshot_story,
-)
+from zlayer_consensus.testing.crashes import CrashViolation, Depth, Explored, explore_crashes
+from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogSubject, log_story
+from zlayer_consensus.testing.crashes._nodes import NODE_SCRIPTS, NodeSubject, node_story
+from zlayer_consensus.testing.crashes._scripts import SCRIPTS, random_script
+from zlayer_consensus.testing.crashes._snapshots import SNAPSHOT_STEPS, SnapshotSubject, snapshot_story
 
 __all__ = ["main"]
 

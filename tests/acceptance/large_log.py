@@ -20,7 +20,7 @@ from zlayer_consensus.demo._local_cluster import ClusterFailed
 from zlayer_consensus.node.state._sessions import SessionTable
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite, Membership, RecoveredState, SnapshotPoint
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor
-from zlayer_consensus.testing.crashes import outcome
+from zlayer_consensus.testing.crashes._logs import outcome
 
 from ._scene import PATIENCE, QUICK, Scene, tell
 from ._watch import Violation

@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
 from tests.kits.cli import flip, records, segments
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import PATIENCE, ProcessesTestCase, peer_tls
 from zlayer_consensus.cli import program
 from zlayer_consensus.demo._local_cluster import ClusterFailed, LocalCluster, free_ports
 from zlayer_consensus.errors import ClusterMismatch
@@ -432,7 +432,7 @@ class BackupTests(DisasterTestCase):
 
         was = await old.status(2)
         target = await new.status(1)
-        network = HttpNetwork(reactor, tls=new.peer_tls(2))
+        network = HttpNetwork(reactor, tls=peer_tls(new, 2))
         self.addCleanup(network.stop)
         envelope = Envelope(
             bytes.fromhex(was["cluster_id"]),

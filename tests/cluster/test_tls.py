@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.processes import PATIENCE, ProcessesTestCase, peer_tls
 from zlayer_consensus.demo._local_cluster import LocalCluster
 from zlayer_consensus.errors import PeerUnreachable, WrongCertificate
 from zlayer_consensus.network import Envelope, HttpNetwork, StatusRequest, StreamNetwork
@@ -27,7 +27,7 @@ class TlsTests(ProcessesTestCase):
 
         status = [await cluster.status(node_id) for node_id in (1, 2, 3)]
         self.assertIsNone(status[0]["certificates"]["peer"]["problem"])
-        stolen, plain = HttpNetwork(reactor, tls=cluster.peer_tls(2)), HttpNetwork(reactor)
+        stolen, plain = HttpNetwork(reactor, tls=peer_tls(cluster, 2)), HttpNetwork(reactor)
         self.addCleanup(stolen.stop)
         self.addCleanup(plain.stop)
         one, three = (bytes.fromhex(status[node_id - 1]["incarnation"]) for node_id in (1, 3))
@@ -53,7 +53,7 @@ class TlsTests(ProcessesTestCase):
         status, address = await cluster.status(1), cluster.nodes[1].peer_address
         cluster_id, incarnation = (bytes.fromhex(status[name]) for name in ("cluster_id", "incarnation"))
         envelope = Envelope(cluster_id, 99, b"9" * 16, 1, incarnation, RunId(1, b"x" * 8), target_name="node-1")
-        removed = StreamNetwork(reactor, tls=cluster.peer_tls(2))
+        removed = StreamNetwork(reactor, tls=peer_tls(cluster, 2))
         self.addCleanup(removed.stop)
         await removed.call(address, envelope, StatusRequest(0), PATIENCE)
         authority.revoke(["node-2"])
@@ -66,7 +66,7 @@ class TlsTests(ProcessesTestCase):
         )
         self.assertIn("revoked", error.reason)
         self.assertEqual((await cluster.status(1))["certificates"]["peer"]["revoked"], 1)
-        successor = HttpNetwork(reactor, tls=cluster.peer_tls(2))
+        successor = HttpNetwork(reactor, tls=peer_tls(cluster, 2))
         self.addCleanup(successor.stop)
         await successor.call(address, envelope, StatusRequest(0), PATIENCE)
 

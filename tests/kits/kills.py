@@ -27,17 +27,10 @@ from zlayer_consensus.config import ConsensusConfig
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, IFileSystem, RealFileSystem
 from zlayer_consensus.testing import MemoryNetwork, SimulatedFileSystem
-from zlayer_consensus.testing.crashes import (
-    CrashSubject,
-    CrashViolation,
-    LogSubject,
-    NodeScript,
-    NodeSubject,
-    Story,
-    log_story,
-    node_story,
-    random_script,
-)
+from zlayer_consensus.testing.crashes import CrashSubject, CrashViolation, Story
+from zlayer_consensus.testing.crashes._logs import LogSubject, log_story
+from zlayer_consensus.testing.crashes._nodes import NodeScript, NodeSubject, node_story
+from zlayer_consensus.testing.crashes._scripts import random_script
 
 __all__ = ["NodeKiller", "StoreKiller", "chain", "make_node"]
 

@@ -26,7 +26,7 @@ from zlayer_consensus.kv import (
 from zlayer_consensus.kv.disk import FileKeyValueMachine
 from zlayer_consensus.storage import ApplyContext, IExecutor, InlineExecutor, StateFile
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
-from zlayer_consensus.testing.crashes import outcome
+from zlayer_consensus.testing.crashes._logs import outcome
 
 VALUES = "/values"
 SNAPSHOTS = "/snap"

@@ -136,7 +136,7 @@ def generate(
             continue
         process = rng.choice(sorted(clients))
         handle, what, done, result, index = client = clients[process]
-        if rng.random() < lost:
+        if unknown := rng.random() < lost:
             history.unknown(handle)
             if not done and rng.random() < 0.6:
                 abandoned.append(what)
@@ -147,7 +147,7 @@ def generate(
         else:
             history.ok(handle, result, time, index)
         del clients[process]
-        free.append(process if not history.retired(process) else next(names))
+        free.append(next(names) if unknown else process)
     return history
 
 

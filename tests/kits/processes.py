@@ -11,8 +11,9 @@ from twisted.trial.unittest import TestCase
 
 from tests.kits.forked_cluster import ForkedCluster
 from zlayer_consensus.demo._local_cluster import LocalCluster
+from zlayer_consensus.tls import PeerTls
 
-__all__ = ["PATIENCE", "ProcessesTestCase"]
+__all__ = ["PATIENCE", "ProcessesTestCase", "peer_tls"]
 
 PATIENCE = 60.0
 """Seconds for what takes a few on an idle machine."""
@@ -35,3 +36,8 @@ class ProcessesTestCase(TestCase):
         self.addCleanup(cluster.close)
         self.addCleanup(cluster.stop, timeout=0.0)
         return cluster
+
+
+def peer_tls(cluster: LocalCluster, node_id: int) -> PeerTls:
+    """Return the certificate and key of a node, to call others in its place."""
+    return PeerTls(*cluster._certificate_files(node_id).values())

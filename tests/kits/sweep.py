@@ -19,7 +19,8 @@ from zlayer_consensus.errors import ExitCode, StorageCorrupt
 from zlayer_consensus.storage import FileLogStore, IExecutor, IFileSystem
 from zlayer_consensus.testing import SimulatedFileSystem
 from zlayer_consensus.testing._inodes import Content
-from zlayer_consensus.testing.crashes import CrashViolation, NodeScript, NodeSubject, Story, node_story
+from zlayer_consensus.testing.crashes import CrashViolation, Story
+from zlayer_consensus.testing.crashes._nodes import NodeScript, NodeSubject, node_story
 
 __all__ = ["Directory", "Sweep", "Verifier", "flips", "kind_of"]
 

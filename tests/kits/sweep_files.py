@@ -19,7 +19,7 @@ from zlayer_consensus.node.state._sessions import SessionLoader, SessionTable
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, SnapshotPoint
 from zlayer_consensus.storage import FileStateMachine, InlineExecutor, Manifest
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
-from zlayer_consensus.testing.crashes import LogContent, LogSubject, MakeLog, outcome
+from zlayer_consensus.testing.crashes._logs import LogContent, LogSubject, MakeLog, outcome
 
 __all__ = ["VALUES", "FilesContent", "FilesDirectory", "FilesSweep"]
 

@@ -44,7 +44,7 @@ from zlayer_consensus.kv import (
 )
 from zlayer_consensus.storage import ApplyContext, IStateMachine
 from zlayer_consensus.testing import StateMachineContract, restore_snapshot
-from zlayer_consensus.testing.crashes import outcome
+from zlayer_consensus.testing.crashes._logs import outcome
 
 
 def restored_into(machine: Any, pieces: list[bytes]) -> Any:

@@ -17,7 +17,7 @@ from zlayer_consensus.kv import MAX_DELETED_KEYS, MAX_RANGE_KEYS, KeyValue, KeyV
 from zlayer_consensus.kv._ordered import OrderedMap
 from zlayer_consensus.kv._store import Store
 from zlayer_consensus.testing import restore_snapshot
-from zlayer_consensus.testing.crashes import outcome
+from zlayer_consensus.testing.crashes._logs import outcome
 
 from .. import ROOT
 

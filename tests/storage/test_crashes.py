@@ -19,28 +19,26 @@ from zlayer_consensus.storage import FileLogStore, FileStateMachine, IExecutor
 from zlayer_consensus.storage.log.recovery import _Recovery
 from zlayer_consensus.testing import SimulatedFileSystem
 from zlayer_consensus.testing.crashes import (
-    SCRIPTS,
-    SNAPSHOT_STEPS,
     CrashSubject,
     CrashViolation,
     Depth,
-    GatedExecutor,
     LogStoreCrashContract,
-    LogSubject,
     NodeCrashContract,
+    StateMachineStoreCrashContract,
+    explore_crashes,
+)
+from zlayer_consensus.testing.crashes._explore import explore_failures
+from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogSubject, log_story, outcome
+from zlayer_consensus.testing.crashes._scripts import SCRIPTS, random_script
+from zlayer_consensus.testing.crashes._snapshots import (
+    SNAPSHOT_STEPS,
     SnapshotContent,
     SnapshotStep,
     SnapshotSubject,
-    StateMachineStoreCrashContract,
-    explore_crashes,
-    explore_failures,
-    log_story,
-    outcome,
-    random_script,
     read_newest,
     receive,
-    survivors,
 )
+from zlayer_consensus.testing.crashes._survivors import survivors
 
 
 class FileLogCrashTests(LogStoreCrashContract, SynchronousTestCase):

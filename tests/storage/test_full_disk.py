@@ -12,20 +12,10 @@ from tests.kits.real_disk import RealDisk, mount
 from zlayer_consensus.errors import StorageFailed, StorageFull
 from zlayer_consensus.raft import LogWrite
 from zlayer_consensus.testing import SimulatedFileSystem
-from zlayer_consensus.testing.crashes import (
-    SNAPSHOT_STEPS,
-    Explored,
-    GatedExecutor,
-    LogContent,
-    LogSubject,
-    Script,
-    SnapshotStep,
-    SnapshotSubject,
-    Story,
-    explore_crashes,
-    log_story,
-    outcome,
-)
+from zlayer_consensus.testing.crashes import Explored, Story, explore_crashes
+from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogContent, LogSubject, log_story, outcome
+from zlayer_consensus.testing.crashes._scripts import Script
+from zlayer_consensus.testing.crashes._snapshots import SNAPSHOT_STEPS, SnapshotStep, SnapshotSubject
 
 KIB = 1 << 10
 

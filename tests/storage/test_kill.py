@@ -17,7 +17,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.crashes import make_log
 from tests.kits.kills import NodeKiller, StoreKiller
 from tests.kits.real_disk import RealDisk
-from zlayer_consensus.testing.crashes import CrashViolation, LogContent, LogSubject
+from zlayer_consensus.testing.crashes import CrashViolation
+from zlayer_consensus.testing.crashes._logs import LogContent, LogSubject
 
 from .. import ROOT
 

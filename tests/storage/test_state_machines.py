@@ -27,7 +27,7 @@ from zlayer_consensus.storage import (
     MemStateMachine,
 )
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
-from zlayer_consensus.testing.crashes import outcome
+from zlayer_consensus.testing.crashes._logs import outcome
 
 POINT = SnapshotPoint(LogId(1, 5), Membership())
 

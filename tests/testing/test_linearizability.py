@@ -374,7 +374,6 @@ class RecorderTests(SynchronousTestCase):
         for function in ("write", "read"):
             history = History()
             history.unknown(history.invoke(1, function, "x", 1, 0))
-            self.assertTrue(history.retired(1))
             with self.assertRaisesRegex(HistoryError, "process 1 had an operation of unknown outcome"):
                 history.invoke(1, "write", "x", 2, 1)
 

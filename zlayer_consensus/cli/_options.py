@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TextIO, TypeVar
+from typing import Any, TypeVar
 
 import click
 
@@ -71,9 +71,6 @@ def common_options(command: _F) -> _F:
     return command
 
 
-def output(as_json: bool, color: str, stream: TextIO | None = None) -> Output:
-    """Return the output for the values of ``--json`` and ``--color``.
-
-    :param stream: where to write; None for standard output.
-    """
-    return Output(as_json, None if color == "auto" else color == "always", stream)
+def output(as_json: bool, color: str) -> Output:
+    """Return the output for the values of ``--json`` and ``--color``."""
+    return Output(as_json, None if color == "auto" else color == "always")

@@ -24,7 +24,7 @@ from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
 from ..client import ConsensusClient
-from ..tls import CertificateAuthority, PeerTls
+from ..tls import CertificateAuthority
 
 __all__ = ["TWISTD", "ClusterFailed", "LocalCluster", "LocalNode", "child_environment", "free_ports"]
 
@@ -312,10 +312,6 @@ class LocalCluster:
             if self._reactor.seconds() > deadline:
                 raise ClusterFailed(f"no node leads after {timeout:g} s")
             await self.sleep(0.1)
-
-    def peer_tls(self, node_id: int) -> PeerTls:
-        """Return the TLS settings of a node, to call other nodes in its name."""
-        return PeerTls(*self._certificate_files(node_id).values())
 
     def sleep(self, seconds: float) -> Deferred[None]:
         """Return a Deferred that fires after some time."""

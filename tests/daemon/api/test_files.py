@@ -17,7 +17,7 @@ from tests.kits.fake_node import FakeNode
 from tests.kits.kv_files import VALUES, make_machine, opened
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.testing import SimulatedFileSystem
-from zlayer_consensus.testing.crashes import outcome
+from zlayer_consensus.testing.crashes._logs import outcome
 
 
 class _InFiles:

@@ -13,7 +13,7 @@ from zlayer_consensus.errors import InvariantBroken, StorageFailed
 from zlayer_consensus.kv import Delete, KeyValueMachine, Put
 from zlayer_consensus.kv.disk import FileKeyValueMachine
 from zlayer_consensus.testing import SimulatedFileSystem
-from zlayer_consensus.testing.crashes import outcome
+from zlayer_consensus.testing.crashes._logs import outcome
 
 SLICE = 256 << 10
 

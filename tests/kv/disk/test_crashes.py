@@ -17,7 +17,7 @@ from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.kv.disk import FileKeyValueMachine
 from zlayer_consensus.storage import FileStateMachine, InlineExecutor, Manifest
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
-from zlayer_consensus.testing.crashes import outcome
+from zlayer_consensus.testing.crashes._logs import outcome
 
 VALUES = "/data/values"
 HISTORY = 12

@@ -41,7 +41,7 @@ from zlayer_consensus.kv.disk import FileKeyValueMachine
 from zlayer_consensus.kv.disk._files import MAGIC
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
 from zlayer_consensus.testing._simfs import _SimulatedFile
-from zlayer_consensus.testing.crashes import outcome
+from zlayer_consensus.testing.crashes._logs import outcome
 
 from ... import DOCS
 

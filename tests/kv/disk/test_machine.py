@@ -18,7 +18,7 @@ from zlayer_consensus.kv import TO_THE_END, Command, Delete, KeyValueMachine, Pu
 from zlayer_consensus.kv.disk import FileKeyValueMachine
 from zlayer_consensus.storage import ApplyContext, IFileSystem, IStateMachine, StateFile
 from zlayer_consensus.testing import SimulatedFileSystem, StateMachineFilesContract, restore_snapshot
-from zlayer_consensus.testing.crashes import outcome
+from zlayer_consensus.testing.crashes._logs import outcome
 
 
 class Blocking(FileKeyValueMachine):

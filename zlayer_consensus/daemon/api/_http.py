@@ -72,9 +72,9 @@ def reply(request: IRequest, status: int, body: bytes, content_type: bytes, head
     return body
 
 
-def reply_json(request: IRequest, value: Any, status: int = 200, headers: Headers | None = None) -> bytes:
+def reply_json(request: IRequest, value: Any, headers: Headers | None = None) -> bytes:
     """Set up a JSON response, and return its body, which ends with a newline for terminals."""
-    return reply(request, status, to_json(value), b"application/json", headers)
+    return reply(request, 200, to_json(value), b"application/json", headers)
 
 
 def to_json(value: Any) -> bytes:

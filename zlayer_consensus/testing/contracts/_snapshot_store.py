@@ -19,9 +19,9 @@ _MANY = 100
 _CHUNKS = (b"sessions", b"", b"\0" * 3000, b"x", bytes(range(256)) * 4096, b"\xff")
 
 
-def point(index: int, term: int = 1, voters: Iterable[int] = (1, 2, 3)) -> SnapshotPoint:
+def point(index: int, term: int = 1) -> SnapshotPoint:
     """Return the position, configuration and time of a snapshot."""
-    return SnapshotPoint(LogId(term, index), membership(*voters), 1000 + index)
+    return SnapshotPoint(LogId(term, index), membership(1, 2, 3), 1000 + index)
 
 
 async def save(store: IStateMachineStore, at: SnapshotPoint, chunks: Iterable[bytes] = _CHUNKS) -> Manifest:

@@ -277,8 +277,6 @@ def explore_failures(
     subject: CrashSubject,
     story: Story,
     *,
-    operations: Sequence[str] = ("write", "sync", "sync_dir", "create", "rename", "remove", "mkdir", "open", "read"),
-    depth: Depth | None = None,
     files: Callable[[], SimulatedFileSystem] = SimulatedFileSystem,
     seed: object = 1,
 ) -> Explored:
@@ -286,12 +284,11 @@ def explore_failures(
 
     After the failure, the story must either raise a ``StorageError`` or continue correctly.
 
-    :param operations: the kinds of operations that fail.
     :param files: makes the disk for each repetition.
     :raises CrashViolation: as for :func:`explore_crashes`.
     """
-    explorer = _Explorer(subject, depth or Depth(levels=0), seed)
-    for operation in operations:
+    explorer = _Explorer(subject, Depth(levels=0), seed)
+    for operation in ("write", "sync", "sync_dir", "create", "rename", "remove", "mkdir", "open", "read"):
         nth = 0
         failed = True
         while failed:

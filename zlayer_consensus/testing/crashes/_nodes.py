@@ -20,6 +20,7 @@ from ._snapshots import MakeMachineStore, SnapshotContent, content, read_newest,
 
 __all__ = ["NODE_SCRIPTS", "NodeContent", "NodeScript", "NodeStep", "NodeSubject", "node_story"]
 
+_NODE_ID = 1
 _NOTHING = bytes(32)
 
 
@@ -84,10 +85,9 @@ class NodeSubject(CrashSubject):
     :param node_id: the node.
     """
 
-    def __init__(self, make_log: MakeLog, make_machine: MakeMachineStore, node_id: int = 1) -> None:
+    def __init__(self, make_log: MakeLog, make_machine: MakeMachineStore) -> None:
         self._make_log = make_log
         self._make_machine = make_machine
-        self._node_id = node_id
         self._logs = LogSubject(make_log)
 
     def recover(self, files: SimulatedFileSystem) -> NodeContent:
@@ -96,7 +96,7 @@ class NodeSubject(CrashSubject):
 
     def _start(self, files: SimulatedFileSystem) -> tuple[ILogStore, IStateMachineStore, NodeContent]:
         log, store = self._make_log(files, GatedExecutor()), self._make_machine(files, GatedExecutor())
-        start = outcome(Deferred.fromCoroutine(recover(self._node_id, log, store)))
+        start = outcome(Deferred.fromCoroutine(recover(_NODE_ID, log, store)))
         held = self._logs.read(log, start)
         snapshot = read_newest(store)
         index, digest = (snapshot.point.last.index, snapshot.chunks[0]) if snapshot is not None else (0, _NOTHING)
@@ -228,7 +228,7 @@ NODE_SCRIPTS: dict[str, Callable[[], NodeScript]] = {
 """Scripts by name, with snapshots, purges and resets between the writes."""
 
 
-def node_story(make_log: MakeLog, make_machine: MakeMachineStore, script: NodeScript, node_id: int = 1) -> Story:
+def node_story(make_log: MakeLog, make_machine: MakeMachineStore, script: NodeScript) -> Story:
     """Return a story in which the stores of a node are opened, execute a script, and are closed."""
 
     def play(files: SimulatedFileSystem) -> Iterator[Sequence[NodeContent]]:
@@ -236,13 +236,13 @@ def node_story(make_log: MakeLog, make_machine: MakeMachineStore, script: NodeSc
         yield [node]
         executor = GatedExecutor()
         log, store = make_log(files, executor), make_machine(files, executor)
-        outcome(Deferred.fromCoroutine(recover(node_id, log, store)))
+        outcome(Deferred.fromCoroutine(recover(_NODE_ID, log, store)))
         for step in script.flush().node_steps:
             if step == "reopen":
                 outcome(log.close())
                 outcome(store.close())
                 log, store = make_log(files, executor), make_machine(files, executor)
-                outcome(Deferred.fromCoroutine(recover(node_id, log, store)))
+                outcome(Deferred.fromCoroutine(recover(_NODE_ID, log, store)))
             elif isinstance(step, Taken):
                 made = _snapshot(node, step.index)
                 after = replace(node, snapshot=made)
