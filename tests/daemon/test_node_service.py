@@ -205,6 +205,13 @@ class GuestTests(Case):
         _, status = await ask(f"{cluster[0].client_address}/v1/status")
         self.assertLess(json.loads(status)["clients"]["limit"], 500, "the host keeps half of the descriptors")
 
+    async def test_it_does_not_need_the_thread_pool_of_the_host(self) -> None:
+        """The pool may be full of threads that wait for the node."""
+        cluster = members(1)
+        with mock.patch.object(reactor, "getThreadPool", side_effect=AssertionError):
+            await self.ready(self.service(cluster))
+            self.assertEqual((await ask(f"{cluster[0].client_address}/metrics"))[0], 200)
+
     async def test_the_reactor_does_not_touch_the_data_directory(self) -> None:
         """A slow disk must not stop the host."""
         cluster, touched = members(1), set[tuple[str, bool]]()

@@ -10,13 +10,12 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple
 
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.internet.interfaces import IAddress
 from twisted.internet.task import deferLater
-from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.resource import IResource
@@ -32,6 +31,7 @@ from ..types import Request, Response, State
 from ._assembly import Recovering, build_node, client_root, client_site, initial_members, make_stores
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
+from ._threads import in_thread
 from ._transport import make_transport
 from .api._components import Components
 from .api._errors import ErrorResponses
@@ -46,8 +46,6 @@ from .process._gc import CollectorStats
 from .process._listen import SiteListener
 
 __all__ = ["NodeService", "OwnedProcess", "node_service"]
-
-_T = TypeVar("_T")
 
 _REFRESH_SECONDS = 10.0
 """How often the files of certificates are checked for changes."""
@@ -253,7 +251,7 @@ class NodeService(Service, Generic[Request, Response, State]):
     async def _start(self) -> None:
         config, node, clients = self._config, self.node, self._config.clients or Clients()
         self._log_settings()
-        await self._in_thread(_make_directory, config.data_dir)
+        await in_thread(self._reactor, _make_directory, config.data_dir)
         for name, tls in config.certificates.items():
             tls.refresh()
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
@@ -303,9 +301,6 @@ class NodeService(Service, Generic[Request, Response, State]):
             if near is not None:
                 _log.warn("listen.{name}: {near}", name=name, near=near)
 
-    def _in_thread(self, call: Callable[..., _T], *args: object) -> Deferred[_T]:
-        return deferToThreadPool(self._reactor, self._reactor.getThreadPool(), call, *args)
-
     async def _run_main(self, main: Callable[[ConsensusNode[Request, Response, State]], object]) -> None:
         """Run the application's ``main``. It is cancelled together with ``_start``, whose last step it is."""
         try:
@@ -323,7 +318,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             await deferLater(self._reactor, _REFRESH_SECONDS)
             if self.node.cluster_id:
                 return
-            identity = await self._in_thread(read_identity, RealFileSystem(), path)
+            identity = await in_thread(self._reactor, read_identity, RealFileSystem(), path)
             metrics = self.node.metrics()
             if not metrics.cluster_id and (identity is None or identity.incarnation != metrics.incarnation):
                 raise StorageFailed("use", path, "a volume was mounted there after the start; start the node again")

@@ -17,7 +17,6 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IReactorThreads
-from twisted.internet.threads import deferToThreadPool
 from twisted.web.iweb import IRequest
 
 from ..._histogram import BOUNDS, Histogram
@@ -28,6 +27,7 @@ from ...node import ConsensusNode, Metrics
 from ...raft import Role
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
+from .._threads import in_thread
 from ..process._gc import CollectorStats
 from ._components import Components
 from ._http import Options, reply
@@ -54,7 +54,7 @@ class _Families(Collector):
 class MetricsApi:
     """Serves ``GET /metrics``.
 
-    Formatting a thousand numbers takes 20 ms, so it runs in the reactor's thread pool. The text is cached for a second.
+    Formatting a thousand numbers takes 20 ms, so it runs in another thread. The text is cached for a second.
 
     :param collector: reads the node, in the reactor's thread.
     :param clock: provides monotonic ``seconds()``, and threads if it is a reactor.
@@ -77,7 +77,7 @@ class MetricsApi:
             self._fresh_until = now + _FRESH_SECONDS
             families = _Families(self._collector.collect())
             if IReactorThreads.providedBy(self._clock):
-                self._text = deferToThreadPool(self._clock, self._clock.getThreadPool(), self._write, families)
+                self._text = in_thread(self._clock, self._write, families)
             else:
                 self._text = maybeDeferred(self._write, families)
         response: Deferred[bytes] = Deferred()
