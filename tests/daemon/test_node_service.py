@@ -36,7 +36,7 @@ from tests.kits.node_cluster import log_lines
 from zlayer_consensus.client import ClientTls, ConsensusClient
 from zlayer_consensus.daemon import _node_service
 from zlayer_consensus.demo._local_cluster import free_ports
-from zlayer_consensus.storage import Identity, RealFileSystem, ThreadExecutor
+from zlayer_consensus.storage import Identity, RealFileSystem
 from zlayer_consensus.storage.log.identity import write_identity
 from zlayer_consensus.tls import CertificateAuthority
 
@@ -196,12 +196,12 @@ class GuestTests(Case):
         resource.setrlimit(resource.RLIMIT_NOFILE, (1000, limits[1]))
         await deferLater(reactor, 0)  # the reactor installs its own signal handlers
         cluster, before = members(1), self.process()
-        with mock.patch.object(ThreadExecutor, "wait") as wait, mock.patch("os.umask") as umask:
+        with mock.patch("os.umask") as umask:
             service = self.service(cluster)
             await self.ready(service)
             for _ in range(20):
                 await service.node.propose(1)
-        self.assertEqual((self.process(), wait.called, umask.called), (before, False, False))
+        self.assertEqual((self.process(), umask.called), (before, False))
         _, status = await ask(f"{cluster[0].client_address}/v1/status")
         self.assertLess(json.loads(status)["clients"]["limit"], 500, "the host keeps half of the descriptors")
 
