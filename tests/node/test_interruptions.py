@@ -67,6 +67,10 @@ class InterruptionTests(SynchronousTestCase):
             self.failureResultOf(each, Interrupt)
         self.assertEqual([self.successResultOf(each) for each in others], [1, 1])
 
+    def test_the_test_cluster_raises_what_main_raises(self) -> None:
+        """``pytest.fail`` raises such an exception."""
+        self.assertRaises(Interrupt, self.start, main=interrupt)
+
     def test_work_for_the_leader_starts_again(self) -> None:
         attempts: list[int] = []
 

@@ -323,7 +323,9 @@ class Cluster(Generic[Request, Response, State]):
             if main is not None:
                 await node.wait.ready()
                 await maybeDeferred(main, node)
-        except Exception:
+        except GeneratorExit:
+            raise
+        except BaseException:  # pytest's failures are not of the class Exception
             if not node.metrics().stopped:  # otherwise the node reports the real cause when it stops
                 self._failures.append(Failure())
                 Inside(node).abort()
