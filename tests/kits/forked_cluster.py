@@ -9,6 +9,7 @@ import atexit
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from multiprocessing import get_context
 from typing import Any, cast
 
@@ -34,10 +35,13 @@ class ForkedNode(subprocess.Popen[bytes]):
     :param arguments: those of ``twistd``.
     :param output: the file to which its standard output is appended.
     :param errors: the same for its standard error.
+    :param prepare: is pickled, and called in the new process before ``twistd`` starts.
     """
 
-    def __init__(self, directory: str, arguments: list[str], output: str, errors: str) -> None:
-        self._process = _CONTEXT.Process(target=_run, args=(directory, arguments, output, errors), daemon=True)
+    def __init__(
+        self, directory: str, arguments: list[str], output: str, errors: str, prepare: Callable[[], None] | None = None
+    ) -> None:
+        self._process = _CONTEXT.Process(target=_run, args=(directory, arguments, output, errors, prepare), daemon=True)
         self._process.start()
         assert self._process.pid is not None
         self.pid = self._process.pid
@@ -58,13 +62,15 @@ class ForkedNode(subprocess.Popen[bytes]):
         return code
 
 
-def _run(directory: str, arguments: list[str], output: str, errors: str) -> None:
+def _run(directory: str, arguments: list[str], output: str, errors: str, prepare: Callable[[], None] | None) -> None:
     """Run ``twistd`` as a new process would."""
     os.setsid()
     os.chdir(directory)
     for descriptor, path in ((1, output), (2, errors)):
         with open(path, "ab") as file:
             os.dup2(file.fileno(), descriptor)
+    if prepare is not None:
+        prepare()
     sys.argv = ["twistd", *arguments]
     from twisted.scripts.twistd import run
 

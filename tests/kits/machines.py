@@ -8,7 +8,6 @@ because each would otherwise take a second or more to start.
 from __future__ import annotations
 
 import atexit
-import ctypes
 import importlib
 import marshal
 import os
@@ -27,12 +26,12 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
+from .namespaces import LIBC, MOUNTS, NETWORK, PROCESSES, USERS, setns, unshare
+
 __all__ = ["MISSING", "Machines"]
 
 _CONTEXT = get_context("forkserver")
 _CONTEXT.set_forkserver_preload(["tests.kits.preloaded"])
-_LIBC = ctypes.CDLL(None, use_errno=True)
-_NEW_MOUNTS, _NEW_USERS, _NEW_PROCESSES, _NEW_NETWORK = 0x00020000, 0x10000000, 0x20000000, 0x40000000
 _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG
 
 _SETUP = """
@@ -175,16 +174,15 @@ def _serve(directory: str, ready: Any) -> None:
     """Make the namespaces, and run programs in them."""
     os.setsid()
     user, group = os.getuid(), os.getgid()
-    if _LIBC.unshare(_NEW_USERS | _NEW_MOUNTS | _NEW_PROCESSES | _NEW_NETWORK):
-        raise OSError(ctypes.get_errno(), "unshare")
+    unshare(USERS | MOUNTS | PROCESSES | NETWORK)
     for name, text in (("setgroups", "deny"), ("uid_map", f"0 {user} 1"), ("gid_map", f"0 {group} 1")):
         Path("/proc/self", name).write_text(text, encoding="ascii")
-    _LIBC.prctl(_DIE_WITH_PARENT, signal.SIGKILL)
+    LIBC.prctl(_DIE_WITH_PARENT, signal.SIGKILL)
     # The first child is the init process of the new namespace: all others end with it.
     if first := os.fork():
         os.waitpid(first, 0)
         return
-    _LIBC.prctl(_DIE_WITH_PARENT, signal.SIGKILL)
+    LIBC.prctl(_DIE_WITH_PARENT, signal.SIGKILL)
     subprocess.run(["bash", "-c", _SETUP, "", f"{directory}/bin"], check=True)
     os.environ["PATH"] = f"/srv/zconsensus/bin:{os.environ['PATH']}"
     sys.prefix = "/srv/zconsensus"
@@ -212,8 +210,8 @@ def _run_program(link: socket.socket, files: Sequence[int], argv: list[str], dir
         os.dup2(each, number)
     name = os.path.basename(argv[0])
     if name != "run":
-        _LIBC.setns(files[3], _NEW_MOUNTS)
-        _LIBC.setns(files[4], _NEW_NETWORK)
+        setns(files[3], MOUNTS)
+        setns(files[4], NETWORK)
         os.environ.clear()
         os.environ.update(variables)
     os.chdir(directory)

@@ -335,7 +335,9 @@ class LocalCluster:
         return {kind: os.path.join(folder, f"{kind}.pem") for kind in ("certificate", "key", "authority", "crl")}
 
     def _write_config(self, node: LocalNode, cluster: str) -> None:
-        ports = [address.rpartition(":")[2] for address in (node.peer_address, node.client_address)]
+        peer, client = (
+            "tcp:{1}:interface={0}".format(*address.split(":")) for address in (node.peer_address, node.client_address)
+        )
         tls = [f"{kind} = {json.dumps(path)}" for kind, path in self._certificate_files(node.node_id).items()]
         lines = [
             "[node]",
@@ -343,8 +345,8 @@ class LocalCluster:
             'data_dir = "data"',
             f"application = {json.dumps(self._application)}",
             "[listen]",
-            f'peer = "tcp:{ports[0]}:interface={_HOST}"',
-            f'client = "tcp:{ports[1]}:interface={_HOST}"',
+            f'peer = "{peer}"',
+            f'client = "{client}"',
             "[tls.peer]",
             *(tls if self._encrypted else ["insecure = true"]),
             "[advertise]",
