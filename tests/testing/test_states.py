@@ -197,6 +197,13 @@ class UpgradeTests(StatesTestCase):
         for event in ("feature levels raised", "failed: command_too_new", "ok read"):
             self.assertTrue(any(each[event] for each in counts), event)
 
+    def test_reads_return_objects_of_the_version_that_serves_them(self) -> None:
+        self.assertGreater(self.passes(upgrade(read=lambda limits: limits), (0,))["ok read"], 0)
+
+    def test_a_read_that_neither_version_explains(self) -> None:
+        calls = count()
+        self.assertEqual(self.failure(upgrade(read=lambda limits: (limits, next(calls)))).invariant, "reads")
+
     def test_a_new_field_that_is_filled_without_a_guard(self) -> None:
         outcome = self.failure(upgrade("elif context.version >= 2:", "else:"))
         self.assertEqual(outcome.invariant, "upgrade")

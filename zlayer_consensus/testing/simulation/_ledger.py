@@ -411,9 +411,24 @@ class Ledger:
 
     def _compare_read(self, machine: IStateMachine, index: int, read: Any, result: Any) -> None:
         expected = _seen(read, machine)
-        if _differ(expected, result):
+        if _differ(expected, result) and not self._is_read_of_old_version(machine, index, read, result):
             text = f"a read after entry {index} returned {short(result)}, but the state was {short(expected)}"
             raise self._checker.violated("reads", text)
+
+    def _is_read_of_old_version(self, machine: IStateMachine, index: int, read: Any, result: Any) -> bool:
+        """Return whether a node that is not upgraded yet reads this result, which has the classes of its own version.
+
+        Only for the state of a function: for a class, reads may be all that compares the states of the two versions.
+        """
+        old, entry = self._scenario.old, self.entries.get(self.last_change(index))
+        if old is self._scenario.new or not isinstance(machine, FunctionStateMachine):
+            return False
+        replica = self._replica(old)
+        if entry is not None:
+            if entry.context.version > old.number:
+                return False
+            replica.start_from(entry.state)
+        return not _differ(_seen(read, replica), result)
 
     def _round_trip(self, machine: Any, other: Any, actions: Callable[[Random, int], Action]) -> None:
         """Check that a machine that is restored from a snapshot has the same results as the one that took it.

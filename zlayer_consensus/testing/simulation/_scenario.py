@@ -44,7 +44,8 @@ class Scenario:
         too. None: clients read only if ``commands`` returns a :class:`Query`.
     :param upgrade_to: a later version of the application. Every cluster then starts with ``application``, and is
         upgraded one node at a time. ``commands`` returns commands of the later version; those that the earlier one
-        knows are converted for its nodes. ``read`` is called with the states of both, and must return equal values.
+        knows are converted for its nodes. ``read`` is called with the states of both. For a state machine class, it
+        must return equal values in both.
     :param model: checks the history of the actions that have records; see
         :mod:`zlayer_consensus.testing.linearizability`. None: no history is kept.
     :raises TypeError: if an argument has the wrong type.
