@@ -185,7 +185,7 @@ class Parts:
         self.scrubber = Scrubber(node, log_store, store)
 
         # Subscriptions.
-        applied_entries = self.snapshots.consider, self.space.entries_applied
+        applied_entries = self.snapshots.consider, self.space.entries_applied, self.digests.entries_applied
         for callback in (observers.notify, *applied_entries, observers.check_state, self._update_leader_duties):
             self.applier.subscribe(callback)
         self.driver.connect(

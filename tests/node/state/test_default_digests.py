@@ -8,7 +8,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus import Application, ApplyContext, ConsensusNode
+from zlayer_consensus import Application, ApplyContext, ConsensusConfig, ConsensusNode
 from zlayer_consensus.network import DigestRequest
 from zlayer_consensus.node import DigestMetrics
 from zlayer_consensus.storage import MemStateMachine
@@ -340,13 +340,14 @@ class UpgradeTests(UpgradeTestCase):
             if state.value == 1000:
                 raise KeyError("defect")
 
-        with Cluster(FIRST, 1) as cluster:
-            cluster.wait(cluster.node().propose_many([1] * 1000))
-            with self.assertRaises(KeyError):
-                cluster.restart(1, Application(Count(), fail_late, version=2))
-                cluster.advance(10)
-            cluster.restart(1, FIRST)
-            self.assertEqual(cluster.read(lambda state: state.value), 1000)
+        for interval in (10, 0):
+            with Cluster(FIRST, 1, config=ConsensusConfig(digest_interval=interval)) as cluster:
+                cluster.wait(cluster.node().propose_many([1] * 1000))
+                with self.assertRaises(KeyError):
+                    cluster.restart(1, Application(Count(), fail_late, version=2))
+                    cluster.advance(10)
+                cluster.restart(1, FIRST)
+                self.assertEqual(cluster.read(lambda state: state.value), 1000)
         self.flushLoggedErrors(KeyError)
 
     def test_a_change_that_is_not_guarded_raises_the_alarm_and_can_be_rolled_back(self) -> None:

@@ -53,8 +53,6 @@ class DefaultDigests(Digests):
         self._pauses = pauses
         self._kind = _KIND
         self._kept = deque[DigestAt](maxlen=_KEPT)
-        self._replayed = core.last.index
-        """The entries up to here are from before the start. The others' digests for them may be long gone."""
         self._entry = 0
         """The index of the last ``DIGEST`` entry that was applied to this state."""
         self._hashing: Deferred[None] | None = None
@@ -70,7 +68,7 @@ class DefaultDigests(Digests):
         self._all_reported = 0
         """Every member has reported a digest of this index, or of a later one."""
         if node.config.digest_interval:
-            core.states_agree(0)
+            self._states_agree(0)
 
     # This node's digests.
 
@@ -147,9 +145,8 @@ class DefaultDigests(Digests):
         if not core.leads or len(core.membership.members) == 1:
             self._alarm = ""
             self._regular_at = now + self._config.digest_interval
-            if core.leads and core.rise_waits_since is not None:
-                # There is nobody to differ from. But the new version may still fail at an entry that it replays.
-                core.states_agree(min(core.rise_waits_since, self._state.index) + 1)
+            if core.leads and core.rise_waits_since is not None:  # there is nobody to differ from
+                self._states_agree(core.rise_waits_since + 1)
         elif self._comparing is None and self._hashing is None:
             regular = now >= self._regular_at
             if regular:
@@ -202,7 +199,7 @@ class DefaultDigests(Digests):
         _ = self._contradicts(self._latest)  # notes how far this node agrees
         self._sound(findings.disputed, "no member stops, because a majority may be wrong, too")
         self._all_reported = min(self._compared_at(newest.get(node)) for node in core.membership.members)
-        core.states_agree(0 if findings.disputed else self._all_reported)
+        self._states_agree(0 if findings.disputed else self._all_reported)
 
     def _compared_at(self, report: DigestReply | None) -> int:
         """Return the newest index at which a member's digest could be compared with this node's; 0 if there is none."""

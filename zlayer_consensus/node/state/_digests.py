@@ -62,6 +62,23 @@ class Digests(Part):
         self.alarms = 0
         """How often members have begun to differ, and none was told to stop."""
         self._contradicted: tuple[int, ...] = ()
+        self._replayed = core.last.index
+        """The entries up to here are from before the start. The others' digests for them may be long gone."""
+        self._states_agree(MAX_INDEX)
+
+    def _states_agree(self, index: int) -> None:
+        """Call ``RaftCore.states_agree``, but hold the feature levels until this node has replayed its log.
+
+        A new version may fail at an old entry. If the levels had risen by then, neither version could run.
+        """
+        self._agree_at = index
+        self._replaying = self._state.index < min(self._replayed, self._core.last.index)
+        self._core.states_agree(0 if self._replaying else index)
+
+    def entries_applied(self) -> None:
+        """Stop holding the feature levels if the replay has ended."""
+        if self._replaying:
+            self._states_agree(self._agree_at)
 
     # This node's digests.
 
@@ -92,7 +109,7 @@ class Digests(Part):
             )
         self._kind = ""
         self.forget()
-        self._core.states_agree(MAX_INDEX)
+        self._states_agree(MAX_INDEX)
         return b""
 
     def forget(self) -> None:
@@ -165,7 +182,7 @@ class Digests(Part):
         if self._core.role is not Role.LEADER:
             self._alarm, self._contradicted = "", ()
             self._verdicts.clear()
-            self._core.states_agree(MAX_INDEX)
+            self._states_agree(MAX_INDEX)
         elif self._comparing is None:
             self._begin(self._compare())
 
@@ -218,7 +235,7 @@ class Digests(Part):
                 _ = self._ask(node).addErrback(lambda _: None)  # it is told again with each comparison
         self._contradicted = tuple(sorted(findings.contradicted))
         self._sound(findings.disputed, "no majority says which is right")
-        self._core.states_agree(0 if self._kind and (findings.contradicted or findings.disputed) else MAX_INDEX)
+        self._states_agree(0 if self._kind and (findings.contradicted or findings.disputed) else MAX_INDEX)
         self._stop_if_wrong(findings)
         _ = self._contradicts(self._latest)  # notes how far this node agrees
 
