@@ -29,8 +29,7 @@ autodoc_member_order = "bysource"
 # The signature line of a class with fifteen fields is unreadable with types; they stand with each parameter.
 autodoc_typehints = "description"
 autodoc_typehints_description_target = "documented_params"
-# Show defaults as they are written, and the parameters of a long signature on separate lines.
-autodoc_preserve_defaults = True
+# A longer signature has one line for each parameter.
 python_maximum_signature_line_length = 100
 
 # Each description of an attribute is also a reference to its name, which others may have, too.
@@ -164,8 +163,24 @@ class AutoInterface(SphinxDirective):
         return self.parse_text_to_nodes(text)
 
 
+_MANY_PARAMETERS = 16
+"""If a docstring describes this many parameters, the signature would only repeat a long list."""
+_UNREADABLE_DEFAULT = re.compile(r"(?<==)(<[^<>]*>|NOTHING|b'[^']{20,}')")
+
+
+def shorten_signature(*arguments: Any) -> tuple[str, str | None] | None:
+    """Handle ``autodoc-process-signature``: replace what would not help a reader with an ellipsis."""
+    _app, _kind, _name, value, _options, signature, returns = arguments
+    if not signature:
+        return None
+    if isinstance(value, type) and (value.__doc__ or "").count(":param ") >= _MANY_PARAMETERS:
+        return "(...)", returns
+    return _UNREADABLE_DEFAULT.sub("...", signature), returns
+
+
 def setup(app: Sphinx) -> None:
     # An interface is not a class, so autodoc shows its repr wherever it is an annotation, and has no hook for that.
     InterfaceClass.__repr__ = lambda interface: interface.__name__
+    app.connect("autodoc-process-signature", shorten_signature)
     app.add_directive("autointerface", AutoInterface)
     app.add_directive("public", Public)

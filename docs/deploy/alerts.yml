@@ -164,7 +164,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot take its scheduled backups"
-          runbook: "By schedule (docs/backup.rst)"
+          runbook: "Scheduled backups (docs/backup.rst)"
 
       - alert: ZconsensusBackupTooOld
         expr: time() - zconsensus_backup_timestamp_seconds > zconsensus_backup_interval_seconds + 3600
@@ -172,7 +172,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The next scheduled backup of {{ $labels.instance }} is more than an hour late"
-          runbook: "By schedule (docs/backup.rst)"
+          runbook: "Scheduled backups (docs/backup.rst)"
 
       - alert: ZconsensusStatesDiffer
         expr: zconsensus_state_alarm == 1 or increase(zconsensus_state_alarms_total[1h]) > 0
