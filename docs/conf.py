@@ -165,7 +165,7 @@ class AutoInterface(SphinxDirective):
 
 _MANY_PARAMETERS = 16
 """If a docstring describes this many parameters, the signature would only repeat a long list."""
-_UNREADABLE_DEFAULT = re.compile(r"(?<==)(<[^<>]*>|NOTHING|b'[^']{20,}')")
+_UNREADABLE_DEFAULT = re.compile(r"(?<==)(<[^,]*>|NOTHING)|\bb'(\\.|[^'\\]){20,}+'")
 
 
 def shorten_signature(*arguments: Any) -> tuple[str, str | None] | None:
