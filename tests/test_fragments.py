@@ -95,6 +95,8 @@ def checked(kind: Any, **options: Any) -> Any:
 def public(name: str) -> Any:
     for package in PACKAGES:
         found = getattr(importlib.import_module(f"zlayer_consensus{package}"), name, None)
+        if inspect.ismodule(found):  # a subpackage, such as node.commands
+            continue
         if isinstance(found, type) and issubclass(found, Exception):
             return found
         if isinstance(found, type):
