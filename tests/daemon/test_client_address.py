@@ -48,10 +48,10 @@ class WhoServesTests(SynchronousTestCase):
         clients.add(Client("somebody", {}), certificate="somebody")
         token = clients.issue_token(Client("this node", {}))
         incarnation = node.metrics().incarnation.hex()
-        for run_id, problem in ((incarnation, ""), ("bb", "node 1 responds there")):
+        for expected, problem in ((incarnation, ""), ("bb", "node 1 responds there")):
             agent: Any = RequestTraversalAgent(client_resource(node, node.machine, Clock(), clients=clients))
             with capturedLogs() as logs:
-                asked = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", run_id, Clock(), token))
+                asked = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", expected, Clock(), token))
                 agent.flush()
             self.assertEqual((self.successResultOf(asked), logs), (problem, []))
 

@@ -29,8 +29,8 @@ def commands(count: int) -> list[bytes]:
     return [draw.next() for _ in range(count)]
 
 
-class RunId:
-    """The life of a process: a store and its machine, from the newest snapshot on, and the log behind it."""
+class Process:
+    """One run of a process: a store and its machine, from the newest snapshot on, and the log behind it."""
 
     def __init__(self, files: SimulatedFileSystem, log: list[bytes]) -> None:
         self.files = files
@@ -109,9 +109,9 @@ class FileCrashTests(SynchronousTestCase):
         files.sync_dir("/")
         return files
 
-    def assert_state(self, run_id: RunId) -> None:
+    def assert_state(self, process: Process) -> None:
         """Every value, of the present and the past, is that of the machine in memory."""
-        model, machine = self.model(run_id.index), run_id.machine
+        model, machine = self.model(process.index), process.machine
         self.assertEqual((machine.digest(), machine.index), (model.digest(), model.index))
         self.assertEqual(machine.compacted_revision, model.compacted_revision)
         for revision in range(model.compacted_revision, model.revision + 1):
@@ -119,15 +119,15 @@ class FileCrashTests(SynchronousTestCase):
 
     def reopen(self, files: SimulatedFileSystem, allowed: set[int]) -> None:
         """Start again: what is found must be allowed, and the machine must go on from it as all others do."""
-        run_id = RunId(files, self.log)
-        self.assertIn(run_id.open(), allowed)
-        self.assert_state(run_id)
-        self.assertEqual(len(files.list(VALUES)), len(run_id.machine._log.files))
-        run_id.apply(len(self.log))
-        self.assert_state(run_id)
-        run_id.snapshot()
-        run_id.close()
-        again = RunId(files.crash("none"), self.log)
+        process = Process(files, self.log)
+        self.assertIn(process.open(), allowed)
+        self.assert_state(process)
+        self.assertEqual(len(files.list(VALUES)), len(process.machine._log.files))
+        process.apply(len(self.log))
+        self.assert_state(process)
+        process.snapshot()
+        process.close()
+        again = Process(files.crash("none"), self.log)
         self.assertEqual(again.open(), len(self.log))
         self.assert_state(again)
 
@@ -158,7 +158,7 @@ class FileCrashTests(SynchronousTestCase):
     def run_until(self, files: SimulatedFileSystem, story: Any, nth: int, published: set[int]) -> bool:
         fail_power(files, nth)
         try:
-            for index in story(RunId(files, self.log)):
+            for index in story(Process(files, self.log)):
                 published.add(index)
         except (PowerFailure, InvariantBroken):  # the machine takes it for a defect of its own
             return False
@@ -168,43 +168,43 @@ class FileCrashTests(SynchronousTestCase):
 
     # Stories
 
-    def first_snapshots(self, run_id: RunId) -> Iterator[int]:
-        run_id.open()
+    def first_snapshots(self, process: Process) -> Iterator[int]:
+        process.open()
         for index in (8, 14):
-            run_id.apply(index)
-            run_id.snapshot()
+            process.apply(index)
+            process.snapshot()
             yield index
-        run_id.close()
+        process.close()
 
-    def restart_and_snapshot(self, run_id: RunId) -> Iterator[int]:
-        run_id.open()
-        run_id.apply(34)
-        run_id.snapshot()
+    def restart_and_snapshot(self, process: Process) -> Iterator[int]:
+        process.open()
+        process.apply(34)
+        process.snapshot()
         yield 34
-        run_id.close()
+        process.close()
 
-    def compaction(self, run_id: RunId) -> Iterator[int]:
-        run_id.open()
-        run_id.apply(44)
-        run_id.compact()
-        run_id.apply(50)
-        run_id.snapshot()
+    def compaction(self, process: Process) -> Iterator[int]:
+        process.open()
+        process.apply(44)
+        process.compact()
+        process.apply(50)
+        process.snapshot()
         yield 50
-        run_id.close()
+        process.close()
 
-    def installation(self, run_id: RunId) -> Iterator[int]:
-        run_id.open()
-        receiver = run_id.store.receiver(self.manifest)
+    def installation(self, process: Process) -> Iterator[int]:
+        process.open()
+        receiver = process.store.receiver(self.manifest)
         for part, data in enumerate(self.parts):
             for offset in range(0, len(data), 300):
                 outcome(receiver.write(part, offset, data[offset : offset + 300]))
         outcome(receiver.publish())
         yield 60
-        run_id.load()
-        run_id.apply(64)
-        run_id.snapshot()
+        process.load()
+        process.apply(64)
+        process.snapshot()
         yield 64
-        run_id.close()
+        process.close()
 
     # Tests
 
@@ -225,7 +225,7 @@ class FileCrashTests(SynchronousTestCase):
 
     def test_installation(self) -> None:
         """A leader's snapshot is received, loaded in the place of the state, and the node goes on from it."""
-        leader = RunId(self.disk(), self.log)
+        leader = Process(self.disk(), self.log)
         leader.open()
         leader.apply(60)
         leader.snapshot()
@@ -238,12 +238,12 @@ class FileCrashTests(SynchronousTestCase):
         self.everywhere(self.installation, files, 28)
 
     def with_snapshots(self, files: SimulatedFileSystem) -> SimulatedFileSystem:
-        run_id = RunId(files, self.log)
-        run_id.open()
+        process = Process(files, self.log)
+        process.open()
         for index in (20, 28):
-            run_id.apply(index)
-            run_id.snapshot()
-        run_id.close()
+            process.apply(index)
+            process.snapshot()
+        process.close()
         return files
 
     def test_operations_that_fail(self) -> None:
@@ -252,14 +252,14 @@ class FileCrashTests(SynchronousTestCase):
         for operation in ("create", "write", "sync", "link", "rename", "sync_dir", "remove", "mkdir"):
             for nth in range(1, 60):
                 files = prepared.crash(process_only=True)
-                run_id = RunId(files, self.log)
-                run_id.open()
+                process = Process(files, self.log)
+                process.open()
                 files.fail(operation, nth)
                 failed = False
                 try:
-                    run_id.apply(50)
-                    run_id.compact()
-                    run_id.snapshot()
+                    process.apply(50)
+                    process.compact()
+                    process.snapshot()
                 except Exception:
                     failed = True
                 files.fail("nothing")
@@ -276,19 +276,19 @@ class FileCrashTests(SynchronousTestCase):
         used = prepared.used()
         for room in range(0, 9000, 150):
             files = prepared.crash(process_only=True)
-            run_id = RunId(files, self.log)
-            run_id.open()
+            process = Process(files, self.log)
+            process.open()
             files.capacity = used + room
-            run_id.apply(50)
-            waits = run_id.machine.full  # else the snapshot does, for the values
+            process.apply(50)
+            waits = process.machine.full  # else the snapshot does, for the values
             try:
                 if not waits:
-                    run_id.snapshot()
+                    process.snapshot()
             except StorageFull:
                 waits = True
             if not waits:
                 self.assertGreater(room, 500)
-                self.assertIsInstance(run_id.store.newest(), Manifest)
+                self.assertIsInstance(process.store.newest(), Manifest)
                 break
             crashed = files.crash("none")
             crashed.capacity = None
