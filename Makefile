@@ -10,7 +10,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint format docs unit pythons trial test simulate soak fuzz acceptance mutants bench demo cluster clean
+.PHONY: help venv lint format docs unit pythons trial test test-slow simulate soak fuzz acceptance mutants bench demo cluster clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1	/p' $(MAKEFILE_LIST) | expand -t 12
@@ -42,12 +42,17 @@ format: venv ## Format the code, and mend what the linter can mend
 docs: venv ## Build the documentation into docs/_build/html; a warning is an error
 	@$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going --builder html docs docs/_build/html
 
-unit: venv ## Run the tests alone, on all cores: make unit TESTS=tests/cli
-	@$(BIN)/python -m pytest --quiet --no-header --numprocesses auto --dist worksteal $(TESTS)
+PYTEST := $(BIN)/python -m pytest --quiet --no-header --numprocesses auto --dist worksteal
+
+unit: venv ## Run the tests of `make test` alone, on all cores: make unit TESTS=tests/cli
+	@$(PYTEST) -m "not slow" $(TESTS)
+
+test-slow: venv ## Run the other tests: the slow ones, and those that need root, Linux, a browser or a system package
+	@$(PYTEST) -m slow $(TESTS)
 
 # Each gets an environment of its own. They are found on PATH and among those of pyenv. Tests
 # that fail run once more: those that depend on the version fail again, and those that the busy machine has delayed pass.
-pythons: ## Run the tests with each other Python that setup.cfg names
+pythons: ## Run the tests of `make test` with each other Python that setup.cfg names
 	@for version in $$(sed -n 's/.*:: Python :: \(3\.[0-9]*\)$$/\1/p' setup.cfg); do \
 	    $(PYTHON) -c "import sys; sys.exit('%d.%d' % sys.version_info[:2] == '$$version')" || continue; \
 	    python=$$(for each in python$$version ~/.pyenv/versions/$$version.*/bin/python; do \
@@ -56,7 +61,7 @@ pythons: ## Run the tests with each other Python that setup.cfg names
 	    $(MAKE) --no-print-directory PYTHON=$$python VENV=$(VENV)-$$version unit || { \
 	        echo "Once more, one by one, those that have failed:"; \
 	        $(VENV)-$$version/bin/python -m pytest --quiet --no-header --last-failed --last-failed-no-failures none \
-	            $(TESTS) || exit 1; }; \
+	            -m "not slow" $(TESTS) || exit 1; }; \
 	done
 
 # CI makes Hypothesis take the profile that pyproject.toml names.
@@ -76,7 +81,7 @@ soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS
 
 # Types and documentation take one core each; the simulator then has those that are free. The tests come last, so that
 # their closing line is the last of the output.
-test: venv ## Run all checks and tests
+test: venv ## Run all checks, and the tests that are not slow
 	@$(MAKE) --no-print-directory --jobs=2 lint docs simulate
 	@$(MAKE) --no-print-directory unit
 

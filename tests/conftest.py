@@ -10,8 +10,12 @@ import pytest
 __all__: list[str] = []
 
 
-def pytest_collection_finish() -> None:
-    """Let the collector skip the modules of all tests: each full collection would visit their million objects."""
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_older_objects() -> None:
+    """Let the garbage collector skip what earlier modules have left: a full collection would take seconds.
+
+    Once after the collection of the tests is not enough, because each simulation unfreezes everything.
+    """
     gc.collect()
     gc.freeze()
 

@@ -11,6 +11,7 @@ from collections import deque
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -53,6 +54,7 @@ class ThreeCoresTests(SynchronousTestCase):
 
 
 class SimulationTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_the_seats_are_right(self) -> None:
         """The application passes, and something happens to it."""
         names = runpy.run_path(str(EXAMPLES / "simulation.py"))
@@ -71,6 +73,7 @@ class LeasesTests(SynchronousTestCase):
             cluster.advance(1.2)
             self.assertGreater(cluster.propose(["door", "bert", 1000])[1], first[1])
 
+    @pytest.mark.slow
     def test_it_passes_the_simulator(self) -> None:
         report = simulate(
             self.leases, commands=lambda random, client: [random.choice("abc"), client, 1000], read=len, seeds=range(10)
@@ -140,4 +143,4 @@ class RefusalsTests(SynchronousTestCase):
 with patch.object(sys, "path", [str(EXAMPLES), *sys.path]):
     TransportTests: Any = runpy.run_path(str(EXAMPLES / "test_transport.py"))["TcpNetworkTests"]
     LeaseTests: Any = runpy.run_path(str(EXAMPLES / "test_leases.py"))["LeaseTests"]
-    UpgradeTests: Any = runpy.run_path(str(EXAMPLES / "test_limiter.py"))["UpgradeTests"]
+    UpgradeTests: Any = pytest.mark.slow(runpy.run_path(str(EXAMPLES / "test_limiter.py"))["UpgradeTests"])

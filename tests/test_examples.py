@@ -15,6 +15,7 @@ from random import Random
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
+import pytest
 from treq.testing import StubTreq
 from twisted.internet.defer import Deferred, succeed
 from twisted.trial.unittest import SynchronousTestCase
@@ -73,6 +74,7 @@ class QuickstartTests(SynchronousTestCase):
 
 
 class CounterTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_three_processes_count_together_and_two_go_on(self) -> None:
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
@@ -222,6 +224,7 @@ class SchedulerTests(SynchronousTestCase):
         self.order("run", "c0", ["c0"])
         self.cluster.until(lambda: self.running() == names)
 
+    @pytest.mark.slow
     def test_no_container_runs_twice_whatever_happens(self) -> None:
         random = Random(5)
         names = [f"c{n}" for n in range(9)]
@@ -360,6 +363,7 @@ class SqlTests(StateMachineContract, SynchronousTestCase):
             response = self.successResultOf(browser.request(method, f"http://sql{path}", data=body))
             self.assertEqual(response.code, 400, (method, path, body))
 
+    @pytest.mark.slow
     def test_it_passes_the_simulator(self) -> None:
         table = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, n DEFAULT 0, at DEFAULT CURRENT_TIMESTAMP)"
         add = "INSERT INTO t (id) VALUES (?) ON CONFLICT DO UPDATE SET n = n + random() % 9 RETURNING *"

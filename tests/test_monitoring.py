@@ -16,6 +16,7 @@ from urllib.error import HTTPError, URLError
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
+import pytest
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models.dashboard import Dashboard
@@ -93,6 +94,7 @@ def series(name: str) -> str:
 class AlertRuleTests(SynchronousTestCase):
     rules = (DEPLOY / "alerts.yml").read_text(encoding="utf-8")
 
+    @pytest.mark.slow
     def test_timing(self) -> None:
         """Each alert waits as long as it should, and then fires."""
         self.assertEqual(re.findall(r"- alert: (\w+)", self.rules), list(CASES))
@@ -141,6 +143,7 @@ class DashboardTests(SynchronousTestCase):
         compare(dashboard, known, "dashboard")
 
 
+@pytest.mark.slow
 class PrometheusTests(ProcessesTestCase):
     """A cluster as the documentation sets it up: with TLS, and with Prometheus as a client that has no rights."""
 

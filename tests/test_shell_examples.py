@@ -14,6 +14,7 @@ from pathlib import Path
 from textwrap import dedent
 from unittest import skipIf
 
+import pytest
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -120,6 +121,7 @@ def script(before: str, typed: Sequence[tuple[str, str]], meanwhile: Mapping[str
     return "\n".join(lines)
 
 
+@pytest.mark.slow
 @skipIf(MISSING, MISSING)
 class PagesTests(SynchronousTestCase):
     """Each test is a story: its pages are read one after the other, at the same machine."""

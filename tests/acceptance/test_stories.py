@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Mapping
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SkipTest, TestCase
 
 from tests.kits.forked_cluster import ForkedCluster
@@ -22,6 +23,7 @@ from .stopped import StoppedFollower, StoppedLeader
 SOON = {**kill_all.RAFT, "snapshot_logs_since_last": 100, "max_in_snapshot_log_to_keep": 20}
 
 
+@pytest.mark.slow
 class Stories(TestCase):
     # Seconds; each takes less than 20 on an idle machine, and this one may be anything else.
     timeout = 600

@@ -4,6 +4,7 @@ import socket
 import threading
 from collections.abc import Sequence
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from ._load import Load, send
@@ -11,6 +12,7 @@ from ._load import Load, send
 _REQUEST = b"GET / HTTP/1.1\r\n\r\n"
 
 
+@pytest.mark.slow
 class SendTests(SynchronousTestCase):
     def load(self, pieces: Sequence[bytes], requests: int = 1) -> Load:
         """Send requests on one connection, each of which is answered with these pieces, one after the other."""

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from unittest import SkipTest
 
+import pytest
+
 from tests import DOCS
 from tests.kits.cli import CliTestCase
 from zlayer_consensus.cli._init import SYSTEMD_UNIT
@@ -159,6 +161,7 @@ class InitTests(CliTestCase):
         [directory] = re.findall(r'directory = "(.*)"', (DOCS / "backup.rst").read_text(encoding="utf-8"))
         self.assertIn(f"ReadWritePaths=-{directory}", SYSTEMD_UNIT.splitlines())
 
+    @pytest.mark.slow
     def test_systemd_reads_the_unit(self) -> None:
         if shutil.which("systemd-analyze") is None:
             raise SkipTest("needs systemd-analyze; on Debian: apt install systemd")

@@ -7,6 +7,7 @@ import os
 from typing import Any
 from unittest import mock
 
+import pytest
 from click.testing import CliRunner, Result
 
 from tests.kits.cli import (
@@ -72,6 +73,7 @@ class RecoverCommandTests(CliTestCase):
         for node_id in (1, 2):
             self.assertEqual("clean", self.lines("verify", self.dirs[node_id])[-1]["verdict"])
 
+    @pytest.mark.slow
     def test_root_recovers_as_the_user_who_owns_the_directory(self) -> None:
         """The node could not open what root makes."""
         self.give_away()

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
 import cbor2
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.fuzz.targets import TARGETS
@@ -670,6 +671,7 @@ class AbuseTests(SynchronousTestCase):
                     with self.connect(listener) as connection:
                         connection.sendall(data[:at] + bytes([data[at] ^ 0x11]) + data[at + 1 :])
 
+    @pytest.mark.slow
     def test_a14_slow_requests(self) -> None:
         """A-14: the deadline is absolute, for a head and for a body. The test waits for it."""
         for connection in self.slow:

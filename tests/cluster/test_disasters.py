@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+import pytest
 from click.testing import CliRunner
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
@@ -24,6 +25,7 @@ from zlayer_consensus.network import Envelope, HttpNetwork
 from zlayer_consensus.raft import LogId, RunId, VoteRequest
 
 
+@pytest.mark.slow
 class DisasterTestCase(ProcessesTestCase):
     async def cluster(self, count: int) -> LocalCluster:
         """Starts nodes, and waits until they are ready."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest import skipIf
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.machines import MISSING, Machines
@@ -17,6 +18,7 @@ zconsensus transfer node-2 >/dev/null
 """Node 2 leads. The commands are typed at node 1."""
 
 
+@pytest.mark.slow
 @skipIf(MISSING, MISSING)
 class LinkTests(SynchronousTestCase):
     def type(self, script: str, transport: str = "stream") -> str:

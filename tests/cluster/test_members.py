@@ -8,12 +8,15 @@ import re
 import signal
 import subprocess
 
+import pytest
+
 from tests.kits.processes import PATIENCE, ProcessesTestCase
 from zlayer_consensus.demo._local_cluster import TWISTD, LocalCluster, LocalNode, child_environment, free_ports
 
 JSON = {"Content-Type": "application/json"}
 
 
+@pytest.mark.slow
 class MemberTests(ProcessesTestCase):
     async def begin(self) -> LocalCluster:
         """Start three nodes, and write a key."""

@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.support.ui import WebDriverWait
@@ -19,6 +20,7 @@ TOKEN = "a-token-for-the-page"
 PROGRAMS = [shutil.which(name) for name in ("chromium", "chromedriver")]
 
 
+@pytest.mark.slow
 class PageTests(ProcessesTestCase):
     """One story, because a browser and a cluster take seconds to start."""
 

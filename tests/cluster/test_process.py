@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from subprocess import Popen
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.forked_cluster import ForkedNode
@@ -341,6 +342,7 @@ class ProcessTests(SynchronousTestCase):
             self.refused(other.run(), 4, "locked")
             self.assertEqual(node.get("/ready")[0], 200)
 
+    @pytest.mark.slow
     def test_file_system_that_is_read_only(self) -> None:
         """S-20: as a kernel mounts it after an error; nothing is changed, and all is well when it can be written to."""
         node, place = self.node(), mount(self, 1 << 30)

@@ -8,6 +8,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import pytest
 from twisted.internet import reactor as _reactor
 from twisted.internet.task import deferLater
 
@@ -37,6 +38,7 @@ http {
 """
 
 
+@pytest.mark.slow
 class ProxyTests(ProcessesTestCase):
     if not HAPROXY or not NGINX:
         skip = "needs HAProxy and nginx; Debian has them: apt-get install haproxy nginx-light"

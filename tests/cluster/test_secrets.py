@@ -9,6 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.kits.processes import PATIENCE, ProcessesTestCase
 from zlayer_consensus.demo._local_cluster import TWISTD, child_environment
 
@@ -16,6 +18,7 @@ TOKEN = "correct-horse-battery-staple"
 WRONG = "wrong-horse-battery-staple"
 
 
+@pytest.mark.slow
 class SecretTests(ProcessesTestCase):
     def run_command(self, arguments: list[str], **variables: str) -> tuple[int, str]:
         environment = {**child_environment(), **variables}

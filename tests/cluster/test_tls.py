@@ -6,6 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.kits.processes import PATIENCE, ProcessesTestCase, peer_tls
 from zlayer_consensus.demo._local_cluster import LocalCluster
 from zlayer_consensus.errors import PeerUnreachable, WrongCertificate
@@ -41,6 +43,7 @@ class TlsTests(ProcessesTestCase):
         await client.put(b"key", b"another value")
         self.look_for_secrets(cluster, json.dumps(status))
 
+    @pytest.mark.slow
     async def test_revoked_member(self) -> None:
         """Its certificate works under an unknown id until the node reads the list, which also ends its open stream."""
         from twisted.internet import reactor

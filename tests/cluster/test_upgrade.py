@@ -6,6 +6,7 @@ import shutil
 import signal
 from collections import Counter
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 from twisted.internet.error import ConnectError
 
@@ -48,6 +49,7 @@ class Writer:
             await self._cluster.sleep(0.02)
 
 
+@pytest.mark.slow
 class UpgradeTests(ProcessesTestCase):
     async def test_rolling_upgrade_under_load(self) -> None:
         """Clients write at all nodes. Each write succeeds, and happens once; later, a member loses its disk."""

@@ -16,6 +16,7 @@ from io import StringIO
 from pathlib import Path
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
@@ -99,6 +100,7 @@ class FirstProgramTests(SynchronousTestCase):
         text = (EXAMPLES / "embedding.py").read_text(encoding="utf-8")
         self.assertIn(f"```python\n{text}```", (EXAMPLES.parents[1] / "README.md").read_text(encoding="utf-8"))
 
+    @pytest.mark.slow
     def test_counts_says_what_is_wrong_and_stops_in_order(self) -> None:
         program = self.program()
         first, second, third = (program.start(number) for number in (1, 2, 3))

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import cbor2
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -58,6 +59,7 @@ class DecoderTests(SynchronousTestCase):
             with self.subTest(name):
                 target.check(b"")
 
+    @pytest.mark.slow
     def test_damaged_input(self) -> None:
         for name, target in TARGETS.items():
             with self.subTest(name):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
@@ -96,6 +97,7 @@ def break_the_disk(node: ConsensusNode) -> None:
 STOPS = {"error": fail, "broken step": break_a_step, "shutdown": shut_down, "broken disk": break_the_disk}
 
 
+@pytest.mark.slow
 class EveryOperationEndsTests(SynchronousTestCase):
     """Each public operation, at a leader, a follower and a node on its own, against each way to stop."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.crashes import power_failures
@@ -27,6 +28,7 @@ from zlayer_consensus.storage.log.recovery import Layout
 from zlayer_consensus.testing import SimulatedFileSystem
 
 
+@pytest.mark.slow
 class InterruptionTests(SynchronousTestCase):
     """S-24: a power failure at any operation of a repair; done again, it gives what it would have given."""
 

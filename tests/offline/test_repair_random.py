@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from tests.kits.log_store import copied, entry, opened, records, result, segments
 from tests.kits.repair import CLUSTER, MEMBERS, RepairTestCase, damage_of, mend, save_snapshot, start_node
 from zlayer_consensus.errors import StorageError
@@ -74,6 +76,7 @@ class RandomLog:
                 self.disk.corrupt(path, at, bytes([self.random.randrange(1, 256)]))
 
 
+@pytest.mark.slow
 class RandomRepairTests(RepairTestCase):
     def test_without_a_mark_nothing_is_lost(self) -> None:
         """S-02 to S-04: term and vote are the last ones then, and behind the snapshot every entry is there."""

@@ -10,6 +10,8 @@ import random
 import unittest
 from unittest import mock
 
+import pytest
+
 from tests.kits.core_checks import is_quorum
 from tests.raft.exhaustive import MUTANTS, SCENARIOS, Result, explore, mutated
 from tests.raft.exhaustive._choices import actions
@@ -19,6 +21,7 @@ from tests.raft.exhaustive._world import World
 from zlayer_consensus.raft import Membership
 
 
+@pytest.mark.slow
 class ExplorationTests(unittest.TestCase):
     """Nothing breaks in any state, every state was looked at, and what the scenario is about did happen."""
 
@@ -116,6 +119,7 @@ _FOUND_BY = {
 _FOUND_DIRECTLY = {"a configuration that takes effect at commit": ("grow", "durable on")}
 
 
+@pytest.mark.slow
 class MutantTests(unittest.TestCase):
     """The exploration finds what is wrong, by what it leads to, on a shortest path."""
 
@@ -187,6 +191,7 @@ class ExplorerTests(unittest.TestCase):
         members = [world.member(number).key() for number in state.members]
         return members, sorted(str(world.envelopes[number]) for number in state.net)
 
+    @pytest.mark.slow
     def test_equal_states_behave_alike(self) -> None:
         """Copied cores, of which one stands for all equal ones, do what cores do that were never copied."""
         for name in ("votes", "durability", "figure8", "add-remove", "replace"):

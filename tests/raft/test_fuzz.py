@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import unittest
 
+import pytest
+
 from tests.raft.fuzz import run
 
 SEEDS = range(1, 21)
 
 
+@pytest.mark.slow
 class CoreFuzzTests(unittest.TestCase):
     """One leader a term, equal logs, nothing committed lost, every token ended, and rest once the faults are over."""
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, ClassVar
 from unittest import mock
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.crashes import make_log, make_machine_store
@@ -92,6 +93,7 @@ class TidySnapshotSubject(SnapshotSubject):
             raise AssertionError(f"{parts} were received, and the transfer did not go on to its end: {after}")
 
 
+@pytest.mark.slow
 class FileSnapshotCrashTests(StateMachineStoreCrashContract, SynchronousTestCase):
     """S-15, S-24, J-82, J-87, J-90, J-96, H-66: of the snapshots on files."""
 
@@ -102,6 +104,7 @@ class FileSnapshotCrashTests(StateMachineStoreCrashContract, SynchronousTestCase
         return TidySnapshotSubject(self.make_machine_store)
 
 
+@pytest.mark.slow
 class FileNodeCrashTests(NodeCrashContract, SynchronousTestCase):
     """
     S-17, S-24, J-81, J-82, J-84, J-85, J-87, J-88, J-91, H-66: of log and snapshots together, as a node opens them. A
@@ -115,6 +118,7 @@ class FileNodeCrashTests(NodeCrashContract, SynchronousTestCase):
         return make_machine_store(files, executor)
 
 
+@pytest.mark.slow
 class RewritingLogCrashTests(LogStoreCrashContract, SynchronousTestCase):
     """The contract asks for nothing that another store could not do in another way."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.crashes import make_log, make_machine_store
@@ -91,6 +92,7 @@ class FullDiskCrashTests(SynchronousTestCase):
             self.assertEqual([], torn.list("/data/quarantine") if torn.exists("/data/quarantine") else [])
 
 
+@pytest.mark.slow
 class RealFullDiskTests(SynchronousTestCase):
     """S-10, S-11: on a small file system in memory."""
 

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.crashes import make_log
@@ -23,6 +24,7 @@ from zlayer_consensus.testing.crashes._logs import LogContent, LogSubject
 from .. import ROOT
 
 
+@pytest.mark.slow
 class KillTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.place = tempfile.mkdtemp()

@@ -10,6 +10,7 @@ from hashlib import sha256
 from typing import Any
 from unittest import mock
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -122,6 +123,7 @@ class DividingTests(SynchronousTestCase):
             self.check(deep, Any)
             self.assertRaises(ConversionError, machine_with((deep,)).snapshot)
 
+    @pytest.mark.slow
     def test_damage_is_refused_or_harmless(self) -> None:
         """Checksums find damage before; but no input may raise anything else, or leave half a state."""
         value = Team({1: Job("a", ["x", "y"]), 2: Job("b")})
@@ -144,6 +146,7 @@ class DividingTests(SynchronousTestCase):
 
 
 class LargeTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_no_step_handles_much_of_a_large_container(self) -> None:
         """Wherever it is. Every value takes at least one byte, so the bytes that CBOR gets bound the work."""
         numbers = list(range(10 * MANY))

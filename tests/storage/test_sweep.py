@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from itertools import islice
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.sweep import Directory, Sweep, Verifier, flips, kind_of
@@ -33,6 +34,7 @@ class DirectoryTests(SynchronousTestCase):
         self.assertNotEqual(b"", start.log.cluster_id)
 
 
+@pytest.mark.slow
 class SweepTests(SynchronousTestCase):
     """S-02, S-16, J-89, J-98."""
 
@@ -104,6 +106,7 @@ class SweepTests(SynchronousTestCase):
             return False
 
 
+@pytest.mark.slow
 class ValuesTests(SynchronousTestCase):
     """S-02, S-16, J-89, J-90: the same with the values of the key-value store in files. A damaged one is named by its
     key when it is read; there are never fewer.
@@ -152,6 +155,7 @@ class ValuesTests(SynchronousTestCase):
             self.assertIn(code, (ExitCode.HARMLESS, ExitCode.DATA_DAMAGED), f"{path}, byte {offset}")
 
 
+@pytest.mark.slow
 class VerifierTests(SynchronousTestCase):
     """S-02, S-16: the tool reads what a start does not, older snapshots and full segments, and misses nothing."""
 

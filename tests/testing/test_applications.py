@@ -12,6 +12,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
@@ -210,6 +211,7 @@ def everything(machine: Totals) -> tuple[dict[str, int], int]:
     return dict(machine.totals), machine.sum
 
 
+@pytest.mark.slow
 class ApplicationTests(SynchronousTestCase):
     SEEDS = (4, 18, 28)
     """Short runs, in which nodes are killed, and are sent snapshots."""

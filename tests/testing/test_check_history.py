@@ -8,6 +8,7 @@ import sys
 import tarfile
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner, Result
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -63,6 +64,7 @@ KV = """\
 """
 
 
+@pytest.mark.slow
 class RecordedTests(SynchronousTestCase):
     def files(self, directory: str, count: int) -> dict[str, bytes]:
         """Return the recorded histories of a kind by name."""

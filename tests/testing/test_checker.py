@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import attrs
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
@@ -97,6 +98,7 @@ class VacuousTests(SynchronousTestCase):
         knobs = attrs.evolve(plan.knobs, loss=0.0, duplicate=0.0, reply_loss=0.0, straggle=0.0, early_faults=False)
         return run_plan(plan.evolve(faults=faults, knobs=knobs))
 
+    @pytest.mark.slow
     def test_a_run_without_harm(self) -> None:
         outcome = self.run_with(Fault(0.1, "snapshot", 1))
         self.assertEqual(outcome.verdict, "vacuous")
@@ -105,6 +107,7 @@ class VacuousTests(SynchronousTestCase):
         self.assertEqual(self.run_with(Fault(0.1, "isolate", 1)).verdict, "passed")
 
 
+@pytest.mark.slow
 class RotTests(SynchronousTestCase):
     def test_what_rots_under_a_running_node_is_found_by_its_scrub(self) -> None:
         """S-02, S-13."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.kv.disk._compaction import Compactor
@@ -13,6 +14,7 @@ from zlayer_consensus.storage import StateFile
 from zlayer_consensus.testing.simulation import run_seed, values_on_disk
 
 
+@pytest.mark.slow
 class SimulatedFilesTests(SynchronousTestCase):
     def count(self, kind: type, name: str, counts: dict[str, int]) -> None:
         method = getattr(kind, name)

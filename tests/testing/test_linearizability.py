@@ -8,6 +8,7 @@ import textwrap
 from collections.abc import Hashable
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.linearizability import brute_force, generate, proves, setting
@@ -354,6 +355,7 @@ class BudgetTests(SynchronousTestCase):
         self.assertIs(verdict.outcome, Outcome.NOT_LINEARIZABLE)
         self.assertLess(verdict.steps, 500)
 
+    @pytest.mark.slow
     def test_long_histories_are_cut(self) -> None:
         """Twenty thousand operations: where nothing is under way, the search begins anew."""
         do, choose, model = setting("register")

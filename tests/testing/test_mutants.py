@@ -6,8 +6,10 @@ import ast
 import contextlib
 import io
 import tempfile
+from functools import cache
 from pathlib import Path
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.mutants.__main__ import main
@@ -69,6 +71,7 @@ class PatchTests(_OwnTree):
         self.assertEqual(known, set(mutants))
 
     def test_each_fits_the_present_code_and_changes_what_it_does(self) -> None:
+        shipped = cache(lambda path: ast.dump(ast.parse((ROOT / path).read_bytes())))
         for mutant in (*load_all().values(), *load_all(REGRESSIONS).values()):
             with tempfile.TemporaryDirectory() as directory:
                 for path in mutant.paths:
@@ -77,8 +80,8 @@ class PatchTests(_OwnTree):
                     copy.write_bytes((ROOT / path).read_bytes())
                 mutant.apply(Path(directory))
                 for path in mutant.paths:
-                    shipped, mutated = (ast.parse((root / path).read_bytes()) for root in (ROOT, Path(directory)))
-                    self.assertNotEqual(ast.dump(shipped), ast.dump(mutated), mutant.name)
+                    mutated = ast.parse((Path(directory) / path).read_bytes())
+                    self.assertNotEqual(shipped(path), ast.dump(mutated), mutant.name)
                     compile(mutated, path, "exec")
 
     def test_what_no_longer_fits_is_refused_and_nothing_is_changed(self) -> None:
@@ -173,6 +176,7 @@ class RunnerTests(_OwnTree):
             self.assertEqual(error.code, 2)
 
 
+@pytest.mark.slow
 class SimulatorTests(SynchronousTestCase):
     """Bugs that show in the first few seeds. All the others: ``make mutants``."""
 

@@ -5,6 +5,7 @@
 
 from collections.abc import Callable
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.mutants._patch import load_all
@@ -33,6 +34,7 @@ def _run(name: str) -> Callable[[SynchronousTestCase], None]:
     return test
 
 
+@pytest.mark.slow
 class PlanTests(SynchronousTestCase):
     """One test for each plan, so that several can run at the same time."""
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
 from click.testing import CliRunner, Result
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import Logger, capturedLogs
@@ -44,6 +45,7 @@ for seed in map(int, sys.argv[1:]):
 """
 
 
+@pytest.mark.slow
 class SeedTests(SynchronousTestCase):
     def test_seeds(self) -> None:
         """The whole of it, six times. ``make simulate`` runs other seeds."""
@@ -56,6 +58,7 @@ class SeedTests(SynchronousTestCase):
         self.assertEqual(told - counted, set())
 
 
+@pytest.mark.slow
 class EqualRunTests(SynchronousTestCase):
     SEEDS = (3, 4, 12)
 

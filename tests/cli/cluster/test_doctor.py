@@ -15,6 +15,7 @@ from typing import Any
 from unittest.mock import patch
 
 import attrs
+import pytest
 from treq.testing import StubTreq
 
 from tests.kits.cli import CLUSTER, CliTestCase, flip, incarnation, make_log, members, segments
@@ -417,6 +418,7 @@ class NodeTests(CliTestCase):
         (self.folder / "key.pem").chmod(0o644)
         self.doctor("is accessible to every user of this machine; run chmod o= on it", ExitCode.CONFIGURATION)
 
+    @pytest.mark.slow
     def test_a_key_that_the_node_cannot_read(self) -> None:
         """Root examines it, and the node runs as the owner of its data directory."""
         (self.folder / "data").mkdir()

@@ -11,6 +11,7 @@ from typing import Any
 from unittest import mock
 
 import click
+import pytest
 from click.testing import CliRunner, Result
 
 from tests.kits.cli import (
@@ -231,6 +232,7 @@ class RepairCommandTests(CliTestCase):
             said = self.untouched("--yes", exit_code=6).output
         self.assertIn(f"it belongs to user {user}, not to {user + 1}", said)
 
+    @pytest.mark.slow
     def test_root_repairs_as_the_user_who_owns_the_directory(self) -> None:
         """The node could not open what root makes."""
         self.damage()

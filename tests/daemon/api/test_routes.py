@@ -6,6 +6,7 @@ import gc
 import tracemalloc
 from typing import Any
 
+import pytest
 from twisted.internet.address import IPv4Address
 
 from tests.daemon.api.test_access import ALL, AccessCase, Page
@@ -137,6 +138,7 @@ class AdmissionTests(RouteCase):
                 self.send(self.request(start) * 10)
             self.assert_operator_is_served()
 
+    @pytest.mark.slow
     def test_headers_count_as_memory(self) -> None:
         """As much as is counted is really taken, whether the body is missing or the response."""
         self.node.hold = True

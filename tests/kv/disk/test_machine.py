@@ -6,6 +6,7 @@ import random
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
@@ -190,6 +191,7 @@ class EqualityTests(SynchronousTestCase):
         run.end()
         return run.waited
 
+    @pytest.mark.slow
     def test_random_commands(self) -> None:
         self.assertGreater(sum(self.run_seed(seed, 150) for seed in range(40)), 100, "nothing was ever waited for")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import DeadlineExceeded, OutOfSpace, TransferInProgress
@@ -73,6 +74,7 @@ class NothingLeftTests(SynchronousTestCase):
         c.until(lambda: not any(node.metrics().full for node in c.nodes.values()), 300.0)
         self.assertEqual(1, c.result(c.leader().propose(["set", "again", "v"])))
 
+    @pytest.mark.slow
     def test_somebody_takes_all_that_comes_free(self) -> None:
         """What a node makes free goes to its own reserves first."""
         for kind, size, snapshot in (

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, ClassVar, cast
 
+import pytest
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.internet.testing import EventLoggingObserver
@@ -116,6 +117,7 @@ class FullDiskTests(SynchronousTestCase):
         c.until(lambda: not full.metrics().full)
         self.assertEqual(100, c.result(full.read_state(lambda state: len(state))))
 
+    @pytest.mark.slow
     def test_one_full_node_gets_what_was_deleted_elsewhere(self) -> None:
         """S-10: in a snapshot, for which it has room, as it takes no entries; also if no snapshot is due."""
         for logs in (50, 10_000):
@@ -352,6 +354,7 @@ class OneRuleTests(SynchronousTestCase):
 class QuotaTests(SynchronousTestCase):
     """Snapshots in a directory with a quota: free space is measured where the log is, and says nothing of it."""
 
+    @pytest.mark.slow
     def test_what_finds_no_room_is_not_sent_again_and_again(self) -> None:
         quota = SimulatedFileSystem()
 
@@ -402,6 +405,7 @@ class SmallValueDisks(SmallDisks):
         return encode(Put(b"k%d" % number, b"v" * 1000))
 
 
+@pytest.mark.slow
 class FullDiskWithValuesTests(SynchronousTestCase):
     """The same with values on disk."""
 

@@ -7,6 +7,7 @@ import itertools
 import random
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.crashes import PowerFailure
@@ -288,6 +289,7 @@ class DamageTests(Case):
         self.assertEqual(failure.value.path, error.path)
         return error
 
+    @pytest.mark.slow
     def test_every_flipped_byte_is_refused(self) -> None:
         """Each byte of manifest and parts, and each bit of some; a transfer refuses the same."""
         for name in self.files.list(self.directory):
@@ -300,6 +302,7 @@ class DamageTests(Case):
                 error = self.refuse(files, path)
                 self.assertTrue(0 <= error.offset <= size, f"{path}: {error.offset}")
 
+    @pytest.mark.slow
     def test_every_truncation_is_refused(self) -> None:
         for name in self.files.list(self.directory):
             path = f"{self.directory}/{name}"
