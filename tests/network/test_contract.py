@@ -24,7 +24,7 @@ from zlayer_consensus.network import (
     raft_site,
 )
 from zlayer_consensus.network._schema import ENDPOINT_OF, ENDPOINTS
-from zlayer_consensus.network.http._streams import _Link
+from zlayer_consensus.network.stream._pool import _Link
 from zlayer_consensus.testing import MemoryNetwork, NetworkContract
 from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
 from zlayer_consensus.tls import CertificateAuthority, PeerTls
@@ -72,12 +72,13 @@ class _OnlyStreams(StreamNetwork):
     def call(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Any = None
     ) -> Deferred[RpcReply]:
-        link = self._links.setdefault((address, ENDPOINT_OF[type(request)].lane), _Link())
+        link = self._pool._links.setdefault((address, ENDPOINT_OF[type(request)].lane), _Link())
         call = super().call
         if link.stream or self._stopped or not (envelope.cluster_id and envelope.target_incarnation):
             return call(address, envelope, request, timeout, progress)
         if link.attempt is None:
-            link.attempt = Deferred.fromCoroutine(self._open_stream(link, address, envelope)).addErrback(lambda _: None)
+            attempt = Deferred.fromCoroutine(self._pool._open_stream(link, address, envelope))
+            link.attempt = attempt.addErrback(lambda _: None)
         turn: Deferred[None] = Deferred()
         _ = link.attempt.addCallback(turn.callback)
         return turn.addCallback(lambda _: call(address, envelope, request, timeout, progress))

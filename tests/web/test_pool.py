@@ -121,7 +121,7 @@ class ForgottenStreamTests(RelayedTestCase):
 
     async def open_streams(self, *names: str) -> list[Any]:
         await gatherResults([self.call(name) for name in names])
-        streams: Any = self.network._streams  # type: ignore[attr-defined]
+        streams: Any = self.network._pool._streams  # type: ignore[attr-defined]
         while len(streams) < len(names):
             await deferLater(reactor, 0.001)
         await gatherResults([self.call(name) for name in names])

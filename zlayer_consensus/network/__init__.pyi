@@ -53,7 +53,7 @@ from .http._service import (
     raft_service_resource as raft_service_resource,
     raft_site as raft_site,
 )
-from .http._streams import (
+from .http._stream_network import (
     StreamNetwork as StreamNetwork,
 )
 from .interfaces import (

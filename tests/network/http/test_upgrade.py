@@ -167,7 +167,7 @@ class ClientTests(LoopbackCase):
 
     async def attempt(self) -> None:
         """Wait until the attempt to begin a stream has ended."""
-        for link in self.network._links.values():  # type: ignore[attr-defined]
+        for link in self.network._pool._links.values():  # type: ignore[attr-defined]
             if link.attempt is not None:
                 ended = link.attempt
                 link.attempt.addBoth(lambda _: None)

@@ -1,29 +1,30 @@
-"""The client side of the default transport: streams, with single requests as the fallback."""
+"""The streams of one node to its peers: when they are opened, used and closed."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.interfaces import IDelayedCall
-from twisted.internet.protocol import Factory
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
-from zope.interface import implementer
 
 from ...web import reason_of
 from .._messages import IdentifyRequest, ProbeRequest
 from .._schema import ENDPOINT_OF
-from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
-from ..stream._client import ClientStream
-from ..stream._server import SILENCE_TIMEOUT
-from ._client import HttpNetwork
-from ._upgrade import ClientUpgrade
+from ..interfaces import Envelope, Progress, RpcReply, RpcRequest
+from ._client import ClientStream
+from ._frames import Traffic
+from ._server import SILENCE_TIMEOUT
 
-__all__ = ["StreamNetwork"]
+__all__ = ["MakeStream", "StreamPool"]
+
+MakeStream = Callable[[int], ClientStream]
+"""Returns an unconnected stream for a version of the protocol."""
 
 _SHORTEST_DELAY: Final = 1.0
 _LONGEST_DELAY: Final = 64.0
@@ -47,21 +48,38 @@ class _Link:
     delay: float = _SHORTEST_DELAY
 
 
-@implementer(INetwork)
-class StreamNetwork(HttpNetwork):
-    """Calls peers over streams: one connection for each kind of traffic to a peer, which carries all its calls.
+class StreamPool:
+    """Keeps one stream for each lane to each peer. Until a stream is open, calls are sent as single requests.
 
-    This needs a fraction of the CPU time of one HTTP request per call. A stream is opened by an HTTP upgrade request to
-    the peer's :func:`~zlayer_consensus.raft_service_resource`. Calls never wait for that: until the stream is open,
-    they are sent as single requests, as in :class:`~zlayer_consensus.HttpNetwork`. If the peer or a proxy in front of
-    it refuses the upgrade, single requests stay in use, and the upgrade is retried at increasing intervals of up to a
-    minute.
-
-    The parameters are those of :class:`~zlayer_consensus.HttpNetwork`.
+    :param clock: monotonic time.
+    :param call_single: sends a request without a stream, like :meth:`INetwork.call`.
+    :param connect: called with an address, an envelope and a :data:`MakeStream`; returns the stream once the peer has
+        accepted it. It may be cancelled.
+    :param died: called with the address and the start of the silence when a stream has stopped responding. It should
+        call :meth:`suspect`.
+    :param connect_timeout, idle_timeout: see :class:`~zlayer_consensus.HttpNetwork`.
+    :param traffic: counts the bytes.
     """
 
-    def __init__(self, reactor: Any, **settings: Any) -> None:
-        super().__init__(reactor, **settings)
+    def __init__(
+        self,
+        clock: IReactorTime,
+        *,
+        call_single: Callable[[str, Envelope, RpcRequest, float, Progress | None], Deferred[RpcReply]],
+        connect: Callable[[str, Envelope, MakeStream], Awaitable[ClientStream]],
+        died: Callable[[str, float], object],
+        connect_timeout: float,
+        idle_timeout: float,
+        traffic: Traffic | None = None,
+    ) -> None:
+        self._clock = clock
+        self._call_single = call_single
+        self._connect = connect
+        self._died = died
+        self._connect_timeout = connect_timeout
+        self._idle_timeout = idle_timeout
+        self._traffic = traffic
+        self._stopped = False
         self._links: dict[tuple[str, str], _Link] = {}
         """Keyed by address and lane. Contains only peers that have responded."""
         self._streams: set[ClientStream] = set()
@@ -77,20 +95,19 @@ class StreamNetwork(HttpNetwork):
         link = self._links.get((address, lane))
         if link is not None and link.stream is not None and link.stream.serves(envelope):
             return link.stream.call(envelope, request, timeout, progress)
-        reply = super().call(address, envelope, request, timeout, progress)
+        reply = self._call_single(address, envelope, request, timeout, progress)
         if isinstance(request, ProbeRequest):
             return reply  # each needs a new connection
         if isinstance(request, IdentifyRequest):
             return reply  # a node serves this even before it joins the cluster, when it accepts no streams
         return reply.addCallback(self._reached, address, lane, envelope)
 
-    def transport(self, address: str) -> str:
-        """Return ``stream`` if the peer has accepted one, or else ``http``."""
-        streams = any(link.stream for (other, _), link in self._links.items() if other == address)
-        return "stream" if streams else super().transport(address)
+    def has_stream(self, address: str) -> bool:
+        """Return whether a stream to this peer is open."""
+        return any(link.stream for (other, _), link in self._links.items() if other == address)
 
-    def stop(self) -> Deferred[None]:
-        """End all calls and close the connections; see :class:`~zlayer_consensus.network.INetwork`."""
+    def stop(self) -> None:
+        """Close all streams, which fails their calls, and open no more."""
         self._stopped = True
         for link in self._links.values():
             if link.attempt is not None:
@@ -99,7 +116,6 @@ class StreamNetwork(HttpNetwork):
             stream.abort("this network was stopped")
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
-        return super().stop()
 
     def _reached(self, reply: RpcReply, address: str, lane: str, envelope: Envelope) -> RpcReply:
         """Try to open a stream, now that the peer has replied to a single request."""
@@ -119,23 +135,19 @@ class StreamNetwork(HttpNetwork):
         return reply
 
     async def _open_stream(self, link: _Link, address: str, envelope: Envelope) -> None:
-        peer = self._peer(address)
-        stream = ClientStream(
+        make_stream = partial(
+            ClientStream,
             address,
             envelope,
-            peer.version,
             seconds=self._clock.seconds,
             ping_timeout=min(self._connect_timeout, SILENCE_TIMEOUT / 2),
             idle_timeout=self._idle_timeout,
             due=self._schedule_check,
             ended=partial(self._ended, link, address),
             died=partial(self._died, address),
-            traffic=self.traffic,
+            traffic=self._traffic,
         )
-        upgrade = ClientUpgrade(peer.uri, envelope, peer.version, stream)
-        endpoints = self._endpoints.towards(envelope.target_name if self._tls else "")
-        await endpoints.endpointForURI(peer.uri).connect(Factory.forProtocol(lambda: upgrade))
-        await upgrade.accepted
+        stream = await self._connect(address, envelope, make_stream)
         link.stream, link.attempt = stream, None
         self._streams.add(stream)
         self._schedule_check(self._clock.seconds() + self._idle_timeout)
@@ -160,12 +172,8 @@ class StreamNetwork(HttpNetwork):
             else:
                 self._refused(Failure(ConnectionError("it was closed before the first reply")), link, address)
 
-    def _died(self, address: str, silent_since: float) -> None:
-        self._endpoints.close_idle(self._peer(address).uri)  # the pools only notice their own connections
-        self._suspect(address, silent_since)
-
-    def _suspect(self, address: str, silent_since: float) -> None:
-        super()._suspect(address, silent_since)
+    def suspect(self, address: str, silent_since: float) -> None:
+        """Check the streams to a peer, because a connection to it has died; see :meth:`ClientStream.suspect`."""
         for (other, _), link in list(self._links.items()):
             if other == address and link.stream is not None:
                 link.stream.suspect(silent_since)
