@@ -51,6 +51,8 @@ if sys.platform == "linux":
     for _module, _pattern in _NAMES.items():
         for _name in filter(re.compile(_pattern).fullmatch, dir(_module)):
             delattr(_module, _name)
+            if _name in getattr(_module, "__all__", ()):
+                _module.__all__.remove(_name)
     vars(fcntl).update(F_FULLFSYNC=_F_FULLFSYNC, fcntl=_fcntl_of_macos)
     vars(os).update(fsync=_fsync_of_macos)
     sys.addaudithook(_audit)
