@@ -149,7 +149,7 @@ class RaftCore:
 
     @property
     def leader_contact(self) -> LeaderContact | None:
-        """The argument for :meth:`leader_down`; None at a leader, without a leader, and without pre-vote."""
+        """The argument for :meth:`leader_down`; None unless this is a follower with a leader, and pre-vote is on."""
         return _failover.leader_contact(self._s)
 
     @property

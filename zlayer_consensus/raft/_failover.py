@@ -22,9 +22,8 @@ _REPEATS = 4
 
 def leader_contact(s: State) -> LeaderContact | None:
     """Return what this member has heard from its leader so far; None if fast failover does not apply to it."""
-    if s.leader_id in (None, s.node_id) or not s.config.enable_prevote:
+    if s.role is not Role.FOLLOWER or s.leader_id is None or not s.config.enable_prevote:
         return None
-    assert s.leader_id is not None
     return LeaderContact(s.term, s.leader_id, s.leader_messages)
 
 

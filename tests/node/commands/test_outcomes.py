@@ -111,7 +111,7 @@ class UnknownOutcomeTests(NodeTestCase):
     def test_forwarded_to_a_closed_port_is_refused(self) -> None:
         """J-42: certainly not executed, so a definite failure."""
         node = self.follower
-        self.cluster.network.detach(self.lead.address)
+        self.cluster.network.detach(self.lead.address, silent=True)  # its heartbeats go on, so it stays the leader
         self.cluster.error(node.propose(["add", "n", 1]), NotLeader)
         self.cluster.network.attach(self.lead.address, self.lead)
 

@@ -190,6 +190,7 @@ class OneMovedTests(MoveTestCase):
             return call(address, envelope, request, *rest)
 
         self.patch(network, "call", note)
+        self.cluster.network.detach(leader.address, silent=True)  # so that there is no new leader at once
         self.stop(leader.node_id)
         self.cluster.error(new.propose(["time"], timeout=0.1), NotLeader)
         self.cluster.run(10.0)
