@@ -618,7 +618,13 @@ class ConstructorTests(SynchronousTestCase):
             def __post_init__(self) -> None:
                 self.x = self.n
 
-        for kind in (Unannotated, Derived):
+        @dataclasses.dataclass
+        class Slotted:
+            __slots__ = ("n", "x")
+            n: int
+
+        kinds: list[Any] = [Unannotated, Derived, Slotted]
+        for kind in kinds:
             changed = kind(0)
             changed.x = 1
             self.assert_checked(kind, kind(0), changed)

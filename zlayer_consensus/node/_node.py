@@ -439,7 +439,10 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         forward: bool | None = None,
         frees_space: bool = False,
     ) -> Deferred[Applied[Response]]:
-        """Like :meth:`propose`, but fires with an ``Applied``: the index of the command's entry, and the result."""
+        """Like :meth:`propose`, but fires with an ``Applied``: the index of the command's entry, and the result.
+
+        If a session's command is repeated, the result is the first one, but the index is that of the repetition.
+        """
         waiting: Deferred[Any] = self.propose(
             request, session=session, sequence=sequence, timeout=timeout, forward=forward, frees_space=frees_space
         )

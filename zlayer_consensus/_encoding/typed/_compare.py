@@ -9,7 +9,7 @@ from typing import Any
 
 from .._plain import MAPPINGS, SCALARS, Problem, shown
 from ._declared import field_names, is_class_type
-from ._forms import type_name
+from ._forms import slot_names, type_name
 
 __all__ = ["compare", "contents"]
 
@@ -59,7 +59,10 @@ def _compare(before: Any, after: Any, active: set[int]) -> Iterator[None]:
 def _compare_other_attributes(before: Any, after: Any, active: set[int]) -> Iterator[None]:
     """Compare the attributes that are not fields. They are not encoded, so only the constructor can restore them."""
     kind = type(before)
-    for name, item in list(getattr(before, "__dict__", {}).items()):
+    if _fields(kind) is None and not hasattr(before, "__dict__"):
+        return
+    slots = {name: getattr(before, name) for name in slot_names(kind) if hasattr(before, name)}
+    for name, item in (getattr(before, "__dict__", {}) | slots).items():
         is_cache = isinstance(getattr(kind, name, None), functools.cached_property)
         if name in (_fields(kind) or ()) or name.endswith("__") or is_cache:
             continue

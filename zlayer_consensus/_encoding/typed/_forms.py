@@ -8,6 +8,7 @@ unchanged. If application code is involved, there is no such guarantee, and the 
 from __future__ import annotations
 
 import dataclasses
+import inspect
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -52,6 +53,7 @@ __all__ = [
     "form_of_shape",
     "path_of_problem",
     "shape_of",
+    "slot_names",
     "type_name",
 ]
 
@@ -375,12 +377,17 @@ class Record(Form):
             for name, _, form, default in self.fields.values()
         ]
         self._names = frozenset(self.fields)
+        self._has_other_slots = not self._names.issuperset(slot_names(self.kind))
         self._readers = {name: (argument, form.read) for name, argument, form, _ in self.fields.values()}
         self._needed = [field for field in self.fields.values() if not (field.default and field.default.implied)]
 
     def may_change(self, value: Any) -> bool:
         """Return whether an instance may be changed by decoding: by its constructor, or by losing an attribute."""
-        return self.needs_round_trip or (self._has_dict and not self._names.issuperset(value.__dict__))
+        return (
+            self.needs_round_trip
+            or self._has_other_slots
+            or (self._has_dict and not self._names.issuperset(value.__dict__))
+        )
 
     def write(self, value: Any, depth: int, walk: Walk) -> Any:
         """See :data:`~.Write`."""
@@ -561,3 +568,9 @@ def form_of_shape(shape: Shape) -> Form:
 
 def _wire(data: bytes) -> Any:
     return _cbor.loads(data, max_depth=CBOR_DEPTH)
+
+
+def slot_names(kind: type) -> list[str]:
+    """Return the attributes that a class keeps in ``__slots__``, without the cache in which attrs keeps a hash."""
+    found = [name for base in kind.__mro__ for name, each in vars(base).items() if inspect.ismemberdescriptor(each)]
+    return [name for name in found if not name.startswith("_attrs_")]
