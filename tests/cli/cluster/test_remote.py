@@ -478,3 +478,16 @@ members = [
         self.assertEqual(remote.token, "")
         expected = folder / "authority.pem", alice / "certificate.pem", alice / "key.pem"
         self.assertEqual(tuple(map(Path, remote.tls.files[:3])), expected)
+
+
+class EventLoopTests(SynchronousTestCase):
+    def test_no_descriptor_is_left_open(self) -> None:
+        """Else a process that runs many commands exceeds what ``select`` can watch."""
+
+        async def wakers(reactor: Any) -> list[int]:
+            return [each.fileno() for each in reactor.getReaders()]
+
+        descriptors = _remote.run(wakers)
+        self.assertTrue(descriptors)
+        for descriptor in descriptors:
+            self.assertRaises(OSError, os.fstat, descriptor)

@@ -15,6 +15,7 @@ import attrs
 import click
 from click.shell_completion import CompletionItem
 from twisted.internet.defer import Deferred
+from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
 from ...client import ClientTls, ConsensusClient
@@ -90,6 +91,9 @@ def run(action: Callable[[Any], Awaitable[_T]]) -> _T:
     reactor.callWhenRunning(begin)
     with _signals_restored():
         reactor.run(installSignalHandlers=threading.current_thread() is threading.main_thread())
+    # A reactor that has stopped keeps the pipe open with which threads wake it.
+    for waker in reactor.getReaders():
+        waker.connectionLost(Failure(ConnectionDone()))
     if interrupted:
         raise KeyboardInterrupt
     if isinstance(results[0], Failure):
