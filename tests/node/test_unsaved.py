@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import SnapshotFailed, StorageFailed
@@ -51,6 +52,7 @@ class UnsavedTests(SynchronousTestCase):
             self.assertEqual((metrics.stopped, metrics.snapshot, metrics.purged), (False, None, 0))
             self.assertIn(self.PLACE, metrics.snapshot_problem)
 
+    @pytest.mark.slow
     def test_it_is_tried_again_after_twice_as_many_entries(self) -> None:
         tried: list[int] = []
         machine: Any = self.lead.machine

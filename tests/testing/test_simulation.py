@@ -344,6 +344,7 @@ class CommandLineTests(SynchronousTestCase):
         result = self.invoke("--seed", "4", "--scenario", scenario, "--save-plan", path)
         self.assertIn(f"--plan {path} --scenario {scenario} --trace", result.output)
 
+    @pytest.mark.slow
     def test_a_history_that_is_not_linearizable_is_a_table_and_a_drawing(self) -> None:
         scenario = ("--scenario", f"{__name__}:impossible", "--no-shrink")
         for seeds in (("--seed", "3"), ("--seeds", "3..4", "--jobs", "2")):
@@ -356,6 +357,7 @@ class CommandLineTests(SynchronousTestCase):
         nowhere = self.invoke("--seed", "3", *scenario, "--html", "/there/is/none/page.html")
         self.assertIn("The history was not drawn: /there/is/none/page.html: No such file", nowhere.output)
 
+    @pytest.mark.slow
     def test_a_seed_is_replayed_with_its_trace(self) -> None:
         result = self.invoke("--seed", "3", "--trace-disk")
         self.assertEqual(result.exit_code, 0, result.output[-500:])
@@ -394,6 +396,7 @@ def hang(seed: int) -> Outcome:
 
 
 class PoolTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_many_processes_find_what_one_finds(self) -> None:
         def run(jobs: int) -> list[Outcome]:
             outcomes = run_many(iter((3, 4, 12)), run_scenario, jobs, lambda: False)

@@ -13,6 +13,7 @@ from random import Random
 from typing import Any
 
 import attrs
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
@@ -101,6 +102,7 @@ class FunctionTests(StatesTestCase):
         counts = self.passes(Scenario(Application({}, tally), commands=commands), (0,))
         self.assertGreater(counts["ok read"], 10)
 
+    @pytest.mark.slow
     def test_other_things_happen_while_a_node_encodes_its_state(self) -> None:
         run, seconds = Pauses.run, []
 
@@ -119,6 +121,7 @@ class FunctionTests(StatesTestCase):
         self.passes(Scenario(application, commands=keys), (0,))
         self.assertIsNotNone(application.while_leader)
 
+    @pytest.mark.slow
     def test_the_initial_state_fits_whatever_limit_is_drawn(self) -> None:
         scenario = Scenario(Application({str(number): 0 for number in range(50)}, tally), commands=keys)
         seed = next(seed for seed in count() if scenario.plan(seed).knobs.config.max_proposal_bytes <= 200)
@@ -189,6 +192,7 @@ class Pickled:
         self.keys = pickle.loads(b"".join([chunk async for chunk in chunks])).keys
 
 
+@pytest.mark.slow
 class UpgradeTests(StatesTestCase):
     def test_every_run_is_an_upgrade(self) -> None:
         scenario = upgrade(read=lambda limits: {key: window.used for key, window in limits.windows.items()})

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from itertools import count
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.storage import ApplyContext
@@ -49,6 +50,7 @@ class Cached(Alarms):
         self.due = None
 
 
+@pytest.mark.slow
 class TimerTests(SynchronousTestCase):
     def first_failure(self, machine: Any) -> Outcome:
         return next(outcome for seed in range(4, 20) if (outcome := run_seed(seed, simulated(machine))).failed)
