@@ -60,7 +60,7 @@ class RewritingLogStore:
             self._state, self._purged = HardState(*plain["state"]), LogId(*plain["purged"])
             self.identity = Identity(1, b"i" * 16, plain["cluster"], plain["origin"])
             self.run_id = RunId(*plain["run_id"])
-            self.known_run_ids = {incarnation: RunId(*run_id) for incarnation, run_id in plain["heard"].items()}
+            self.known_run_ids = {incarnation: RunId(*run_id) for incarnation, run_id in plain["known"].items()}
         # In earnest, the id is random.
         self.run_id = self.run_id.next((self.run_id.count + 1).to_bytes(8, "big"))
         # What is there may be in the cache alone.
@@ -85,7 +85,7 @@ class RewritingLogStore:
             "cluster": self.identity.cluster_id,
             "origin": self.identity.origin,
             "run_id": list(self.run_id),
-            "heard": {incarnation: list(run_id) for incarnation, run_id in self.known_run_ids.items()},
+            "known": {incarnation: list(run_id) for incarnation, run_id in self.known_run_ids.items()},
         }
         if self._without == "replace" and files.exists(_FILE):
             file = files.open(_FILE)

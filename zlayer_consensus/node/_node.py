@@ -240,7 +240,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
                 configured=configured,
             )
         run_ids = RunIds(node, log_store)
-        run_ids.begin()
+        run_ids.load()
         applied = AppliedState(store.machine)
         if recovered.snapshot is not None:
             await load_newest_snapshot(node, store, applied)

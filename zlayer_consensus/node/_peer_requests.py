@@ -188,7 +188,7 @@ class PeerRequests(Part):
                     raise SenderUnconfirmed(member.node_id, error.detail) from error
                 raise PeerRefused(f"{error.detail}; so the sender may be a copy of node {member.node_id}") from error
             run_id = envelope.sender_run_id
-        self._run_ids.met(envelope, run_id)
+        self._run_ids.confirm(envelope, run_id)
         return await self.handle(envelope, request)
 
     def _dispatch(self, envelope: Envelope, request: RpcRequest) -> Deferred[Any]:

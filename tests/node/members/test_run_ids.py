@@ -233,7 +233,7 @@ class LivesTests(NodeTestCase):
             stranger = {"sender_id": 100 + n, "sender_incarnation": n.to_bytes(16, "big")}
             self.failureResultOf(self.message(**stranger, target_run_id=later), DirectoryOutdated)
             _ = self.message(**stranger, sender_run_id=RunId(9, b"y" * 8)).addErrback(lambda _: None)
-        self.assertLess(len(parts(self.lead).run_ids.heard), 20)
+        self.assertLess(len(parts(self.lead).run_ids.newest), 20)
         self.assert_works(*self.cluster.nodes.values())
 
     def test_member_that_hears_of_a_later_life_of_its_own(self) -> None:

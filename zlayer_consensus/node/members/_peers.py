@@ -136,7 +136,7 @@ class Peers(Part):
         """Return the envelope for messages to ``member``."""
         mine = self._me.identity
         ends = mine.node_id, mine.incarnation, member.node_id, member.incarnation
-        return Envelope(mine.cluster_id, *ends, *self._run_ids.ends(member.incarnation), member.name)
+        return Envelope(mine.cluster_id, *ends, *self._run_ids.for_envelope(member.incarnation), member.name)
 
     def call(
         self, node_id: int, request: RpcRequest, timeout: float, progress: Progress | None = None
@@ -319,9 +319,9 @@ class Peers(Part):
     # Greeting.
 
     def greet(self) -> None:
-        """Tell each other member once which life this node's data directory is in; retry if a member does not answer.
+        """Send this node's run id to each other member once; retry if a member does not respond.
 
-        Members that know this life refuse a node that is later started on a copy of the directory.
+        Members that know this run id refuse a node that is later started on a copy of the directory.
         """
         for member in self._core.membership.members.values():
             if member.node_id != self._me.node_id and member.incarnation not in self._greeted:

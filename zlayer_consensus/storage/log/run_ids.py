@@ -29,7 +29,7 @@ __all__ = [
 
 RUN_IDS_NAME = "run_ids"
 
-_MAGIC = b"ZLLIVES1"
+_MAGIC = b"ZLRUNID1"
 _VERSION = 1
 _HEAD = struct.Struct("<8sHHII")
 _SLOT_BYTES = 8 << 10
@@ -159,7 +159,7 @@ def _write(file: IFile, record: RunIdRecord) -> None:
             "number": record.number,
             "count": record.run_id.count,
             "ids": record.run_id.ids,
-            "heard": [[incarnation, *run_id] for incarnation, run_id in record.known_run_ids.items()],
+            "known": [[incarnation, *run_id] for incarnation, run_id in record.known_run_ids.items()],
         }
     )
     head = _HEAD.pack(_MAGIC, _VERSION, 0, len(body), crc32(body, _VERSION))
@@ -177,7 +177,7 @@ def _decode(slot: bytes) -> RunIdRecord | None:
         return None
     try:
         fields: Any = loads(body)
-        known_run_ids = {incarnation: RunId(count, ids) for incarnation, count, ids in fields["heard"]}
+        known_run_ids = {incarnation: RunId(count, ids) for incarnation, count, ids in fields["known"]}
         return RunIdRecord(fields["number"], RunId(fields["count"], fields["ids"]), known_run_ids)
     except (CborError, TypeError, ValueError, LookupError):
         return None
