@@ -48,7 +48,7 @@ class ExitCode(IntEnum):
     STUCK = 11, "a simulated cluster did not recover after its faults had ended"
     CRASHED = 12, "a simulated node raised an unexpected exception"
     INCONCLUSIVE = 13, "a simulation or a search ended without a verdict"
-    UNAVAILABLE = 14, "a running node does not answer, or refuses the request"
+    UNAVAILABLE = 14, "a running node does not respond, or refuses the request"
     OUTDATED = 15, "this version does not fit the cluster"
     CANCELLED = 130, "interrupted, or the answer to a question was no"
     BROKEN_PIPE = 141, "the reader of the output stopped reading, as with | head"
@@ -239,8 +239,8 @@ class MembershipRefused(ConsensusError):
 
     ``reason`` is one of ``in_progress``, ``not_ready`` (no entry of this term is committed yet), ``unknown_member``,
     ``duplicate``, ``tombstoned``, ``not_caught_up`` (the node is a learner now), ``empty``, ``quorum_at_risk``,
-    ``unreachable`` (the node does not answer), ``wrong_node`` (another node answers), ``wrong_address`` (the node
-    answers, but other nodes or clients would not find it at that address), ``too_old`` (the node's version lacks a
+    ``unreachable`` (the node does not respond), ``wrong_node`` (another node responds), ``wrong_address`` (the node
+    responds, but other nodes or clients would not find it at that address), ``too_old`` (the node's version lacks a
     feature level of the cluster), ``invalid``.
     """
 
@@ -834,7 +834,7 @@ class ClusterUnreachable(ConsensusError):
     exit_code = ExitCode.UNAVAILABLE
 
     def __init__(self, reasons: dict[str, str]) -> None:
-        super().__init__("no member answers: " + "; ".join(f"{each}: {why}" for each, why in reasons.items()))
+        super().__init__("no member responds: " + "; ".join(f"{each}: {why}" for each, why in reasons.items()))
         self.reasons = reasons
 
 
@@ -974,14 +974,14 @@ class DirectoryOutdated(PeerRefused):
 class SenderUnconfirmed(PeerRefused):
     """A member has restarted, and has not responded at its address yet. The sender should repeat the request.
 
-    :param reason: why there was no answer.
+    :param reason: why there was no reply.
     """
 
     code = "sender_unconfirmed"
 
     def __init__(self, node_id: int, reason: str) -> None:
         super().__init__(
-            f"after a start, node {node_id} must answer at its address before its messages count, because a copy of "
+            f"after a start, node {node_id} must respond at its address before its messages count, because a copy of "
             f"its data directory could send them, too; {reason}"
         )
         self.node_id = node_id

@@ -16,7 +16,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} does not respond"
           runbook: "Exit codes (docs/troubleshooting.rst)"
 
       - alert: ZconsensusNoLeader
@@ -98,7 +98,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Member {{ $labels.To }} answers {{ $labels.instance }} after {{ $value | humanizeDuration }}"
+          summary: "Member {{ $labels.To }} responds to {{ $labels.instance }} after {{ $value | humanizeDuration }}"
           runbook: "[raft] (docs/configuration.rst)"
 
       - alert: ZconsensusEventLoopBlocked

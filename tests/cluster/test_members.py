@@ -91,7 +91,7 @@ class MemberTests(ProcessesTestCase):
         wrong = (
             ("refused", f"127.0.0.1:{free_ports(1)[0]}"),
             (f'"node-{other.node_id}" responds there', other.peer_address),
-            ("does not answer", other.client_address),
+            ("does not respond", other.client_address),
         )
         for node_id in (one.node_id, leader):
             for reason, address in wrong:

@@ -287,12 +287,12 @@ class Admin(Part):
     async def _correct_address(self, budget: _Budget, node_id: int, peer_address: str) -> None:
         """Correct the log for a member that was found at ``peer_address``.
 
-        Nothing changes if the member still answers at its address in the log. The client address comes from the member.
+        Nothing changes while the member responds at its address in the log. The client address comes from the member.
         """
         member = self._member(node_id)
         if peer_address != member.peer_address:
             addresses = {member.peer_address, member.former_address if member.planned else ""} - {""}
-            if peer_address in addresses or any([await self._answers(member, each) for each in addresses]):
+            if peer_address in addresses or any([await self._responds_at(member, each) for each in addresses]):
                 return
             self._check_reachable(node_id, peer_address)
         clients = self._me.client_address
@@ -314,8 +314,8 @@ class Admin(Part):
             old_clients=member.client_address,
         )
 
-    async def _answers(self, member: Member, address: str) -> bool:
-        """Return whether a member answers at an address."""
+    async def _responds_at(self, member: Member, address: str) -> bool:
+        """Return whether a member responds at an address."""
         try:
             await self._book.verify(member.node_id, address, member.incarnation, member.name)
         except MembershipRefused:
@@ -323,7 +323,7 @@ class Admin(Part):
         return True
 
     def _reply_timeout(self, budget: _Budget) -> float:
-        """Return the seconds that a node has to answer before an operator's change is refused.
+        """Return the seconds that a node has to respond before an operator's change is refused.
 
         A node that has just started, or runs on a busy machine, may need longer than the heartbeat timeout.
         """
@@ -348,7 +348,7 @@ class Admin(Part):
         return True
 
     def _check_name(self, node_id: int, name: str) -> None:
-        """Refuse the name of a running member. The name of a member that does not answer passes to its successor."""
+        """Refuse the name of a running member. The name of a member that does not respond passes to its successor."""
         core, now = self._core, self._clock.seconds()
         for other in core.membership.members.values():
             if other.name == name and other.node_id != node_id:

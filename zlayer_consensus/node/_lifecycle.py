@@ -303,7 +303,7 @@ class Lifecycle:
                 limit=limit,
             )
             if self.cause is None and what != "the network":
-                self.cause = StorageFailed("close", what, f"it has not answered within {limit:g} s")
+                self.cause = StorageFailed("close", what, f"it has not responded within {limit:g} s")
             done.callback(None)
 
         timer = self._clock.callLater(limit, late)

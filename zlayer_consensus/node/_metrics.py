@@ -56,7 +56,7 @@ class PeerMetrics:
     :param next_index: index of the next entry to be sent to it.
     :param state: ``probe``, ``replicate`` or ``snapshot``.
     :param lag: the number of entries that it lacks.
-    :param last_contact: seconds since it last answered; infinite if it never did.
+    :param last_contact: seconds since it last responded; infinite if it never did.
     :param alarmed: whether it has lost acknowledged entries, so that it does not count towards a quorum.
     :param repair: the id of a repair of its log, while it does not count because the log may be incomplete; else empty.
     :param full: whether its disk is full.
@@ -134,7 +134,7 @@ class Metrics:
     :param understands: the feature levels that this node understands. The cluster's are ``membership.levels``.
     :param held_back_by: at a leader, the members that keep the cluster below these levels: they run an older version,
         do not respond, or have ``hold_feature_levels`` set.
-    :param leads: whether this node leads, and has committed an entry of its own term. Only then does it answer reads
+    :param leads: whether this node leads, and has committed an entry of its own term. Only then does it serve reads
         and accept changes of the membership.
     :param not_ready: a human-readable reason why the node is not ready; empty if it is ready.
     :param remedy: what an operator can do if the node waits to become a member, or if the cluster looks for it at

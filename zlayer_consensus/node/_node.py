@@ -330,7 +330,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         """Bootstrap a cluster with these members, including this node. None means this node alone.
 
         Every listed member must do this with the same list, in any order. The node waits, without a time limit, until
-        all of them have answered. The Deferred fires when the initial configuration is durable on this node.
+        all of them have responded. The Deferred fires when the initial configuration is durable on this node.
 
         You may call this at every start, with the current members. If the node belongs to a cluster already, its log
         says who the members are, and the list only helps to find members that have moved. If a crash has interrupted
@@ -519,7 +519,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     ) -> Deferred[str | None]:
         """Fires with the owner of a session, or with None if the session has expired or was never registered.
 
-        An owner never changes, so this node answers by itself once it has applied the registration. Until then, this is
+        An owner never changes, so this node looks it up locally once it has applied the registration. Before, this is
         a linearizable read, with the parameters and errors of :meth:`read_state`.
         """
         try:
@@ -756,7 +756,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         The member gets a new id, and the old one can never be used again. It keeps its name and, once it has caught up,
         its vote. To wait for the vote, call :meth:`add_voter` with the new id. Nothing changes if the member has its
-        data, does not answer, or if the other voters do not form a majority without it.
+        data, does not respond, or if the other voters do not form a majority without it.
 
         :param peer_address: where it runs now, if that is not its address in the cluster.
         """
@@ -789,11 +789,11 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> Deferred[Membership]:
-        """Change the addresses of a member. The leader checks that it answers at the new peer address.
+        """Change the addresses of a member. The leader checks that it responds at the new peer address.
 
         :param client_address: by default the address that the member advertises.
         :param force: skip that check, for a member that will move later. The others call it at its old address until it
-            answers at the new one.
+            responds at the new one.
         """
         arguments = {
             "node_id": node_id,
@@ -907,7 +907,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         :param node_id: the member, which may be this node.
         :param since_ms: ask only for log lines after this time, in milliseconds since 1970.
-        :raises ConsensusError: if it does not answer within 2 s, or refuses.
+        :raises ConsensusError: if it does not respond within 2 s, or refuses.
         """
         try:
             return self._running().status.ask(node_id, since_ms)

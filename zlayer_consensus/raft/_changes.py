@@ -68,7 +68,7 @@ def _checked(s: State, leader: LeaderState, change: MembershipChange) -> Members
     if isinstance(change, ChangeVoters):
         for node_id in sorted(change.voters - s.membership.voters):
             if not _caught_up(s, leader, node_id):
-                detail = f"node {node_id} lacks too much of the log, or does not answer"
+                detail = f"node {node_id} lacks too much of the log, or does not respond"
                 raise MembershipRefused("not_caught_up", detail)
         answering = {peer for peer in live_peers(s, leader) if not leader.peers[peer].missed}
         live = (answering | {s.node_id}) & change.voters
@@ -234,7 +234,7 @@ def transfer(s: State, token: Token, target: int | None) -> None:
         return
     p = leader.peers.get(target) if target else None
     if target is None or p is None or target not in s.membership.voters:
-        reason = "there is no other voter that answers" if target is None else "it is not a voter"
+        reason = "there is no other voter that responds" if target is None else "it is not a voter"
         s.out.refused += (Refused(token, TransferFailed(target or 0, reason)),)
     elif leader.transfer is not None and leader.transfer.target != target:
         s.out.refused += (Refused(token, TransferInProgress(leader.transfer.target)),)
@@ -244,7 +244,7 @@ def transfer(s: State, token: Token, target: int | None) -> None:
         reason = "its log was repaired, and is not known to be complete yet"
         s.out.refused += (Refused(token, TransferFailed(target, reason)),)
     elif not is_live(s, p):
-        s.out.refused += (Refused(token, TransferFailed(target, "it does not answer")),)
+        s.out.refused += (Refused(token, TransferFailed(target, "it does not respond")),)
     else:
         leader.transfer = Transfer(target, s.now + s.config.election_timeout_max, [token])
         tick_transfer(s, leader, leader.transfer)

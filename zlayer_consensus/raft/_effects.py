@@ -209,8 +209,8 @@ StepDownReason = Literal["no_quorum", "disk_stalled", "no_progress", "no_voter",
 class SteppedDown:
     """This member was the leader, and has stepped down.
 
-    :param reason: ``no_quorum``: no majority answered within the longest election timeout. ``disk_stalled``: a write
-        took longer than that, while a majority of others made progress. ``no_progress``: voters answer heartbeats, but
+    :param reason: ``no_quorum``: no majority responded within the longest election timeout. ``disk_stalled``: a write
+        took longer than that, while a majority of others made progress. ``no_progress``: heartbeats get replies, but
         entries do not reach them. ``no_voter``: a membership change removed this member's vote. ``newer_term``: another
         member has a newer term. ``transferred``: leadership was transferred. ``stopped``: this member stops.
     :param peer: the member that has the newer term or takes over; otherwise 0.

@@ -267,7 +267,7 @@ def _matched(s: State, leader: LeaderState, peer: int, p: Progress, match: int, 
 
 
 def on_append_lost(s: State, peer: int, request: AppendRequest) -> None:
-    """Handle an append without a reply, which may or may not have arrived: probe again once the peer answers."""
+    """Handle an append without a reply, which may or may not have arrived: probe again once the peer responds."""
     p = s.leader.peers.get(peer) if s.leader else None
     if p is None or request.term != s.term or request.stream != p.stream:
         return
@@ -298,7 +298,7 @@ def on_log_read(s: State, request: LogRead, entries: Sequence[Entry] | None) -> 
 
 
 def on_snapshot_sent(s: State, request: SendSnapshot, last: LogId | None) -> None:
-    """Handle the end of a snapshot transfer: continue after the snapshot, or retry when the peer next answers."""
+    """Handle the end of a snapshot transfer: continue after the snapshot, or retry when the peer next responds."""
     leader = s.leader
     p = leader.peers.get(request.peer) if leader else None
     if leader is None or p is None or (request.term, request.stream) != (s.term, p.stream):

@@ -61,7 +61,7 @@ class Member:
     :param name: the member's unique name, also in its certificate. By default ``node-ID``. If a successor has taken
         over the name, it is followed by ``~`` and the member's id.
     :param former_address: its previous peer address, or empty.
-    :param planned: whether its peer address was set ahead of a move, and the member has not answered there yet. Such an
+    :param planned: whether its peer address was set ahead of a move, and the member has not replied there yet. Such an
         address is kept although the member is still found elsewhere.
     """
 

@@ -227,7 +227,7 @@ def is_live(s: State, p: Progress) -> bool:
 
 
 def live_peers(s: State, leader: LeaderState) -> set[int]:
-    """Return the peers that answered within the longest election timeout."""
+    """Return the peers that responded within the longest election timeout."""
     return {peer for peer, progress in leader.peers.items() if is_live(s, progress)}
 
 

@@ -1,4 +1,4 @@
-"""Thrifty replication: while a majority keeps answering quickly, the leader sends fewer messages to the other peers.
+"""Thrifty replication: while a majority keeps responding quickly, the leader sends fewer messages to the other peers.
 
 A message costs nearly the same with one small entry as with thirty. So the peers that the last commit did not need get
 their entries in batches, and those that the last read did not need get only the regular heartbeats. The idea is that of

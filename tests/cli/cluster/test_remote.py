@@ -174,7 +174,7 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertIn("The cluster has no ", shown)
 
     def test_status_waits_until_every_member_is_ready(self) -> None:
-        """A member that does not answer may have been restarted just now."""
+        """A member that does not respond may have been restarted just now."""
         self.node.membership = Membership.initial([member(1)])
         steps = iter(("its log lacks entries", ""))
 
@@ -361,7 +361,7 @@ class AdviceTests(RemoteTestCase):
 
         def add_voter(*arguments: Any, **options: Any) -> Deferred[Any]:
             if reason := next(attempts):
-                return fail(MembershipRefused("unreachable", f"node 4 does not answer at 10.0.0.4:7000: {reason}"))
+                return fail(MembershipRefused("unreachable", f"node 4 does not respond at 10.0.0.4:7000: {reason}"))
             return add(*arguments, **options)
 
         with patch.object(self.node, "add_voter", add_voter), patch.object(_member, "_RETRY_DELAY", 0.01):

@@ -39,7 +39,7 @@ class QuorumTests(HeadlineTests):
         a, b = self.lose_majority(lead)
         self.cluster.run(4.0)
         (why,) = self.told("no longer leads")
-        self.assertEqual(why, f"warn node {lead.node_id} no longer leads: a majority of the voters does not answer")
+        self.assertEqual(why, f"warn node {lead.node_id} no longer leads: a majority of the voters does not respond")
         (headline,) = self.told(f"node {lead.node_id} has had no quorum")
         self.assertRegex(
             headline,
@@ -117,7 +117,7 @@ class QuorumTests(HeadlineTests):
         self.cluster.crash(self.lead.node_id)
         self.cluster.run(10.0)
         (line,) = self.told(f"node {survivor.node_id} has had no quorum")
-        self.assertIn("and refuses writes. Enough voters answer, but no leader is confirmed", line)
+        self.assertIn("and refuses writes. Enough voters respond, but no leader is confirmed", line)
 
     def test_an_election_is_no_headline(self) -> None:
         old = self.lead.node_id
@@ -147,7 +147,7 @@ class UnderWayTests(HeadlineTests):
             self.cluster.result(self.lead.add_learner(4, node.address, blocking=False))
             self.cluster.run(15.0)
             self.assertEqual(node.leader_id, self.lead.node_id)
-        self.assertEqual(self.told("has not answered"), [])
+        self.assertEqual(self.told("has not responded"), [])
 
     def without_entries(self, handle: Callable[..., Deferred[Any]]) -> Callable[..., Deferred[Any]]:
         def held(envelope: Any, request: Any) -> Deferred[Any]:
@@ -257,19 +257,19 @@ class PeerTests(HeadlineTests):
         away, address = self.follower.node_id, self.follower.address
         self.cluster.isolate(self.follower)
         self.cluster.run(60.0)
-        told = self.told(f"node {away} at {address} has not answered for 3 s: no reply within")
+        told = self.told(f"node {away} at {address} has not responded for 3 s: no reply within")
         self.assertEqual((len(told), told[0].split()[0]), (1, "warn"))
         self.cluster.network.heal()
         self.cluster.run(5.0)
-        self.assertEqual(len(self.told(f"node {away} answers again")), 1)
-        self.assertEqual(len(self.told("has not answered")), 3, "the one that was cut off missed two")
+        self.assertEqual(len(self.told(f"node {away} responds again")), 1)
+        self.assertEqual(len(self.told("has not responded")), 3, "the one that was cut off missed two")
 
     def test_a_short_silence_is_nobodys_business(self) -> None:
         self.cluster.isolate(self.follower)
         self.cluster.run(1.0)
         self.cluster.network.heal()
         self.cluster.run(5.0)
-        self.assertEqual(self.told("answer"), [])
+        self.assertEqual(self.told("respond"), [])
 
     def test_who_leads_is_told(self) -> None:
         """Each follower names the leader of the new term."""
@@ -299,7 +299,7 @@ class WaitingTests(SynchronousTestCase):
         told = "warn node 1 has waited for the other initial members for "
         self.assertEqual(len(self.waits(1)), 1, "no line for each attempt")
         self.assertTrue(self.waits(1)[0].startswith(told), self.waits(1))
-        self.assertTrue(self.waits(1)[0].endswith("node 3 at node3:7000 does not answer (the connection was refused)"))
+        self.assertTrue(self.waits(1)[0].endswith("node 3 at node3:7000 does not respond (the connection was refused)"))
         self.assertEqual(len(self.waits(2)), 1)
         cluster.make(3)
         cluster.run(20.0)
@@ -311,14 +311,14 @@ class WaitingTests(SynchronousTestCase):
             cluster.result(each)
 
     def test_what_a_joining_node_waits_for(self) -> None:
-        """An address that does not answer is named with the reason; and what is missing when one does."""
+        """An address that does not respond is named with the reason; and what is missing when one does."""
         cluster = NodeCluster(self)
         cluster.begin(1)
         node = cluster.make(4)
         _ = node.join(["nowhere:1"]).addErrback(lambda _: None)
         cluster.run(30.0)
         self.assertEqual(len(self.waits(4)), 1)
-        self.assertTrue(self.waits(4)[0].endswith("nowhere:1 does not answer (the connection was refused)"))
+        self.assertTrue(self.waits(4)[0].endswith("nowhere:1 does not respond (the connection was refused)"))
         other = cluster.make(5)
         _ = other.join([cluster.address(1)]).addErrback(lambda _: None)
         cluster.run(5.0)

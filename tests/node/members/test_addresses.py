@@ -57,12 +57,12 @@ class AddressTests(NodeTestCase):
         """A follower's as well as the leader's own, without which no forwarded request would reach it again."""
         for node in (self.follower, self.lead):
             detail = self.refused(node, "unreachable", "elsewhere:1")
-            self.assertIn(f"node {node.node_id} does not answer at elsewhere:1: the connection was refused", detail)
+            self.assertIn(f"node {node.node_id} does not respond at elsewhere:1: the connection was refused", detail)
 
     def test_address_where_another_node_listens(self) -> None:
         stranger = self.cluster.make(4)
         detail = self.refused(self.follower, "wrong_node", stranger.address)
-        self.assertEqual(detail, f"node 4 answers at {stranger.address}, not node {self.follower.node_id}")
+        self.assertEqual(detail, f"node 4 responds at {stranger.address}, not node {self.follower.node_id}")
 
     def test_address_where_another_data_directory_is(self) -> None:
         node = self.follower

@@ -133,7 +133,7 @@ class BootstrapTests(SynchronousTestCase):
             self.cluster.make(node_id)
         self.cluster.network.attach("node3:7000", self.cluster.nodes[2])
         error = self.cluster.error(self.cluster.nodes[1].bootstrap(self.members(1, 3)), BootstrapMismatch)
-        self.assertIn("node 2 answers at node3:7000, not node 3", error.detail)
+        self.assertIn("node 2 responds at node3:7000, not node 3", error.detail)
 
     def test_again_is_no_change(self) -> None:
         """It may be called at every start, with any list: the node follows its log, and takes addresses as hints."""

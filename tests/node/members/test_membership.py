@@ -126,9 +126,9 @@ class MembershipTests(NodeTestCase):
         other = self.blank(4)
         self.cluster.result(other.bootstrap())
         cases = (
-            (5, other.address, "wrong_node", "answers at node4:7000, not node 5"),
+            (5, other.address, "wrong_node", "responds at node4:7000, not node 5"),
             (4, other.address, "wrong_node", "a node of another cluster"),
-            (5, "nowhere:1", "unreachable", "node 5 does not answer at nowhere:1: the connection was refused"),
+            (5, "nowhere:1", "unreachable", "node 5 does not respond at nowhere:1: the connection was refused"),
         )
         for node_id, address, reason, detail in cases:
             with self.subTest(detail):

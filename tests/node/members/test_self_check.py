@@ -55,7 +55,7 @@ class OwnAddressTests(SynchronousTestCase):
         self.cluster.network.attach(one.address, two)
         self.cluster.run(5.0)
         (line,) = self.lines
-        self.assertIn("node 2 answers at node1:7000, not node 1", line)
+        self.assertIn("node 2 responds at node1:7000, not node 1", line)
 
     def test_a_node_of_the_same_id_answers_there(self) -> None:
         one = self.cluster.make(1)
@@ -64,7 +64,7 @@ class OwnAddressTests(SynchronousTestCase):
         self.cluster.run(5.0)
         self.assertTrue(twin.metrics().incarnation.startswith(b"t"))
         (line,) = self.lines
-        self.assertIn("a node 1 with another data directory answers at node1:7000", line)
+        self.assertIn("a node 1 with another data directory responds at node1:7000", line)
 
     def test_a_network_that_leads_nobody_back(self) -> None:
         """Some do not let a machine call its own public address: it is said, and nothing else comes of it."""

@@ -23,7 +23,7 @@ __all__ = ["RpcResource"]
 class RpcResource(Resource):
     """Checks requests before Klein sees them.
 
-    A Host header with a long label, or a path that is not UTF-8, makes Klein answer 500 and log a traceback before any
+    A Host header with a long label, or a path that is not UTF-8, makes Klein return 500 and log a traceback before any
     of its error handlers is called.
     """
 

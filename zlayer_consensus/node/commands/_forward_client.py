@@ -69,7 +69,7 @@ class _Sent:
 
 
 class ForwardClient(Part):
-    """Forwards proposals and administrative operations to the leader, where ``ForwardServer`` carries them out.
+    """Forwards proposals and administrative operations to the leader, where ``ForwardServer`` executes them.
 
     Proposals are sent in batches, one batch at a time for each leader and term. New proposals gather for the next
     batch. So they stay in order, and the leader handles one request of this node at a time, whatever the load. A batch
@@ -243,7 +243,7 @@ class ForwardClient(Part):
 
     def _replied(self, reply: RpcReply, sent: _Sent) -> None:
         if not isinstance(reply, ProposeReply) or len(reply.outcomes) != len(sent.proposals):
-            self._failed(Failure(OutcomeUnknown("the leader answered with the wrong message")), sent)
+            self._failed(Failure(OutcomeUnknown("the leader responded with the wrong message")), sent)
         else:
             self._end(sent, [self._error_of(each) if each.error else each for each in reply.outcomes])
 
@@ -261,7 +261,7 @@ class ForwardClient(Part):
         self._end(sent, [self._meaning(failure)] * len(sent.proposals))
 
     async def operation(self, name: str, arguments: Mapping[str, Any], timeout: float) -> Any:
-        """Have the leader carry out an administrative operation; return its result as plain data."""
+        """Have the leader execute an administrative operation; return its result as plain data."""
         leader = self._book.leader()
         if leader is None:
             raise self._book.not_leader()
@@ -279,7 +279,7 @@ class ForwardClient(Part):
         except Exception as error:
             raise self._meaning(Failure()) from error
         if not isinstance(reply, OperateReply):
-            raise OutcomeUnknown("the leader answered with the wrong message")
+            raise OutcomeUnknown("the leader responded with the wrong message")
         if reply.error:
             raise self._error_of(reply)
         try:

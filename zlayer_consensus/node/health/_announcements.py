@@ -15,11 +15,11 @@ from ..members._peers import Peers
 __all__ = ["Announcements"]
 
 _REASONS = {
-    "no_quorum": (LogLevel.warn, "a majority of the voters does not answer"),
+    "no_quorum": (LogLevel.warn, "a majority of the voters does not respond"),
     "disk_stalled": (LogLevel.warn, "its disk has not completed a write for {limit:g} s, and the others are ahead"),
     "no_progress": (
         LogLevel.error,
-        "the other voters answer its heartbeats, but its entries do not reach them, so one of them will take over. "
+        "the other voters respond to its heartbeats, but its entries do not reach them, so one of them will take over. "
         "Check whether its network link drops large packets (MTU)",
     ),
     "no_voter": (LogLevel.info, "it no longer has a vote"),
@@ -77,7 +77,7 @@ class Announcements(Part):
                 f"Node {self._me.node_id} is at {self._me.address}, but its cluster looks for it at {sought_at}. "
                 f"What to do: {self._book.remedy()}"
             )
-        reason = moved or "Enough voters answer, but no leader is confirmed: see their logs"
+        reason = moved or "Enough voters respond, but no leader is confirmed: see their logs"
         if not has_quorum(membership, membership.all_voters - missing):
             who = ", ".join(map(self._who, sorted(missing)))
             self._missing = f"Missing: {who}. {_needed(membership)}"

@@ -1,4 +1,4 @@
-"""The members' addresses. An address is only a hint: node id and incarnation identify who answers there."""
+"""The members' addresses. An address is only a hint: node id and incarnation identify who responds there."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ _RETRY_TO = 5.0
 
 
 class AddressBook(Part):
-    """Keeps the members, the current leader, and the address at which each member answers.
+    """Keeps the members, the current leader, and the address at which each member responds.
 
     A member is looked for at several addresses, in this order: the one in the log, the hints given to this node, and
     the address before the last change. A node's claim about its own peer address does not count, because the node may
     run on a copy of the member's data. The leader's claim does count: a majority has accepted it as the member. If a
-    member answers at another address than the one in the log, the leader corrects the log.
+    member responds at another address than the one in the log, the leader corrects the log.
 
     :param correct: asks the leader to correct a member's address in the log.
     """
@@ -56,7 +56,7 @@ class AddressBook(Part):
         self._log_store = log_store
         self._correct = correct
         self._members: dict[int, Member] = {}
-        """All present and former members. A removed member must still be told of its removal."""
+        """All present and former members. A removed member must still be notified of its removal."""
         self._named: dict[str, str] = {}
         """Hints: peer addresses by member name."""
         self._unnamed: tuple[str, ...] = ()
@@ -106,10 +106,10 @@ class AddressBook(Part):
         """Return the addresses at which a member may be found, the best first."""
         members = {member.name: member.peer_address for member in self._core.membership.members.values()}
         # A hint under a name that no member has may belong to any member: names in the log can be older.
-        strangers = [address for each, address in self._named.items() if each not in members]
+        non_members = [address for each, address in self._named.items() if each not in members]
         others = {address for each, address in members.items() if each != name}
         unnamed = [address for address in self._unnamed if address not in others]
-        known = (logged, self._named.get(name, ""), *unnamed, *strangers, former)
+        known = (logged, self._named.get(name, ""), *unnamed, *non_members, former)
         return [address for address in dict.fromkeys(known) if address]
 
     def address(self, member: Member) -> str:
@@ -136,7 +136,7 @@ class AddressBook(Part):
             "this address into cluster.members of another member's file, and restart that member"
         )
 
-    # Who answers at an address.
+    # Who responds at an address.
 
     async def identify(
         self, address: str, node_id: int = 0, members: bytes = b"", name: str = "", timeout: float = 0.0
@@ -146,7 +146,7 @@ class AddressBook(Part):
         :param node_id: the expected node; 0 for any.
         :param members: the encoded list of initial members, if this node is bootstrapping a cluster.
         :param name: the expected node's name, if it is known. With TLS, nobody else is asked.
-        :param timeout: seconds to wait for the answer; by default as for the answer to a heartbeat.
+        :param timeout: seconds to wait for the reply; by default as for a heartbeat.
         :raises ConsensusError: any error of the network.
         """
         mine = self._me.identity
@@ -156,17 +156,17 @@ class AddressBook(Part):
         timeout = timeout or self._config.control_timeout
         reply = await self._network.call(address, envelope, IdentifyRequest(members), timeout)
         if not isinstance(reply, IdentifyReply):
-            raise PeerUnreachable(address, "it answered with the wrong message", sent=True)
+            raise PeerUnreachable(address, "it responded with the wrong message", sent=True)
         return reply
 
     async def verify(
         self, node_id: int, address: str, incarnation: bytes = b"", name: str = "", timeout: float = 0.0
     ) -> IdentifyReply:
-        """Check that a certain node answers at an address; return its identity.
+        """Check that a certain node responds at an address; return its identity.
 
         :param incarnation, name: the node's incarnation and name, if they are known.
         :param timeout: as for :meth:`identify`.
-        :raises MembershipRefused: if nobody answers there (``unreachable``), or somebody else does (``wrong_node``).
+        :raises MembershipRefused: if nobody responds there (``unreachable``), or somebody else does (``wrong_node``).
         """
         reply = await self._who_is_at(node_id, address, name, timeout)
         if reply.node_id != node_id:
@@ -178,27 +178,27 @@ class AddressBook(Part):
         return reply
 
     async def find(self, member: Member) -> IdentifyReply:
-        """Return the identity of a member, from where it answers: at its address, or wherever else it may be.
+        """Return the identity of a member, from where it responds: at its address, or wherever else it may be.
 
-        :raises MembershipRefused: if it does not answer anywhere.
+        :raises MembershipRefused: if it does not respond anywhere.
         """
         try:
             return await self.verify(member.node_id, self.address(member), member.incarnation, member.name)
         except MembershipRefused:
-            if len(self._places(member)) == 1 or await self._locate(member) is None:
+            if len(self._addresses_of(member)) == 1 or await self._locate(member) is None:
                 raise
         return await self.verify(member.node_id, self.address(member), member.incarnation, member.name)
 
     async def find_lost(self, member: Member, address: str = "") -> tuple[str, IdentifyReply]:
-        """Find a member that runs without its data directory; return where it answers, and its new identity.
+        """Find a member that runs without its data directory; return where it responds, and its new identity.
 
-        :param address: where it is, if somebody has said so. Otherwise it is looked for at all known addresses.
+        :param address: where it is, if the caller knows that. Otherwise it is looked for at all known addresses.
         :raises MembershipRefused: as for :meth:`verify`, or if the member has its data (``invalid``).
         """
         known = self.address(member)
         refusals, found = [], []
         # All addresses are asked, since the member may run with its data at a later one.
-        for each in dict.fromkeys([known, *([address] if address else self._places(member))]):
+        for each in dict.fromkeys([known, *([address] if address else self._addresses_of(member))]):
             try:
                 found.append((each, await self._verify_lost(member, each)))
             except MembershipRefused as error:
@@ -213,7 +213,7 @@ class AddressBook(Part):
         raise MembershipRefused(refusals[0].reason, detail)
 
     async def _verify_lost(self, member: Member, address: str) -> IdentifyReply:
-        """With TLS, only the member itself can answer, since its certificate has its name."""
+        """With TLS, only the member itself can respond, since its certificate has its name."""
         node_id = member.node_id
         reply = await self._who_is_at(node_id, address, member.name)
         if reply.incarnation == member.incarnation:
@@ -247,11 +247,11 @@ class AddressBook(Part):
         except ClusterMismatch as error:
             raise _wrong_node(f"a node of another cluster ({error.expected})", node_id, address) from error
         except PeerRefused as error:
-            stranger = f"something other than a node's peer listener ({error.detail})"
-            raise _wrong_node(stranger, node_id, address) from error
+            who = f"something other than a node's peer listener ({error.detail})"
+            raise _wrong_node(who, node_id, address) from error
         except ConsensusError as error:
             reason = error.reason if isinstance(error, PeerUnreachable) else str(error)
-            raise MembershipRefused("unreachable", f"node {node_id} does not answer at {address}: {reason}") from error
+            raise MembershipRefused("unreachable", f"node {node_id} does not respond at {address}: {reason}") from error
 
     # The search for members that have moved.
 
@@ -273,12 +273,12 @@ class AddressBook(Part):
         self.unreachable(leader_id)
 
     def unreachable(self, node_id: int) -> None:
-        """Search for a member that does not answer at its address, if other addresses are known."""
+        """Search for a member that does not respond at its address, if other addresses are known."""
         member = self._core.membership.members.get(node_id)
-        if member is not None and len(self._places(member)) > 1:
+        if member is not None and len(self._addresses_of(member)) > 1:
             self._start_search(member)
 
-    def _places(self, member: Member) -> list[str]:
+    def _addresses_of(self, member: Member) -> list[str]:
         return self.candidates(member.name, member.peer_address, member.former_address)
 
     def _is_settled(self, member: Member) -> bool:
@@ -313,7 +313,7 @@ class AddressBook(Part):
             _ = searching.addBoth(lambda _: self._sought.discard(node_id))
 
     async def _search(self, node_id: int) -> None:
-        """Search for a member until it answers at its address in the log, and have the log corrected."""
+        """Search for a member until it responds at its address in the log, and have the log corrected."""
         delay = _RETRY_FROM
         while (member := self._core.membership.members.get(node_id)) is not None:
             found = await (self._locate_self(member) if node_id == self._me.node_id else self._locate(member))
@@ -339,20 +339,20 @@ class AddressBook(Part):
         return self._me.address
 
     async def _locate(self, member: Member) -> str | None:
-        """Ask at all known addresses at once, and use the best one at which the member has answered so far.
+        """Ask at all known addresses at once, and use the best one at which the member has responded so far.
 
-        The member can be called as soon as one address has answered; dead addresses delay nothing.
+        The member can be called as soon as one address has responded; dead addresses delay nothing.
         """
-        node_id, logged, candidates = member.node_id, member.peer_address, self._places(member)
+        node_id, logged, candidates = member.node_id, member.peer_address, self._addresses_of(member)
         before, right = self.address(member), set[str]()
 
-        def answered(_: IdentifyReply, address: str) -> None:
+        def responded(_: IdentifyReply, address: str) -> None:
             right.add(address)
             self._found_at[node_id] = logged, next(each for each in candidates if each in right)
 
         asked = [
             Deferred.fromCoroutine(self.verify(node_id, address, member.incarnation, member.name)).addCallback(
-                answered, address
+                responded, address
             )
             for address in candidates
         ]
@@ -365,7 +365,7 @@ class AddressBook(Part):
         found = self.address(member)
         if found not in (logged, before):
             self._log.info(
-                "node {peer} answers at {address}, not at {logged}, its address in the log",
+                "node {peer} responds at {address}, not at {logged}, its address in the log",
                 peer=node_id,
                 logged=logged,
                 address=found,
@@ -374,4 +374,4 @@ class AddressBook(Part):
 
 
 def _wrong_node(who: str, node_id: int, address: str) -> MembershipRefused:
-    return MembershipRefused("wrong_node", f"{who} answers at {address}, not node {node_id}")
+    return MembershipRefused("wrong_node", f"{who} responds at {address}, not node {node_id}")

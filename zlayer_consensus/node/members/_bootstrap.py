@@ -1,6 +1,6 @@
 """How a node gets into a cluster: it bootstraps a new one together with others, or joins an existing one.
 
-A node writes the initial configuration only after every listed member has answered with its incarnation, the same list,
+A node writes the initial configuration only after every listed member has replied with its incarnation, the same list,
 and either the same configuration, or an empty log and the same release. The cluster id is derived from that
 configuration. So all members compute the same id, and a member whose disk was replaced computes another.
 """
@@ -65,7 +65,7 @@ class _DataLost(Exception):
 
 _RETRY_FROM = 0.1
 _RETRY_TO = 1.0
-_PATIENCE = 3.0
+_FIRST_LOG_AFTER = 3.0
 """Seconds before the first log line about a wait: members that start together need a moment."""
 
 
@@ -129,7 +129,7 @@ class Bootstrap(Part):
                 raise BootstrapMismatch("another bootstrap is under way on this node, with another list")
             if not self._me.identity.cluster_id:
                 try:
-                    await self._begin_with(chosen, listed, name)
+                    await self._start_with(chosen, listed, name)
                 except _DataLost as lost:
                     self._me.given_name = name
                     await self._come_back(lost, hints.values())
@@ -138,11 +138,11 @@ class Bootstrap(Part):
         self._book.take_hints(hints)
         await self._finish_interrupted()
 
-    async def _begin_with(self, members: list[InitialMember], listed: bytes, name: str) -> None:
+    async def _start_with(self, members: list[InitialMember], listed: bytes, name: str) -> None:
         self._me.initial_members = listed
         try:
             found = await self._agree(members, listed)
-            await self._begin(found, listed, name)
+            await self._start(found, listed, name)
         finally:
             self._me.initial_members = b""
 
@@ -156,7 +156,7 @@ class Bootstrap(Part):
             await self._lifecycle.sleep(_RETRY_FROM)
         core, identity = self._core, self._me.identity
         if core.last == NO_LOG and core.snapshot is None and identity.origin and not identity.repair:
-            await self._begin_with(decode_members(identity.origin)[1], identity.origin, identity.name)
+            await self._start_with(decode_members(identity.origin)[1], identity.origin, identity.name)
 
     def _check_list(self, members: list[InitialMember]) -> str:
         """Refuse an invalid list of initial members; return this node's name in it."""
@@ -183,9 +183,9 @@ class Bootstrap(Part):
         return own.name
 
     async def _agree(self, members: list[InitialMember], listed: bytes) -> Membership | IdentifyReply:
-        """Ask until all members have answered; return the initial configuration, or a reply from a running cluster."""
+        """Ask until all members have responded; return the initial configuration, or a reply from a running cluster."""
         delay, release = _RETRY_FROM, self._node.release
-        patience = LogLimit(self._clock.seconds(), _PATIENCE)
+        log_limit = LogLimit(self._clock.seconds(), _FIRST_LOG_AFTER)
         while True:
             found = {self._me.node_id: self._me.identity.incarnation}
             missing = []
@@ -208,37 +208,37 @@ class Bootstrap(Part):
                     Member(m.node_id, found[m.node_id], m.peer_address, m.client_address, m.name) for m in members
                 ]
                 return Membership.initial(voters, release.levels, release.schema)
-            self._say(patience, "the other initial members", missing)
+            self._log_waiting(log_limit, "the other initial members", missing)
             await self._lifecycle.sleep(delay)
             delay = min(2 * delay, _RETRY_TO)
 
-    def _say(self, patience: LogLimit, whom: str, reasons: Iterable[str]) -> None:
+    def _log_waiting(self, log_limit: LogLimit, whom: str, reasons: Iterable[str]) -> None:
         """Log whom this node waits for, and why, once the wait is long enough."""
         now, reason = self._clock.seconds(), "; ".join(reasons)
-        if patience.should_log(now, reason):
+        if log_limit.should_log(now, reason):
             self._log.warn(
                 "node {node} has waited for {whom} for {seconds:.0f} s: {reason}",
                 node=self._me.node_id,
                 whom=whom,
-                seconds=now - patience.since,
+                seconds=now - log_limit.since,
                 reason=reason,
             )
 
     async def _ask_anywhere(self, member: InitialMember, listed: bytes) -> IdentifyReply | str:
-        """Ask a member at its listed address, then at its other candidate addresses if it does not answer there."""
+        """Ask a member at its listed address, then at its other candidate addresses if it does not respond there."""
         others = self._book.candidates(member.name, member.peer_address)[1:]
         if not others:
             return await self._ask(member, listed)
         try:
-            answer = await self._ask(member, listed)
+            result = await self._ask(member, listed)
         except BootstrapMismatch as error:
-            answer = error.detail
+            result = error.detail
         for address in others:
-            if isinstance(answer, str):
-                with suppress(BootstrapMismatch):  # another node answers there
+            if isinstance(result, str):
+                with suppress(BootstrapMismatch):  # another node responds there
                     reply = await self._ask(replace(member, peer_address=address), listed)
-                    answer = answer if isinstance(reply, str) else reply
-        return answer
+                    result = result if isinstance(reply, str) else reply
+        return result
 
     async def _ask(self, member: InitialMember, listed: bytes) -> IdentifyReply | str:
         """Return a member's reply, or the reason to ask again."""
@@ -246,16 +246,18 @@ class Bootstrap(Part):
         try:
             reply = await self._book.identify(member.peer_address, 0, listed, member.name)
         except PeerUnreachable as error:
-            return f"does not answer ({error.reason})"
+            return f"does not respond ({error.reason})"
         except (NodeStopped, Overloaded) as error:
-            return f"is not ready to answer ({error})"
+            return f"is not ready to respond ({error})"
         except ClusterMismatch as error:
-            raise BootstrapMismatch(f"{where} answers: {error.detail}") from error
+            raise BootstrapMismatch(f"{where} responds: {error.detail}") from error
         except PeerRefused as error:
-            return f"refuses to answer ({error.detail})"
+            return f"refuses to respond ({error.detail})"
         # A member that has lost its data before has another id in its cluster, under the same name.
         if reply.node_id != member.node_id and not (reply.membership and reply.name == member.name):
-            raise BootstrapMismatch(f"node {reply.node_id} answers at {member.peer_address}, not node {member.node_id}")
+            raise BootstrapMismatch(
+                f"node {reply.node_id} responds at {member.peer_address}, not node {member.node_id}"
+            )
         if not reply.members and not reply.membership:
             if reply.cluster_id:  # it has joined or lost its stored list, and its log is empty
                 return f"belongs to cluster {reply.cluster_id.hex()}, but does not know its members yet"
@@ -318,13 +320,13 @@ class Bootstrap(Part):
 
         :param addresses: further peer addresses at which to ask.
         """
-        patience = LogLimit(self._clock.seconds(), 0.0)
+        log_limit = LogLimit(self._clock.seconds(), 0.0)
         where = [*addresses]
         while True:
             self._me.outside, self._me.remedy = lost.text, lost.remedy
-            if patience.should_log(self._clock.seconds(), lost.text):
-                told = "node {node} waits: {text}. What to do: {remedy}"
-                self._log.warn(told, node=self._me.node_id, text=lost.text, remedy=lost.remedy)
+            if log_limit.should_log(self._clock.seconds(), lost.text):
+                line = "node {node} waits: {text}. What to do: {remedy}"
+                self._log.warn(line, node=self._me.node_id, text=lost.text, remedy=lost.remedy)
             await self._lifecycle.sleep(_RETRY_TO)
             for address in dict.fromkeys([*lost.others, *where]):
                 if address == self._me.address:
@@ -343,7 +345,7 @@ class Bootstrap(Part):
                         self._me.outside = self._me.remedy = ""
                         return
 
-    async def _begin(self, found: Membership | IdentifyReply, listed: bytes, name: str) -> None:
+    async def _start(self, found: Membership | IdentifyReply, listed: bytes, name: str) -> None:
         """Adopt the cluster durably, then write its first entry: the initial configuration."""
         if isinstance(found, IdentifyReply):
             _, own = self._configuration_in(found, name)
@@ -376,7 +378,7 @@ class Bootstrap(Part):
         if self._me.identity.cluster_id:
             await self._finish_interrupted()
         delay = _RETRY_FROM
-        patience = LogLimit(self._clock.seconds(), _PATIENCE)
+        log_limit = LogLimit(self._clock.seconds(), _FIRST_LOG_AFTER)
         while not self._core.membership.members:
             try:
                 reasons = await self._find_cluster(addresses)
@@ -385,7 +387,7 @@ class Bootstrap(Part):
                 break
             if reasons is None:
                 break
-            self._say(patience, "a cluster to join", reasons)
+            self._log_waiting(log_limit, "a cluster to join", reasons)
             await self._lifecycle.sleep(delay)
             delay = min(2 * delay, _RETRY_TO)
         await self._observers.until(lambda metrics: self._me.node_id in metrics.membership.members)
@@ -398,7 +400,7 @@ class Bootstrap(Part):
             try:
                 reply = await self._book.identify(address)
             except ConsensusError as error:
-                reasons.append(f"{address} does not answer ({getattr(error, 'reason', error)})")
+                reasons.append(f"{address} does not respond ({getattr(error, 'reason', error)})")
                 continue
             if not reply.cluster_id:
                 reasons.append(f"node {reply.node_id} at {address} belongs to no cluster yet")

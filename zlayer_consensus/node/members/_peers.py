@@ -1,4 +1,4 @@
-"""Calls to other members: envelopes, failures, and members that do not answer."""
+"""Calls to other members: envelopes, failures, and members that do not respond."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ _BULK: dict[type, str] = {
     SnapshotChunk: "sending a snapshot",
     ProposeRequest: "forwarding writes",
 }
-"""The requests that have connections of their own, and so can fail while heartbeats are answered."""
+"""Requests that use separate connections, so they can fail while heartbeats succeed. The values are for the log."""
 _SLOW_ROUND_TRIPS = 20
 """So many slow round trips in a row are due to the link, and not to a busy moment. A new TLS connection needs three."""
 _GREET_FROM = 1.0
@@ -77,21 +77,21 @@ _GREET_TO = 60.0
 
 
 class _Silence:
-    """A peer that has accepted no message since ``patience`` began."""
+    """A period in which a peer has accepted no message, and the limit on how often that is logged."""
 
-    __slots__ = ("last", "patience", "reason")
+    __slots__ = ("last", "log_limit", "reason")
 
     def __init__(self, now: float, seconds: float) -> None:
         self.last = now
         self.reason = ""
-        self.patience = LogLimit(now, seconds)
+        self.log_limit = LogLimit(now, seconds)
 
 
 class Peers(Part):
     """Calls other members, and sends the core's messages.
 
-    :param lost_data: called with the id of a member at whose address another one answers, or the same with another
-        data directory.
+    :param lost_data: called with the id of a member if another node responds at its address, or the member
+        responds with another data directory.
     """
 
     def __init__(
@@ -114,7 +114,7 @@ class Peers(Part):
         self._lost_data = lost_data
         self._greeted: set[bytes] = set()
         self._refusals: dict[int, str] = {}
-        """By node id: what is wrong with the peer's last answer."""
+        """By node id: what is wrong with the peer's last reply."""
         self._silent: dict[int, _Silence] = {}
         self._failing: dict[tuple[int, str], _Silence] = {}
         """By node id and kind of request: those of ``_BULK`` whose last one got no reply."""
@@ -143,7 +143,7 @@ class Peers(Part):
     ) -> Deferred[RpcReply]:
         """Send one RPC to a member.
 
-        :raises PeerUnreachable: also if its address is not known, or another node answers there.
+        :raises PeerUnreachable: also if its address is not known, or another node responds there.
         """
         member = self._book.member(node_id)
         if member is None:
@@ -154,26 +154,26 @@ class Peers(Part):
         except Exception as error:
             self._log.failure("The network raised an exception")
             return fail(PeerUnreachable(address, f"{type(error).__name__}: {error}", sent=True))
-        _ = result.addErrback(self._look_at_failure, node_id, address)
+        _ = result.addErrback(self._handle_failure, node_id, address)
         if (what := _BULK.get(type(request))) is not None:
             _ = result.addBoth(self._bulk_ended, node_id, what)
         return result
 
     def _bulk_ended(self, result: RpcReply | Failure, node_id: int, what: str) -> RpcReply | Failure:
-        """Log requests that keep failing although the peer answers others."""
+        """Log requests that keep failing although the peer responds to others."""
         now = self._clock.seconds()
         if not isinstance(result, Failure):
             failing = self._failing.pop((node_id, what), None)
-            if failing is not None and failing.patience.logged:
+            if failing is not None and failing.log_limit.logged:
                 self._log.info("{what} to node {peer} works again", what=what, peer=node_id)
         elif isinstance(result.value, PeerUnreachable) and node_id not in self._silent:
             failing = self._failing.get((node_id, what))
             if failing is None or now - failing.last > self._failing_lasts:
                 failing = self._failing[node_id, what] = _Silence(now, self._config.election_timeout_max)
             failing.last, failing.reason = now, result.value.reason
-            if failing.patience.should_log(now, failing.reason):
+            if failing.log_limit.should_log(now, failing.reason):
                 self._log.error(
-                    "{what} to node {peer} keeps failing, although it answers other requests: {reason}. "
+                    "{what} to node {peer} keeps failing, although it responds to other requests: {reason}. "
                     "Check whether the link drops large packets (MTU)",
                     what=what,
                     peer=node_id,
@@ -182,12 +182,12 @@ class Peers(Part):
         return result
 
     def problems(self) -> dict[str, str]:
-        """Return what keeps failing although the peer answers, and the links that are too slow, with the reasons."""
+        """Return what keeps failing although the peer responds, and the links that are too slow, with the reasons."""
         leader, since = self._core.leader_id, self._clock.seconds() - self._failing_lasts
         found = {
             f"{what} to node {node_id}": failing.reason
             for (node_id, what), failing in self._failing.items()
-            if failing.patience.logged
+            if failing.log_limit.logged
             and failing.last >= since
             and node_id not in self._silent
             and leader == (node_id if what == _BULK[ProposeRequest] else self._me.node_id)
@@ -202,14 +202,14 @@ class Peers(Part):
         member = self._book.member(node_id)
         return "" if member is None else self._network.transport(self._book.address(member))
 
-    def _look_at_failure(self, failure: Failure, node_id: int, address: str) -> Failure:
+    def _handle_failure(self, failure: Failure, node_id: int, address: str) -> Failure:
         """Act on a failure: look for a member that has moved, stop if this node was removed, or log a refusal."""
         error = failure.value
         mine = self._me.node_id
         if isinstance(error, TargetMismatch | IncarnationMismatch) and node_id != mine:
             self._lost_data(node_id)
         if isinstance(error, TargetMismatch):
-            reason = f"node {error.expected} answers there, not node {node_id}"
+            reason = f"node {error.expected} responds there, not node {node_id}"
             failure = Failure(PeerUnreachable(address, reason, sent=True))
             error = failure.value
         if isinstance(error, PeerUnreachable | PeerRefused):
@@ -240,25 +240,25 @@ class Peers(Part):
             )
         else:
             call = self.call(peer, message, self._config.control_timeout)
-        begun = self._clock.seconds() if type(message) is HeartbeatRequest else None
-        _ = call.addCallbacks(self._replied, self._unanswered, callbackArgs=(send, begun), errbackArgs=(send,))
+        sent_at = self._clock.seconds() if type(message) is HeartbeatRequest else None
+        _ = call.addCallbacks(self._replied, self._unanswered, callbackArgs=(send, sent_at), errbackArgs=(send,))
 
-    def _replied(self, reply: RpcReply, send: Send, begun: float | None) -> None:
-        answer = cast(Reply, reply)
-        if begun is not None:
-            self._round_trip(send.peer, self._clock.seconds() - begun)
+    def _replied(self, reply: RpcReply, send: Send, sent_at: float | None) -> None:
+        checked = cast(Reply, reply)
+        if sent_at is not None:
+            self._round_trip(send.peer, self._clock.seconds() - sent_at)
         if not isinstance(reply, _REPLIES[type(send.message)]):
-            self._log.error("Node {peer} answered with the wrong message", peer=send.peer)
+            self._log.error("Node {peer} responded with the wrong message", peer=send.peer)
             self._driver.unanswered(send.peer, send.message)
-        elif not self._core.accepts_term(send.peer, answer.term):
-            what = f"answers in the impossible term {answer.term}"
+        elif not self._core.accepts_term(send.peer, checked.term):
+            what = f"responds in the impossible term {checked.term}"
             self._complain(send.peer, f"{what}: remove it, and add a node with an empty data directory instead")
             self._driver.unanswered(send.peer, send.message)
         else:
             self._refusals.pop(send.peer, None)
             if self._silent:
-                self._heard_of(send.peer)
-            self._driver.replied(send.peer, send.message, answer)
+                self._end_silence(send.peer)
+            self._driver.replied(send.peer, send.message, checked)
 
     def _round_trip(self, node_id: int, seconds: float) -> None:
         """Count a heartbeat's round trip, and log if they are too long for the timeouts."""
@@ -279,29 +279,29 @@ class Peers(Part):
         self.calls[send.peer].unanswered += 1
         error = failure.value
         if isinstance(error, SenderUnconfirmed):
-            self._not_heard_of(send.peer, "has refused this node's messages for", error.detail)
+            self._log_silence(send.peer, "has refused this node's messages for", error.detail)
         elif isinstance(error, PeerUnreachable) and self._book.member(send.peer) is not None:
             # A new node does not know its leader's address yet.
-            self._not_heard_of(send.peer, f"at {error.address} has not answered for", error.reason)
+            self._log_silence(send.peer, f"at {error.address} has not responded for", error.reason)
         self._driver.unanswered(send.peer, send.message)
 
-    def _not_heard_of(self, node_id: int, what: str, reason: str) -> None:
-        """Log that a peer does not answer, or refuses this node for the moment.
+    def _log_silence(self, node_id: int, what: str, reason: str) -> None:
+        """Log that a peer does not respond, or refuses this node for the moment.
 
         The first line comes after the longest election timeout, others at growing intervals.
         """
         now = self._clock.seconds()
         limit = self._config.election_timeout_max
         silence = self._silent.get(node_id)
-        if silence is None or (now - silence.last > limit and not silence.patience.logged):
+        if silence is None or (now - silence.last > limit and not silence.log_limit.logged):
             silence = self._silent[node_id] = _Silence(now, limit)
         silence.last = now
-        if silence.patience.should_log(now, reason):
+        if silence.log_limit.should_log(now, reason):
             self._log.warn(
                 "node {peer} {what} {seconds:.0f} s: {reason}",
                 peer=node_id,
                 what=what,
-                seconds=now - silence.patience.since,
+                seconds=now - silence.log_limit.since,
                 reason=reason,
             )
 
@@ -310,11 +310,11 @@ class Peers(Part):
         since = self._clock.seconds() - 2 * self._config.election_timeout_max
         return {node_id for node_id, silence in self._silent.items() if silence.last >= since} | set(self._refusals)
 
-    def _heard_of(self, node_id: int) -> None:
+    def _end_silence(self, node_id: int) -> None:
         silence = self._silent.pop(node_id, None)
-        if silence is not None and silence.patience.logged:
-            seconds = self._clock.seconds() - silence.patience.since
-            self._log.info("node {peer} answers again, after {seconds:.0f} s", peer=node_id, seconds=seconds)
+        if silence is not None and silence.log_limit.logged:
+            seconds = self._clock.seconds() - silence.log_limit.since
+            self._log.info("node {peer} responds again, after {seconds:.0f} s", peer=node_id, seconds=seconds)
 
     # Greeting.
 
