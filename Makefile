@@ -35,7 +35,7 @@ lint: venv ## Check style, types, private names of Twisted, and the layers
 	@$(BIN)/python -m tests.private_names
 	@broken=$$($(BIN)/lint-imports --no-logo) || { echo "$$broken"; exit 1; }
 
-format: venv ## Format the code, and mend what the linter can mend
+format: venv ## Format the code, and fix what the linter can fix
 	@$(BIN)/ruff check --fix
 	@$(BIN)/ruff format
 

@@ -40,8 +40,8 @@ class BackgroundTests(NodeTestCase):
 
     def test_coroutine_is_begun_again(self) -> None:
         node = self.follower
-        broken = self.patch(parts(node).reach, "_look", defect)
-        parts(node).reach.start()
+        broken = self.patch(parts(node).self_check, "_check", defect)
+        parts(node).self_check.start()
         self.cluster.until(lambda: "checking its address" in node.metrics().failing_tasks)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
         broken.restore()

@@ -134,7 +134,7 @@ class FailingTests(SynchronousTestCase):
         for snapshot, problem in (
             (lambda: 1 / 0, "ZeroDivisionError: division by zero"),
             (later, "MemoryError"),
-            (lambda: iter(["text"]), "TypeError: a piece is of type str, not bytes"),
+            (lambda: iter(["text"]), "TypeError: a chunk is of type str, not bytes"),
             (lambda: None, "TypeError: 'NoneType' object is not iterable"),
         ):
             with self.subTest(problem):

@@ -45,7 +45,7 @@ from .members._bootstrap import Bootstrap
 from .members._leader_probe import LeaderProbe
 from .members._peers import Peers
 from .members._run_ids import RunIds
-from .members._self_check import Reach
+from .members._self_check import SelfCheck
 from .state._applied import AppliedState
 from .state._default_digests import DefaultDigests
 from .state._digests import Digests
@@ -115,7 +115,7 @@ class Parts:
             log_store,
             store,
             applied,
-            start_snapshot=lambda: self.snapshots.begin(),
+            start_snapshot=lambda: self.snapshots.start(),
             snapshot_under_way=lambda: self.snapshots.busy,
             waits_for_room=lambda: self.snapshot_receiver.waits_for_room(),
         )
@@ -181,7 +181,7 @@ class Parts:
         self.readiness = Readiness(
             node, core, self.driver, applied, self.snapshot_receiver, self.book, self.announcements
         )
-        self.reach = Reach(node, self.book)
+        self.self_check = SelfCheck(node, self.book)
         self.scrubber = Scrubber(node, log_store, store)
 
         # Subscriptions.
@@ -252,11 +252,11 @@ class Parts:
         self.driver.start()
         if not self._node.lifecycle.running:  # an entry has failed, or a callback has stopped the node
             return
-        self.space.look()
+        self.space.check()
         self.digests.start()
         self.scrubber.start()
         self.applier.watch_files()
-        self.reach.start()
+        self.self_check.start()
         self.peers.greet()
         self.readiness.start()
         self.book.search()

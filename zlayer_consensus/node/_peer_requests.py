@@ -198,11 +198,11 @@ class PeerRequests(Part):
         if isinstance(request, SnapshotChunk):
             return self._snapshots.chunk(sender, request)
         if isinstance(request, DigestRequest):
-            return succeed(self._digests.answer(request))
+            return succeed(self._digests.reply(request))
         if isinstance(request, ProbeRequest):
             return succeed(ProbeReply(self._core.role is Role.LEADER))
         if isinstance(request, StatusRequest):
-            return succeed(self._status.answer(request))
+            return succeed(self._status.reply(request))
         if isinstance(request, ProposeRequest):
             self._driver.forwarded(sender)
             return self._forwarded.propose(envelope, request)

@@ -354,7 +354,7 @@ class SnapshotReceiver(Part):
                 free=self._space.room_for_snapshot(),
             )
         if self._lacks_room() and not self._space.full:
-            self._space.look()
+            self._space.check()
 
     async def _write(self, receiver: ISnapshotReceiver, chunk: SnapshotChunk) -> None:
         try:
@@ -364,7 +364,7 @@ class SnapshotReceiver(Part):
             self._log.warn("A chunk of a leader's snapshot was refused: {error}", error=error)
         except StorageFull as error:
             self._log.error("A leader's snapshot was not received: {error}", error=error)
-            self._space.look()
+            self._space.check()
             await self._drop()
         except StorageError as error:
             self._lifecycle.fail(error)
@@ -384,7 +384,7 @@ class SnapshotReceiver(Part):
             manifest = await receiver.publish()
         except StorageFull as error:
             self._log.error("A leader's snapshot was not kept: {error}", error=error)
-            self._space.look()
+            self._space.check()
             await receiver.abort()
             return
         except ValueError as error:

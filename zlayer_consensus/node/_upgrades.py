@@ -17,7 +17,7 @@ from ._replies import describe
 __all__ = ["Release", "shapes_in"]
 
 _MAX_SCHEMA_BYTES = 64 << 10
-"""Every configuration entry and every snapshot's manifest has a copy of the schema."""
+"""The limit for the encoded types of an application. Each configuration entry and each snapshot has a copy."""
 
 
 class Release:

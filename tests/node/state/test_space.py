@@ -595,7 +595,7 @@ class GrowingLogTests(SynchronousTestCase):
             snapshot_under_way=lambda: True,
             waits_for_room=lambda: 0,
         )
-        space.look()
+        space.check()
 
         async def write(piece: bytes) -> None:
             nonlocal free, lowest

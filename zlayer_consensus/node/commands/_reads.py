@@ -77,7 +77,7 @@ class Reads(Part):
         self._timer: IDelayedCall | None = None
 
     def submit(self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool) -> Read:
-        """Add a read. The caller has checked the time-out.
+        """Add a read. The caller has checked the timeout.
 
         :param action: called with the state machine; returns the result. None returns the read index.
         :raises ConsensusError: if the read is refused at once.

@@ -39,13 +39,13 @@ class Announcements(Part):
         self._limit = node.config.election_timeout_max
         self._members = Membership()
         self._checked_at = node.clock.seconds()
-        self._wait = self._patience()
+        self._wait = self._new_log_limit()
         self._commit_wait: LogLimit | None = None
         self._missing = ""
         """The missing voters at the last time when there were too few for a quorum."""
 
-    def _patience(self) -> LogLimit:
-        """Return a patience that lasts longer than an election, the first one included."""
+    def _new_log_limit(self) -> LogLimit:
+        """Return a limit that delays the first log line for longer than an election takes."""
         return LogLimit(self._clock.seconds(), 2 * self._limit)
 
     # The quorum.
@@ -60,7 +60,7 @@ class Announcements(Part):
                 leader=self._who(self._core.leader_id),
                 term=self._core.term,
             )
-        self._wait = self._patience()
+        self._wait = self._new_log_limit()
 
     def check_quorum(self) -> None:
         """Log a loss of quorum that lasts longer than an election takes. Call this about every second."""
@@ -68,7 +68,7 @@ class Announcements(Part):
         paused, self._checked_at = now - self._checked_at > self._limit, now
         membership = self._core.membership
         if self._me.node_id not in membership.members or self._lifecycle.leaving or (paused and not self._wait.logged):
-            self._wait = self._patience()
+            self._wait = self._new_log_limit()
             return
         missing = self._peers.missing() & membership.all_voters
         moved = ""
@@ -201,27 +201,29 @@ def _needed(membership: Membership) -> str:
 
 def _changes(before: Membership, after: Membership) -> list[str]:
     """Return the differences between two configurations, one sentence each."""
-    told = []
+    changes = []
     for node_id in sorted({*before.members, *after.members}):
         old, new = before.members.get(node_id), after.members.get(node_id)
         if new is None:
-            told.append(f"{_label(before.members[node_id])} was removed from the cluster")
+            changes.append(f"{_label(before.members[node_id])} was removed from the cluster")
             continue
         votes = node_id in after.voters
         if old is None:
-            told.append(f"{_label(new)} was added to the cluster as a {'voter' if votes else 'learner'}")
+            changes.append(f"{_label(new)} was added to the cluster as a {'voter' if votes else 'learner'}")
             continue
         if votes != (node_id in before.voters):
-            told.append(f"{_label(new)} is a {'voter' if votes else 'learner'} now")
+            changes.append(f"{_label(new)} is a {'voter' if votes else 'learner'} now")
         if new.planned and new.peer_address != old.peer_address:
-            told.append(f"{_label(new)} is to move to {new.peer_address}")
+            changes.append(f"{_label(new)} is to move to {new.peer_address}")
         if new.last_address != old.last_address:
-            told.append(f"{_label(new)} was at {old.last_address} before")
+            changes.append(f"{_label(new)} was at {old.last_address} before")
         if new.client_address != old.client_address:
-            told.append(f"{_label(new)} has clients at {new.client_address} now, and had them at {old.client_address}")
+            changes.append(
+                f"{_label(new)} has clients at {new.client_address} now, and had them at {old.client_address}"
+            )
         if new.name != old.name:
-            told.append(f"{_label(new)} was called {old.name} before")
+            changes.append(f"{_label(new)} was called {old.name} before")
     for what, was, level in zip(("toolkit level", "application version"), before.levels, after.levels, strict=True):
         if level != was:
-            told.append(f"the cluster works at {what} {level} now; older versions can no longer take part")
-    return told
+            changes.append(f"the cluster works at {what} {level} now; older versions can no longer take part")
+    return changes

@@ -49,7 +49,7 @@ class LoopProbe:
         """The longest delay of each period in which there was a call, oldest first."""
 
     def start(self) -> None:
-        """Begin measuring."""
+        """Start measuring."""
         if self._interval > 0 and self._call is None:
             if self._work is not None:
                 self._worked = self._work()

@@ -1,4 +1,4 @@
-"""Whether this node can take the place of another one. Running, or knowing a leader, is not enough."""
+"""Decides whether this node is ready: so up to date that another member can be stopped safely."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ._announcements import Announcements
 __all__ = ["Readiness"]
 
 _FASTER = 4
-"""Barriers begin this many times as often while the node is not ready."""
+"""Barriers start this many times as often while the node is not ready."""
 
 
 class Readiness(Part):
@@ -56,7 +56,7 @@ class Readiness(Part):
         """When the newest complete barrier began."""
 
     def start(self) -> None:
-        """Begin a barrier, and repeat that regularly."""
+        """Start a barrier, and repeat that regularly."""
         if not self._interval:
             return
         pause = self._interval / _FASTER if self.why_not() else self._interval
@@ -67,7 +67,7 @@ class Readiness(Part):
         self._announcements.check_commits()
 
     def stop(self) -> None:
-        """Begin no further barriers."""
+        """Start no further barriers."""
         if self._call is not None:
             self._call.cancel()
             self._call = None
@@ -76,14 +76,14 @@ class Readiness(Part):
         self._asking = True
         token: Deferred[int] = Deferred()
         began = self._clock.seconds()
-        _ = token.addCallbacks(self._asked, lambda _: None, callbackArgs=(began,)).addBoth(self._answered)
+        _ = token.addCallbacks(self._asked, lambda _: None, callbackArgs=(began,)).addBoth(self._ask_ended)
         self._driver.read(token, patient=True)
 
     def _asked(self, index: int, began: float) -> None:
         self._open.append((began, index))
         self._announcements.confirmed()
 
-    def _answered(self, _: None) -> None:
+    def _ask_ended(self, _: None) -> None:
         self._asking = False
 
     def why_not(self) -> str:

@@ -1,4 +1,4 @@
-"""How this node is, and how the other members are, for people who watch the cluster."""
+"""The status that members report to each other, for ``/v1/cluster`` and the web page."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from ..members._peers import Peers
 
 __all__ = ["StatusReports"]
 
-_PATIENCE: Final = 2.0
-"""Seconds after which a member counts as silent for people who watch."""
+_TIMEOUT: Final = 2.0
+"""Seconds to wait for the status of a member."""
 
 
 class StatusReports(Part):
-    """Says how this node is, and asks other members.
+    """Reports this node's status, and requests that of other members.
 
     :param metrics: returns the node's metrics.
     """
@@ -34,11 +34,11 @@ class StatusReports(Part):
         """Ask a member, which may be this node; see :meth:`ConsensusNode.ask_status`."""
         request = StatusRequest(since_ms)
         if node_id == self._me.node_id:
-            return succeed(self.answer(request))
-        return self._peers.call(node_id, request, _PATIENCE)  # type: ignore[return-value]  # the codec checks the type
+            return succeed(self.reply(request))
+        return self._peers.call(node_id, request, _TIMEOUT)  # type: ignore[return-value]  # the codec checks the type
 
-    def answer(self, request: StatusRequest) -> StatusReply:
-        """Say how this node is."""
+    def reply(self, request: StatusRequest) -> StatusReply:
+        """Return this node's status."""
         now = self._metrics()
         followers = sorted(now.replication.items())[:MAX_FOLLOWERS]
         failing = "; ".join(f"{name} fails: {problem}" for name, problem in now.failing_tasks.items())

@@ -10,32 +10,32 @@ from ...errors import MembershipRefused
 from .._context import NodeContext, Part
 from ._address_book import AddressBook
 
-__all__ = ["Reach", "until_right"]
+__all__ = ["SelfCheck", "until_right"]
 
 _RETRY_FROM = 1.0
 _RETRY_TO = 60.0
 
 
 async def until_right(
-    sleep: Callable[[float], Deferred[None]], look: Callable[[], Awaitable[str]], tell: Callable[[str], object]
+    sleep: Callable[[float], Deferred[None]], check: Callable[[], Awaitable[str]], report: Callable[[str], object]
 ) -> None:
     """Repeat a check, at growing intervals, until it finds no problem.
 
-    :param look: returns the problem, or an empty string if there is none.
-    :param tell: called with each new problem, and with an empty string when the last one is over.
+    :param check: returns the problem, or an empty string if there is none.
+    :param report: called with each new problem, and with an empty string when the last one is over.
     """
-    told, delay = "", _RETRY_FROM
+    reported, delay = "", _RETRY_FROM
     while True:
         await sleep(delay)
-        wrong = await look()
-        if wrong != told:
-            tell(wrong)
-        if not wrong:
+        problem = await check()
+        if problem != reported:
+            report(problem)
+        if not problem:
             return
-        told, delay = wrong, min(2 * delay, _RETRY_TO)
+        reported, delay = problem, min(2 * delay, _RETRY_TO)
 
 
-class Reach(Part):
+class SelfCheck(Part):
     """Calls this node at its own advertised address, and logs a warning if that fails.
 
     It is only a warning, because some networks do not let a machine call its own public address.
@@ -46,27 +46,27 @@ class Reach(Part):
         self._book = book
 
     def start(self) -> None:
-        """Begin the check a little later, because an embedding application may listen only after the start."""
+        """Start the check a little later, because an embedding application may listen only after the start."""
         _ = self._lifecycle.background(
-            lambda: until_right(self._lifecycle.sleep, self._look, self._tell), "checking its address"
+            lambda: until_right(self._lifecycle.sleep, self._check, self._report), "checking its address"
         )
 
-    async def _look(self) -> str:
+    async def _check(self) -> str:
         try:
             await self._book.verify(self._me.node_id, self._me.address, self._me.identity.incarnation, self._me.name)
         except MembershipRefused as error:
             return error.detail
         return ""
 
-    def _tell(self, wrong: str) -> None:
-        if wrong:
+    def _report(self, problem: str) -> None:
+        if problem:
             self._log.warn(
-                "node {node} cannot reach itself at {address}, its advertised address: {wrong}. "
+                "node {node} cannot reach itself at {address}, its advertised address: {problem}. "
                 "Compare the address with the node's listener: port, interface, and IPv4 or IPv6. If the other members "
                 "reach the node there, all is well",
                 node=self._me.node_id,
                 address=self._me.address,
-                wrong=wrong,
+                problem=problem,
             )
         else:
             self._log.info(

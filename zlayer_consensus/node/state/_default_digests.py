@@ -76,7 +76,10 @@ class DefaultDigests(Digests):
         """Do nothing: only entries decide where a digest is taken."""
 
     def requested(self) -> None:
-        """Hash the present state, unless the entry is replayed, or follows another one too closely."""
+        """Hash the state for the ``DIGEST`` entry that was just applied.
+
+        Skip this during a replay of the log, and shortly after the last hash, so that a slow member can catch up.
+        """
         index = self._entry = self._state.index
         if index > self._replayed and self._has_rested(_SKIP_FACTOR * self._cost):
             self._hashing = Deferred.fromCoroutine(self._hash(index))
@@ -117,7 +120,7 @@ class DefaultDigests(Digests):
         """Return the kept digests, and up to which entry no other will follow."""
         return DigestReply(_KIND, tuple(self._kept), self._state.index - (self._hashing is not None))
 
-    def answer(self, request: DigestRequest) -> DigestReply:
+    def reply(self, request: DigestRequest) -> DigestReply:
         """Return this node's digests. A verdict that contradicts them has no consequences here."""
         _ = self._contradicts(Verdict(request.kind, request.index, request.digest))  # notes how far this node agrees
         return self.report()
@@ -128,7 +131,7 @@ class DefaultDigests(Digests):
     # The comparison with the other members.
 
     def start(self) -> None:
-        """Begin to look regularly whether this node leads, and has something to compare."""
+        """Start to check regularly whether this node leads, and has something to compare."""
         interval = self._config.digest_interval
         if interval and self._timer is None:
             self._timer = self._clock.callLater(min(interval, _POLL_SECONDS), self._tick)
@@ -153,7 +156,7 @@ class DefaultDigests(Digests):
                 self._regular_at = now + self._config.digest_interval
             is_fresh = self._all_reported < self._newest_index() and not self._has_rested(_FRESH_SECONDS)
             if regular or is_fresh or self._is_urgent():
-                self._begin(self._compare_and_ask(regular))
+                self._run(self._compare_and_ask(regular))
 
     def _is_urgent(self) -> bool:
         """Return whether a rise of the feature levels waits for a comparison."""

@@ -32,7 +32,7 @@ _STEPS = (DIGEST_EVERY, 64 * DIGEST_EVERY)
 _KEPT = 64
 """Digests kept for each step. The small step is for clusters that write little, the large one for members that lag."""
 _REPORTED = 16
-"""Digests kept because they were reported, at whatever index. A member that is told that it differs asks for them."""
+"""Digests kept because they were reported, at whatever index. A member whose digest differs asks for them."""
 _REST = 1.0
 """Seconds between two comparisons to which others have prompted this node."""
 _NOTHING = Verdict("", 0, b"")
@@ -50,7 +50,7 @@ class Digests(Part):
         self._kind = digest_kind_of(state.machine)
         self._ladders = tuple((step, deque[DigestAt](maxlen=_KEPT)) for step in _STEPS)
         self._reported: dict[int, bytes] = {}
-        """Digests that others were told, by index, beside those of the ladders."""
+        """By index: the digests that were reported to other members, and are not kept at regular intervals."""
         self._timer: IDelayedCall | None = None
         self._comparing: Deferred[None] | None = None
         self._verdicts: dict[int, Verdict] = {}
@@ -131,7 +131,7 @@ class Digests(Part):
         kept |= self._reported
         return DigestReply(self._kind, tuple(DigestAt(*each) for each in kept.items()) if self._kind else (), applied)
 
-    def answer(self, request: DigestRequest) -> DigestReply:
+    def reply(self, request: DigestRequest) -> DigestReply:
         """Return this node's digests. If one of them contradicts the sender's verdict, ask all members who is right.
 
         Anybody can claim to know what a majority has. So the claim alone stops nobody.
@@ -139,7 +139,7 @@ class Digests(Part):
         wrong = bool(request.index) and self._contradicts(Verdict(request.kind, request.index, request.digest))
         if wrong and self._comparing is None and self._clock.seconds() >= self._rest_until:
             self._rest_until = self._clock.seconds() + _REST
-            self._begin(self._doubt())
+            self._run(self._doubt())
         return self.report()
 
     def _contradicts(self, verdict: Verdict) -> bool:
@@ -163,7 +163,7 @@ class Digests(Part):
     # The comparison with the other members.
 
     def start(self) -> None:
-        """Begin to compare digests regularly while this node leads."""
+        """Start to compare digests regularly while this node leads."""
         interval = self._config.digest_interval
         if interval and self._kind and self._timer is None:
             self._timer = self._clock.callLater(interval, self._tick)
@@ -184,9 +184,9 @@ class Digests(Part):
             self._verdicts.clear()
             self._states_agree(MAX_INDEX)
         elif self._comparing is None:
-            self._begin(self._compare())
+            self._run(self._compare())
 
-    def _begin(self, comparison: Coroutine[Any, Any, None]) -> None:
+    def _run(self, comparison: Coroutine[Any, Any, None]) -> None:
         self._comparing = Deferred.fromCoroutine(comparison)
         _ = self._comparing.addBoth(self._compared)
 
@@ -232,7 +232,7 @@ class Digests(Part):
                     agreed=verdict.digest.hex(),
                 )
             if node != self._me.node_id:
-                _ = self._ask(node).addErrback(lambda _: None)  # it is told again with each comparison
+                _ = self._ask(node).addErrback(lambda _: None)  # it is notified again with each comparison
         self._contradicted = tuple(sorted(findings.contradicted))
         self._sound(findings.disputed, "no majority says which is right")
         self._states_agree(0 if self._kind and (findings.contradicted or findings.disputed) else MAX_INDEX)
@@ -247,10 +247,10 @@ class Digests(Part):
             self._alarm = ""
             return
         index, digests = disputed
-        told = bool(self._alarm)
+        logged = bool(self._alarm)
         each = ", ".join(f"node {node} {digest.hex()}" for node, digest in sorted(digests.items()))
         self._alarm = f"after entry {index} the members' states have different digests: {each}"
-        if not told:
+        if not logged:
             self.alarms += 1
             self._log.critical(
                 "{alarm}; {remark}. Results may depend on the member, and the cluster's version does not rise",

@@ -13,10 +13,10 @@ from .._metrics import ScrubMetrics
 
 __all__ = ["Scrubber"]
 
-_PIECE = 256 << 10
-"""Bytes that are read at once. A write waits for one such piece at most."""
+_CHUNK_BYTES = 256 << 10
+"""Bytes that are read at once. A write waits for one such chunk at most."""
 _FIRST_PASS_AFTER = 60.0
-"""The first pass begins this many seconds after the start at the latest. The start itself has enough to read."""
+"""The first pass starts this many seconds after the start at the latest. The start itself has enough to read."""
 
 
 class Scrubber(Part):
@@ -32,7 +32,7 @@ class Scrubber(Part):
         self._log_store = log_store
         self._store = store
         self._rate = config.scrub_bytes_per_second
-        self._piece = min(_PIECE, max(1, self._rate))
+        self._chunk_bytes = min(_CHUNK_BYTES, max(1, self._rate))
         self._pause = config.scrub_interval
         self._task: Deferred[None] | None = None
         self._passes = 0
@@ -43,7 +43,7 @@ class Scrubber(Part):
         """By path: the damage that the present pass has found, or the last one between two passes."""
 
     def start(self) -> None:
-        """Begin to scrub, unless scrubbing is off."""
+        """Start scrubbing, unless scrubbing is off."""
         if self._rate and self._task is None:
             self._task = Deferred.fromCoroutine(self._run())
             _ = self._task.addErrback(self._ended)
@@ -74,7 +74,7 @@ class Scrubber(Part):
     async def _scrub(self, store: ILogStore | IStateMachineStore, before: dict[str, str]) -> None:
         done = False
         while not done:
-            step: ScrubStep = await store.scrub(self._piece)
+            step: ScrubStep = await store.scrub(self._chunk_bytes)
             done = step.done
             self._bytes += step.size
             self._path = step.path

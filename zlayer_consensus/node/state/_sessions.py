@@ -264,12 +264,12 @@ class SessionTable:
         return copy
 
     def snapshot(self, chunk_bytes: int = 64 << 10) -> Iterator[bytes]:
-        """Return an iterator over the table as of this call, in bounded pieces; the last one marks the end."""
+        """Return an iterator over the table as of this call, in bounded chunks; the last one marks the end."""
         self._epoch += 1
-        return self._pieces(list(self._sessions.items()), self._settings, chunk_bytes)
+        return self._chunks(list(self._sessions.items()), self._settings, chunk_bytes)
 
     @staticmethod
-    def _pieces(
+    def _chunks(
         sessions: list[tuple[int, _Session]], settings: SessionSettings | None, chunk_bytes: int
     ) -> Iterator[bytes]:
         yield _cbor.dumps([_VERSION, None if settings is None else settings.plain()])
@@ -296,20 +296,20 @@ class SessionTable:
 
 
 class SessionLoader:
-    """Rebuilds a table from the pieces that :meth:`SessionTable.snapshot` has returned."""
+    """Rebuilds a table from the chunks that :meth:`SessionTable.snapshot` has returned."""
 
     def __init__(self) -> None:
         self.table: SessionTable | None = None
         self.done = False
 
     def feed(self, chunk: bytes) -> None:
-        """Add the next piece; ``done`` is set after the last one.
+        """Add the next chunk; ``done`` is set after the last one.
 
-        :raises ValueError: if the chunk is not a piece of a session table.
+        :raises ValueError: if the chunk is not part of a session table.
         """
         plain = _cbor.loads(chunk, max_items=_cbor.MANY_ITEMS)
         if not isinstance(plain, list):
-            raise ValueError("a piece of the session table is not a list")
+            raise ValueError("a chunk of the session table is not a list")
         if self.table is None:
             self.table = _empty_table(plain)
         elif not plain:

@@ -38,7 +38,7 @@ _REST_FACTOR = 20
 class SnapshotBuilder(Part):
     """Builds one snapshot at a time, by policy or on request.
 
-    The session table comes first, then the application's pieces (H-82). A snapshot is published only when the log is
+    The session table comes first, then the application's chunks (H-82). A snapshot is published only when the log is
     durable up to the snapshot's position, because a crash could otherwise leave a log that ends before it (S-17). The
     machine's files, if it has any, are sealed by then. If the disk is full, or the application cannot produce its
     state, the snapshot fails and the node continues. Otherwise all members would stop at the same entry.
@@ -80,7 +80,7 @@ class SnapshotBuilder(Part):
         self._begun_at, self._begun_at_bytes = self._applied.index, self._applied.bytes
 
     def consider(self) -> None:
-        """Begin a snapshot if the policy says so."""
+        """Start a snapshot if the policy says so."""
         config, applied = self._config, self._applied
         if config.snapshot_policy == "never" or self._task is not None or self._stopped:
             return
@@ -90,21 +90,21 @@ class SnapshotBuilder(Part):
             and self._clock.seconds() >= self._rest_until
         ):
             self._back_off *= 2  # until one succeeds; requested snapshots do not count
-            self._begin()
+            self._start()
 
     @property
     def busy(self) -> bool:
         """Whether a snapshot is under way."""
         return self._task is not None
 
-    def begin(self) -> None:
-        """Begin a snapshot, unless one is under way.
+    def start(self) -> None:
+        """Start a snapshot, unless one is under way.
 
         If nothing was applied since the newest snapshot, and the machine has files, that snapshot is taken again: it
         may hold files that the machine no longer needs. It is replaced only by a smaller one.
         """
         if self._task is None and not self._stopped:
-            self._begin(again=self._applied.files is not None)
+            self._start(again=self._applied.files is not None)
 
     async def request(self) -> None:
         """Take a snapshot; return once one is published that has at least all entries applied before the call."""
@@ -115,7 +115,7 @@ class SnapshotBuilder(Part):
             waiter: Deferred[None] = Deferred()
             self._waiters.append(waiter)  # first, because the snapshot may end at once
             if self._task is None:
-                self._begin()
+                self._start()
             if self._task is None and not waiter.called:
                 self._waiters.remove(waiter)
             else:  # the one under way may be older; then another one follows
@@ -125,7 +125,7 @@ class SnapshotBuilder(Part):
         newest = self._store.newest()
         return newest.point.last.index if newest is not None else 0
 
-    def _begin(self, again: bool = False) -> None:
+    def _start(self, again: bool = False) -> None:
         applied = self._applied
         if applied.index < self._published() + (0 if again else 1):
             return
@@ -139,19 +139,19 @@ class SnapshotBuilder(Part):
         machine, sessions = applied.machine, applied.sessions.snapshot(self._chunk_sizes.session_bytes)
         try:
             with _saving(applied.index):
-                pieces = _Joined(sessions, self._capture(machine), applied.index)
+                chunks = _Joined(sessions, self._capture(machine), applied.index)
                 files = _sealed(machine)
         except ConsensusError:
             self._ended(Failure())
             return
-        task = self._task = Deferred.fromCoroutine(self._build(point, pieces, files, former))
+        task = self._task = Deferred.fromCoroutine(self._build(point, chunks, files, former))
         _ = task.addBoth(self._ended)
 
     def _capture(self, machine: Any) -> Iterator[Any]:
-        """Return the pieces of the present state, as ``IStateMachine.snapshot`` does."""
+        """Return the chunks of the present state, as ``IStateMachine.snapshot`` does."""
         if getattr(machine.snapshot, "__func__", None) is not FunctionStateMachine.snapshot:
-            pieces: Iterator[Any] = machine.snapshot(self._applied.version)
-            return pieces
+            chunks: Iterator[Any] = machine.snapshot(self._applied.version)
+            return chunks
         return _Encoded(Deferred.fromCoroutine(self._encode(machine)))
 
     async def _encode(self, machine: FunctionStateMachine) -> list[bytes]:
@@ -163,7 +163,7 @@ class SnapshotBuilder(Part):
     async def _build(
         self,
         point: SnapshotPoint,
-        pieces: _Joined,
+        chunks: _Joined,
         files: Deferred[Sequence[StateFile]],
         former: Manifest | None,
     ) -> int | None:
@@ -183,7 +183,7 @@ class SnapshotBuilder(Part):
                 await _end_of(self._aborting)
                 self._aborting = None
             writer = self._store.writer(point)
-            await self._drain(writer, pieces)
+            await self._drain(writer, chunks)
             if sealed is None:
                 sealed = await files
             await self._driver.until_durable(point.last.index)
@@ -199,31 +199,31 @@ class SnapshotBuilder(Part):
             return covered
         finally:
             _ = files.addErrback(lambda _: None)  # nobody may have waited for them
-            pieces.close()
+            chunks.close()
             if writer is not None:
                 self._aborting = writer.abort()
                 _ = self._aborting.addErrback(lambda failure: self._log.failure("A snapshot was not removed", failure))
 
-    async def _drain(self, writer: ISnapshotWriter, pieces: _Joined) -> None:
+    async def _drain(self, writer: ISnapshotWriter, chunks: _Joined) -> None:
         """Write the snapshot, as long as enough space is left for the log, without which the node would stop (S-10)."""
         clock, space = self._clock, self._space
         end = clock.seconds() + SLICE_SECONDS
-        kept, looks = space.reserved_for_log(), space.looks
+        kept, measurements = space.reserved_for_log(), space.measurements
         room = space.room_for_snapshot(kept)
-        for piece in pieces:
-            if isinstance(piece, Deferred):
-                with pieces.saving():
-                    await piece
+        for chunk in chunks:
+            if isinstance(chunk, Deferred):
+                with chunks.saving():
+                    await chunk
                 continue
-            if looks != space.looks:  # the log has grown, too
-                looks, room = space.looks, space.room_for_snapshot(kept)
-            room -= len(piece)
+            if measurements != space.measurements:  # the log has grown, too
+                measurements, room = space.measurements, space.room_for_snapshot(kept)
+            room -= len(chunk)
             if room < 0:
                 await space.measure()
-                looks, room = space.looks, space.room_for_snapshot(kept) - len(piece)
+                measurements, room = space.measurements, space.room_for_snapshot(kept) - len(chunk)
                 if room < 0:
                     raise StorageFull("writing", "the snapshot", f"{kept} of {space.free} free bytes are for the log")
-            await writer.write(piece)
+            await writer.write(chunk)
             if clock.seconds() >= end:
                 await self._lifecycle.sleep(REST_SECONDS)
                 end = clock.seconds() + SLICE_SECONDS
@@ -279,7 +279,7 @@ class SnapshotBuilder(Part):
             self._task.cancel()
 
     def stop(self) -> None:
-        """Cancel the snapshot under way, and begin no other."""
+        """Cancel the snapshot under way, and start no other."""
         self._stopped = True
         self.abandon()
 
@@ -297,7 +297,7 @@ def _end_of(removal: Deferred[None]) -> Deferred[None]:
 
 
 def _sealed(machine: Any) -> Deferred[Sequence[StateFile]]:
-    """Return the files of the snapshot that the machine has just begun; fires when they are sealed."""
+    """Return the files of the snapshot that the machine has just started; fires when they are sealed."""
     if not IStateMachineFiles.providedBy(machine):
         return succeed(())
     files: Deferred[Sequence[StateFile]] = machine.sealed()
@@ -326,17 +326,17 @@ def _saving(index: int) -> Iterator[None]:
 
 
 class _Encoded(Iterator[Any]):
-    """The pieces of a state that is being encoded: a Deferred that fires when that is done, and then the chunks."""
+    """Yields a Deferred that fires when the state is encoded, and then the chunks of the encoded state."""
 
     def __init__(self, encoding: Deferred[list[bytes]]) -> None:
         self._encoding = encoding
-        self._chunk_sizes: deque[Any] = deque([encoding])
-        _ = encoding.addCallback(self._chunk_sizes.extend)
+        self._chunks: deque[Any] = deque([encoding])
+        _ = encoding.addCallback(self._chunks.extend)
 
     def __next__(self) -> Any:
-        if not self._chunk_sizes:
+        if not self._chunks:
             raise StopIteration
-        return self._chunk_sizes.popleft()
+        return self._chunks.popleft()
 
     def close(self) -> None:
         _ = self._encoding.addErrback(lambda _: None)  # the snapshot has ended, with this error or another
@@ -344,16 +344,16 @@ class _Encoded(Iterator[Any]):
 
 
 class _Joined(Iterator[Any]):
-    """The session table, followed by the application's pieces, and the Deferreds that it waits for between them.
+    """The session table, followed by the application's chunks, and the Deferreds that it waits for between them.
 
-    It is not a generator, because closing one that has not begun would not close the application's iterator.
+    It is not a generator, because closing one that has not started would not close the application's iterator.
 
     :param index: the entry after which the state is taken.
     """
 
-    def __init__(self, sessions: Iterator[bytes], pieces: Iterable[Any], index: int) -> None:
+    def __init__(self, sessions: Iterator[bytes], chunks: Iterable[Any], index: int) -> None:
         self._sessions = sessions
-        self._chunk_sizes = iter(pieces)
+        self._chunks = iter(chunks)
         self._index = index
 
     def saving(self) -> AbstractContextManager[None]:
@@ -361,17 +361,17 @@ class _Joined(Iterator[Any]):
         return _saving(self._index)
 
     def __next__(self) -> Any:
-        piece: Any = next(self._sessions, None)
-        if piece is None:
+        chunk: Any = next(self._sessions, None)
+        if chunk is None:
             with self.saving():
-                piece = next(self._chunk_sizes, None)
-                if piece is not None and not isinstance(piece, bytes | Deferred):
-                    raise TypeError(f"a piece is of type {type(piece).__qualname__}, not bytes")
-        if piece is None:
+                chunk = next(self._chunks, None)
+                if chunk is not None and not isinstance(chunk, bytes | Deferred):
+                    raise TypeError(f"a chunk is of type {type(chunk).__qualname__}, not bytes")
+        if chunk is None:
             raise StopIteration
-        return piece
+        return chunk
 
     def close(self) -> None:
-        close = getattr(self._chunk_sizes, "close", None)
+        close = getattr(self._chunks, "close", None)
         if close is not None:
             close()

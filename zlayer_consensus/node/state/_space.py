@@ -1,6 +1,6 @@
 """Disk space: notices in time that it runs out, and frees as much as possible (S-10, S-11).
 
-The node looks at its disk once a second, and whenever much was written::
+The node checks its disk once a second, and whenever much was written::
 
               space is short                 still short after reclaiming
     enough  ----------------->  reclaiming  ----------------------------->  full
@@ -39,9 +39,9 @@ from ._applied import AppliedState
 
 __all__ = ["Space"]
 
-_EVERY = 1.0
-"""Seconds between two looks."""
-_CALM = 5.0
+_CHECK_INTERVAL = 1.0
+"""Seconds between two checks."""
+_RECOVERY_SECONDS = 5.0
 """Seconds of enough space after which a full disk no longer counts as full, so that the state does not flap."""
 _SNAPSHOT_FROM, _SNAPSHOT_TO = 2.0, 30.0
 """Seconds between two attempts to take a snapshot on a full disk; each that fails doubles them."""
@@ -52,7 +52,7 @@ _LOW_SPACE_DIVISOR, _PENDING_DIVISOR = 8, 16
 size, and ``max_pending_bytes`` to a sixteenth."""
 _SNAPSHOT_FILES = 32 << 10
 """Bytes that the files of a snapshot take in addition to their contents."""
-_LOOK_DIVISOR = 8
+_CHECK_DIVISOR = 8
 """The disk is measured whenever this part of ``low_space_bytes`` was added to the log."""
 _KEPT_DIVISOR = 2
 """The newest entries, up to this part of ``low_space_bytes``, stay in the log even if a snapshot covers them."""
@@ -78,7 +78,7 @@ class _Attempts:
     def is_due(self, now: float) -> bool:
         return now >= self._at
 
-    def begun(self, now: float) -> None:
+    def started(self, now: float) -> None:
         self._at = now + self.pause
         self.pause = min(2 * self.pause, self._longest)
 
@@ -86,7 +86,7 @@ class _Attempts:
 class Space(Part):
     """Watches the disk, and reserves room for the next snapshot, so that other programs cannot take it.
 
-    :param start_snapshot: begins a snapshot, unless one is under way.
+    :param start_snapshot: starts a snapshot, unless one is under way.
     :param snapshot_under_way: returns whether a snapshot is under way.
     :param waits_for_room: returns the missing bytes of a leader's snapshot that does not fit; 0 if none waits.
     """
@@ -119,12 +119,12 @@ class Space(Part):
         self._short_at = 0.0
         """When space was short last."""
         self._may_reclaim = True
-        """Reclaiming is tried once between two regular looks."""
-        # Results of the last look.
-        self.looks = 0
+        """Reclaiming is tried once between two regular checks."""
+        # Results of the last check.
+        self.measurements = 0
         """How often the disk was measured."""
         self.free: int | None = None
-        """Bytes that are free; None before the first look."""
+        """Bytes that are free; None before the first check."""
         self.needed = 0
         """Bytes that must be free for the disk not to be full."""
         self._low = config.low_space_bytes
@@ -133,11 +133,11 @@ class Space(Part):
         self.most_pending = config.max_pending_bytes
         """Bytes of proposals that may wait."""
         # Work under way.
-        self._next_look: IDelayedCall | None = None
-        self._looking = self._reserving = False
+        self._next_check: IDelayedCall | None = None
+        self._checking = self._reserving = False
         self._stopped = False
-        self._bytes_at_look = 0
-        """Bytes that were applied at the last look."""
+        self._bytes_at_check = 0
+        """Bytes that were applied at the last check."""
         self._marks: deque[tuple[int, int]] = deque()
         """Pairs of applied index and applied bytes. The newest entries, which are kept, begin at the first pair."""
         self._own_snapshots = _Attempts(_SNAPSHOT_TO)
@@ -188,19 +188,19 @@ class Space(Part):
     # Events in other parts.
 
     def entries_applied(self) -> None:
-        """Look at the disk if much was applied since the last look."""
+        """Check the disk if much was applied since the last check."""
         low, marks, size = self._low, self._marks, self._applied.bytes
-        if not marks or size - marks[-1][1] > low // (_LOOK_DIVISOR * _KEPT_DIVISOR):
+        if not marks or size - marks[-1][1] > low // (_CHECK_DIVISOR * _KEPT_DIVISOR):
             marks.append((self._applied.index, size))
         while len(marks) > 1 and size - marks[1][1] >= low // _KEPT_DIVISOR:
             marks.popleft()
-        if size - self._bytes_at_look >= low // _LOOK_DIVISOR:
-            self.look()
+        if size - self._bytes_at_check >= low // _CHECK_DIVISOR:
+            self.check()
 
     def log_written(self) -> None:
-        """Look at the disk if the log store has become full, or its reserve runs out."""
+        """Check the disk if the log store has become full, or its reserve runs out."""
         if self._log_store.full and (self._log_store.needs_purge or not self.full):
-            self.look()
+            self.check()
 
     def snapshot_ended(self, covered: int | None = None, *, failed: bool = False) -> None:
         """Record that a snapshot was published, or that an attempt has ended without one.
@@ -213,28 +213,28 @@ class Space(Part):
             self._own_snapshots.pause, self._fits, self._may_reclaim = _SNAPSHOT_FROM, True, True
         elif failed:
             self._fits = False
-        if self.full and self._next_look is not None:
-            self._next_look.reset(0)  # the log is purged by now, and others may need the freed space
+        if self.full and self._next_check is not None:
+            self._next_check.reset(0)  # the log is purged by now, and others may need the freed space
 
-    # Looking.
+    # Checks.
 
-    def look(self) -> None:
-        """Look at the disk now: measure its free space, and act on the result."""
-        if self._looking or self._stopped:
+    def check(self) -> None:
+        """Check the disk now: measure its free space, and act on the result."""
+        if self._checking or self._stopped:
             return
-        if self._next_look is not None:
-            self._next_look.cancel()
-            self._next_look = None
-        self._looking = True
-        self._bytes_at_look = self._applied.bytes
+        if self._next_check is not None:
+            self._next_check.cancel()
+            self._next_check = None
+        self._checking = True
+        self._bytes_at_check = self._applied.bytes
         _ = self._log_store.space(self._target()).addCallback(self._seen).addErrback(self._failed)
 
     async def measure(self) -> None:
-        """Measure the free space. The next look acts on the result."""
+        """Measure the free space. The next check acts on the result."""
         self._measured(await self._log_store.space(self._target()))
 
     def _target(self) -> int:
-        """Return how many bytes should be free: for writes until the next look, and to complete the reserve."""
+        """Return how many bytes should be free: for writes until the next check, and to complete the reserve."""
         if self.free is None:
             return 0  # the size of the file system is not known yet
         if self._snapshot_under_way() and not self.full:
@@ -255,25 +255,25 @@ class Space(Part):
             config.max_pending_bytes, max(space.total // _PENDING_DIVISOR, config.max_proposal_bytes)
         )
         self.free, self.needed = space.free, space.needed
-        self.looks += 1
+        self.measurements += 1
         waiting = self._waits_for_room()
         if waiting:
             self.needed = max(self.needed, waiting - self._store.reserved_bytes)
 
     def _failed(self, failure: Failure) -> None:
-        self._looking = False
+        self._checking = False
         if not failure.check(ConsensusError):
             self._log.failure("Checking the disk failed", failure)
         self._lifecycle.fail_with(failure)
 
     def _seen(self, space: DiskSpace) -> None:
-        self._looking = False
+        self._checking = False
         if self._stopped:
             return
         first = self.free is None
         self._measured(space)
         if first:
-            self.look()
+            self.check()
             return
         short = self._is_short()
         if short and self._may_reclaim:
@@ -281,7 +281,9 @@ class Space(Part):
             return
         self._reserve_room()
         self._may_reclaim = not short
-        self._next_look = self._clock.callLater(_EVERY, self._look_again)  # first: the steps below may look again
+        self._next_check = self._clock.callLater(
+            _CHECK_INTERVAL, self._check_again
+        )  # first: the steps below may check again
         now = self._clock.seconds()
         if short:
             self._short_at = now
@@ -289,15 +291,15 @@ class Space(Part):
                 self._become_full()
             self._take_smaller_snapshot(now)
             return
-        if self.full and now >= self._short_at + _CALM:
+        if self.full and now >= self._short_at + _RECOVERY_SECONDS:
             self._has_space_again()
         if not self.full:
             self._take_snapshot_for_others(now)
 
-    def _look_again(self) -> None:
-        self._next_look = None
+    def _check_again(self) -> None:
+        self._next_check = None
         self._may_reclaim = True
-        self.look()
+        self.check()
 
     def _is_short(self) -> bool:
         files = self._applied.files
@@ -306,8 +308,8 @@ class Space(Part):
     # The changes of state.
 
     def _reclaim(self) -> None:
-        """Free what can be freed without losing anything, and look again."""
-        self._may_reclaim, self._looking = False, True
+        """Free what can be freed without losing anything, and check again."""
+        self._may_reclaim, self._checking = False, True
         newest = self._store.newest()
         if newest is not None:
             upto = newest.point.last.index
@@ -319,8 +321,8 @@ class Space(Part):
             self._driver.purge(upto)
 
         def reclaimed(_: None) -> None:
-            self._looking = False
-            self.look()
+            self._checking = False
+            self.check()
 
         _ = self._store.reclaim().addCallbacks(reclaimed, self._failed)
 
@@ -350,7 +352,7 @@ class Space(Part):
     # Snapshots, and the room for them.
 
     def _reserve_room(self) -> None:
-        """Reserve room for another snapshot, and for writes until the next look.
+        """Reserve room for another snapshot, and for writes until the next check.
 
         While there is enough space, the reserve is only roughly right, and rarely changes. On a full disk it is exact.
         """
@@ -359,7 +361,7 @@ class Space(Part):
         low, held_before = self._low, self._store.reserved_bytes
         size = self._next_snapshot() + _SNAPSHOT_FILES
         if not self.full:
-            size += min(low // _LOOK_DIVISOR, self._applied.bytes)
+            size += min(low // _CHECK_DIVISOR, self._applied.bytes)
             more = size + size // 4
             if (self.free or 0) + held_before - more >= 2 * low:
                 if size <= held_before <= 2 * more:
@@ -382,7 +384,7 @@ class Space(Part):
         If the log needs that urgently, there is no pause between two snapshots.
         """
         if self._is_urgent() or (self._own_snapshots.is_due(now) and self._may_be_smaller()):
-            self._own_snapshots.begun(now)
+            self._own_snapshots.started(now)
             self._start_snapshot()
 
     def _is_urgent(self) -> bool:
@@ -408,12 +410,12 @@ class Space(Part):
         if not full:
             self._snapshots_for_others.start_over()
         elif min(full) < self._applied.index and self._snapshots_for_others.is_due(now) and self._may_be_smaller():
-            self._snapshots_for_others.begun(now)
+            self._snapshots_for_others.started(now)
             self._start_snapshot()
 
     def stop(self) -> None:
         """Stop watching the disk."""
         self._stopped = True
-        if self._next_look is not None:
-            self._next_look.cancel()
-            self._next_look = None
+        if self._next_check is not None:
+            self._next_check.cancel()
+            self._next_check = None
