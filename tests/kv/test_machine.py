@@ -189,7 +189,7 @@ class TxnTests(MachineTestCase):
         result = self.apply(Txn((), (Put(b"a", b"1"), Put(b"b", b"2"), Delete(b"old")), (Put(b"never", b""),)))
         self.assertEqual(result, TxnResult(3, True, (PutResult(3, 3, 1), PutResult(3, 3, 1), DeleteResult(3, 1))))
         self.assertEqual(self.machine.revision, 3)
-        events = [(event[0], event[1]) for event in self.machine._store.history.since(3)]
+        events = [(event[0], event[1]) for event in self.machine._store.history.all() if event[0] >= 3]
         self.assertEqual(events, [(3, b"a"), (3, b"b"), (3, b"old")])
 
     def test_operations_see_earlier_ones(self) -> None:

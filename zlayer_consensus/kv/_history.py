@@ -1,8 +1,7 @@
 """The changes made by the latest revisions, with each key's record before and after.
 
-The history answers reads at a past revision, and holds the events for a watch that starts at one. It covers a window:
-the oldest revisions are dropped first, and never in part. The window depends only on counts and sizes, so every replica
-drops the same events.
+The history serves reads at a past revision. It covers a window: the oldest revisions are dropped first, and never in
+part. The window depends only on counts and sizes, so every replica drops the same events.
 """
 
 from __future__ import annotations
@@ -10,7 +9,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterator
-from itertools import islice
 from typing import Final
 
 from ._ordered import OrderedMap
@@ -132,16 +130,6 @@ class History:
     def gone(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterate over the deleted keys that still have events."""
         return (key for key, _ in self._gone.items(start, end))
-
-    def since(self, revision: int) -> Iterator[Event]:
-        """Iterate over the events from ``revision`` on. No event may be added during the iteration.
-
-        :raises LookupError: if some of these events were dropped.
-        """
-        if revision <= self.compacted:
-            raise LookupError(f"the events up to revision {self.compacted} were dropped")
-        position = bisect_right(self._events, revision - 1, key=_revision)
-        return islice(self._events, position, None)
 
     def all(self) -> list[Event]:
         """Return all events, oldest first."""
