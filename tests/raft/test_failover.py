@@ -7,7 +7,7 @@ from unittest import TestCase
 
 from tests.kits.core_cluster import Cluster
 from tests.kits.core_scripts import led
-from zlayer_consensus.raft import AppendRequest, Role, VoteRequest
+from zlayer_consensus.raft import AppendRequest, Role, VoteReply, VoteRequest
 
 SOON = 0.5
 """Seconds; the shortest election timeout is three times as long."""
@@ -66,6 +66,40 @@ class FailoverTests(TestCase):
         c.advance(0.1)
         alarm(c, 3)
         self.assert_elected(c, term)
+
+    def test_a_voter_notices_after_the_last_repetition(self) -> None:
+        for size in (3, 4):
+            for lags in (False, True):
+                with self.subTest(size=size, lags=lags):
+                    c, lead = led(size)
+                    if lags:
+                        c.cut_link(1, size)
+                    lead.write(b"committed")
+                    term = lead.core.term
+                    lead.crash()
+                    alarm(c, *range(2, size))
+                    c.advance(0.6)
+                    alarm(c, size)
+                    c.advance(0.1)
+                    self.assertEqual(c.leader().core.term, term + 1)
+
+    def test_a_split_vote_is_repeated_soon(self) -> None:
+        """Nodes 4 and 5 grant both pre-votes before the two candidates hear of each other."""
+        c, lead = led(5)
+        term = lead.core.term
+        lead.crash()
+        alarm(c, 2, 3, 4, 5)
+        c.sleep(0.05)
+        for candidate in (2, 3):
+            c[candidate].input("tick")
+            for voter in (4, 5):
+                c.deliver(*c.sent(VoteRequest, candidate, voter))
+                c.deliver(*c.sent(VoteReply, voter, candidate))
+        c.sync()
+        c.deliver(*c.sent(VoteRequest, 2, 4), *c.sent(VoteRequest, 3, 5))
+        c.settle()
+        self.assertEqual([c[each].core.voted_for for each in (2, 3, 4, 5)], [2, 3, 2, 3])
+        self.assert_elected(c, term + 1)
 
     def test_a_minority_cannot_depose_a_leader_that_the_others_hear(self) -> None:
         c, lead = led(5)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from ._effects import Token
-from ._failover import on_pre_vote_request, repeat_pre_vote
+from ._failover import on_pre_vote_request, on_vote_refused, repeat_pre_vote
 from ._leader import become_leader
 from ._messages import TimeoutNowReply, TimeoutNowRequest, VoteReply, VoteRequest
 from ._non_members import is_member
@@ -139,6 +139,8 @@ def on_vote_reply(s: State, peer: int, request: VoteRequest, reply: VoteReply) -
         return
     (s.granted if reply.granted else s.refused).add(peer)
     _count(s)
+    if not reply.granted:
+        on_vote_refused(s)
 
 
 def on_vote_lost(s: State, peer: int, request: VoteRequest) -> None:

@@ -10,10 +10,11 @@ All followers get the evidence at about the same time, so the rules here keep th
 from __future__ import annotations
 
 from ._messages import VoteRequest
+from ._quorum import is_lost
 from ._state import Failover, State
 from ._types import LeaderContact, Role
 
-__all__ = ["leader_contact", "on_leader_down", "on_pre_vote_request", "repeat_pre_vote"]
+__all__ = ["leader_contact", "on_leader_down", "on_pre_vote_request", "on_vote_refused", "repeat_pre_vote"]
 
 _STEPS_PER_TIMEOUT = 50
 """A step is this fraction of the shortest election timeout (30 ms by default), so slow networks get longer steps."""
@@ -32,10 +33,25 @@ def on_leader_down(s: State, contact: LeaderContact) -> None:
     if contact != leader_contact(s):
         return
     s.become_follower(s.term, None)
-    s.failover = Failover(s.term, s.now + s.config.election_timeout_min)
-    rank = sum(voter < s.node_id for voter in s.membership.all_voters - {contact.leader_id})
+    s.failover = Failover(s.term, contact.leader_id, s.now + s.config.election_timeout_min)
     # Even the first voter waits a little, because the others refuse it until they have the evidence, too.
-    s.election_deadline = min(s.election_deadline, s.now + (rank + 1 / 3) * _step(s))
+    _schedule_pre_vote(s, s.failover, 1 / 3)
+
+
+def on_vote_refused(s: State) -> None:
+    """Schedule another pre-vote if this candidate could win only with the vote of the leader that is down."""
+    failover = s.failover
+    if failover is None or s.now >= failover.deadline or s.role is not Role.CANDIDATE:
+        return
+    if is_lost(s.membership, s.refused | {failover.leader_id}):
+        s.failover = Failover(s.term, failover.leader_id, failover.deadline)
+        _schedule_pre_vote(s, failover, 2)  # if a rival has won, its first message arrives before that
+
+
+def _schedule_pre_vote(s: State, failover: Failover, steps: float) -> None:
+    """Start a pre-vote after ``steps``, plus one step for each remaining voter with a lower id."""
+    rank = sum(voter < s.node_id for voter in s.membership.all_voters - {failover.leader_id})
+    s.election_deadline = min(s.election_deadline, s.now + (rank + steps) * _step(s))
 
 
 def on_pre_vote_request(s: State, sender: int, message: VoteRequest, grantable: bool) -> bool:
@@ -45,12 +61,14 @@ def on_pre_vote_request(s: State, sender: int, message: VoteRequest, grantable: 
     """
     if _running(s) is None:
         return grantable
+    # A sender that has refused this member's pre-vote, or has not received it, is not about to grant it.
+    crossed = s.role is Role.PRE_CANDIDATE and sender not in s.refused | s.unasked
     if not grantable:
-        if message.last < s.log.last and s.role is Role.FOLLOWER:
+        if message.last < s.log.last and not crossed and s.role is not Role.CANDIDATE:
             s.election_deadline = s.now  # the sender may be unable to win
         return False
-    if s.role is Role.PRE_CANDIDATE and message.last == s.log.last and s.node_id < sender:
-        return False  # the two requests have crossed, and the sender will grant ours
+    if crossed and message.last == s.log.last and s.node_id < sender:
+        return False  # the sender will grant ours
     s.failover = None
     s.become_follower(s.term, None)
     return True

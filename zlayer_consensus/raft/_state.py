@@ -73,12 +73,14 @@ def _last_times(start: RecoveredState) -> tuple[int, int]:
 
 @dataclass(slots=True)
 class Failover:
-    """The time after this member has learned that the leader of ``term`` is down.
+    """The time after this member has learned that its leader is down.
 
+    :param term: that leader's term, or a later one in which this member has lost the election.
     :param repeats: by voter, how often a refused pre-vote was sent again.
     """
 
     term: int
+    leader_id: int
     deadline: float
     repeats: Counter[int] = field(default_factory=Counter)
 
