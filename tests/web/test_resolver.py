@@ -185,13 +185,24 @@ class NamedEndpointTests(Case):
         self.end()
         self.assertEqual(self.reactor.tcpClients, [])
 
+    def test_a_refusal_is_reported_soon(self) -> None:
+        """Fast failover waits for it."""
+        self.answers["peer"] = ["::1", "192.0.2.1"]
+        connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
+        self.end()
+        for _ in range(5):
+            while self.reactor.tcpClients:
+                self.reactor.tcpClients.pop()[2].clientConnectionFailed(None, ConnectionRefusedError())
+            self.reactor.advance(0.01)
+        self.failureResultOf(connecting, ConnectionRefusedError)
+
     def test_nobody_answers_there(self) -> None:
         """The peer may have moved: its name is asked for again soon, not when the answer is old."""
         self.answers["peer"] = ["192.0.2.1"]
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
         self.end()
         self.reactor.tcpClients[0][2].clientConnectionFailed(None, ConnectionRefusedError())
-        self.reactor.advance(0.3)  # there might be a second address
+        self.reactor.advance(0.01)  # there might be a second address
         self.failureResultOf(connecting)
         self.answers["peer"] = ["192.0.2.2"]
         self.reactor.advance(1)

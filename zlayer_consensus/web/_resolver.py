@@ -42,6 +42,9 @@ _LOOKUP_TIMEOUT = 5.0
 """Seconds to wait for the first lookup of a name. After that, the name counts as unknown until the lookup ends."""
 _RETRY_SECONDS = 1.0
 """Seconds between a failed lookup and the next one."""
+_ATTEMPT_DELAY = 0.01
+"""Seconds between the attempts to connect to the addresses of a name; the least that RFC 8305 allows. Twisted waits
+this long for each address before it reports a refusal, and its default of 0.3 s would delay fast failover."""
 _MAX_LOOKUPS = 64
 """Maximum number of concurrent lookups. No cluster has that many members."""
 
@@ -208,7 +211,7 @@ class NamedEndpoint:
     def __init__(self, reactor: Any, names: Names, host: str, port: int, timeout: float) -> None:
         self._names = names
         self._host = host
-        self._endpoint = HostnameEndpoint(_Resolving(reactor, names), host, port, timeout)
+        self._endpoint = HostnameEndpoint(_Resolving(reactor, names), host, port, timeout, attemptDelay=_ATTEMPT_DELAY)
 
     def connect(self, factory: IProtocolFactory) -> Deferred[IProtocol]:
         """Connect. If the name has no addresses, fail with ``DNSLookupError`` and the reason."""
