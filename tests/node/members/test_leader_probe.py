@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from tests.kits.node_cluster import NodeCluster
+from zlayer_consensus.errors import NodeStopped
 from zlayer_consensus.network import Envelope, IRaftService, ProbeReply, ProbeRequest, RpcReply, RpcRequest
 
 SOON = 0.5
@@ -44,10 +45,16 @@ class LeaderProbeTests(SynchronousTestCase):
         self.assert_leader_kept()
 
     def test_a_member_that_no_longer_leads_says_so(self) -> None:
+        self.assert_replaced(Deposed())
+
+    def test_a_node_that_has_stopped_behind_an_open_port_does_not_lead(self) -> None:
+        self.assert_replaced(Stopped())
+
+    def assert_replaced(self, service: Deposed) -> None:
         cluster = self.cluster
         cluster.network.detach(cluster.address(self.leader.node_id), silent=True)
         _ = cluster.network.endpoint(cluster.address(self.leader.node_id)).stop()
-        cluster.network.attach(cluster.address(self.leader.node_id), Deposed())
+        cluster.network.attach(cluster.address(self.leader.node_id), service)
         self.reset_connections()
         cluster.run(SOON)
         self.assertIn("leader", {each.metrics().role for each in self.followers})
@@ -65,3 +72,10 @@ class Deposed:
 
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         return succeed(ProbeReply(False)) if isinstance(request, ProbeRequest) else Deferred()
+
+
+class Stopped(Deposed):
+    """A leader that has stopped after an error. Its process is still closing the stores, or has embedded the node."""
+
+    def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
+        return fail(NodeStopped())

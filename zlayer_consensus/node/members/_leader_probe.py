@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ...errors import PeerUnreachable
+from ...errors import NodeStopped, PeerUnreachable
 from ...network import Envelope, ProbeReply, ProbeRequest, RpcReply
 from ...raft import LeaderContact, RaftCore
 from .._context import NodeContext, Part
@@ -40,10 +40,12 @@ class LeaderProbe(Part):
     def _ended(self, result: RpcReply | Failure, contact: LeaderContact) -> None:
         if isinstance(result, ProbeReply) and not result.leads:
             reason = "it says that it does not lead"
+        elif isinstance(result, Failure) and isinstance(result.value, NodeStopped):
+            reason = "it says that it is not running"
         elif isinstance(result, Failure) and isinstance(result.value, PeerUnreachable) and result.value.refused:
             reason = result.value.reason
         else:
-            return  # silence and errors say nothing about the process
+            return  # silence and other errors say nothing about the process
         if self._lifecycle.running and contact == self._core.leader_contact:
             self._log.info(
                 "node {node} has lost its leader, node {leader} ({reason}); an election follows if a majority agrees",
