@@ -51,7 +51,8 @@ class ConsensusConfig:
     """The settings of one Raft member. Times are in seconds unless their name ends in ``_ms``; sizes are in bytes.
 
     :param cluster_name: the cluster's human-readable name. The cluster id is derived from it, among other things.
-    :param profile: ``lan``, or ``wan``, which multiplies every timeout by 4.
+    :param profile: ``lan``, or ``wan`` for members that are far apart. That multiplies every timeout and
+        ``max_inflight_appends`` by 4, and pipelines forwarded proposals; see :doc:`/regions`.
     :param election_timeout_min_ms: shortest election timeout. For this long after a heartbeat, a follower refuses to
         vote for others.
     :param election_timeout_max_ms: longest election timeout. Each timeout is drawn at random between the two.
@@ -66,8 +67,8 @@ class ConsensusConfig:
     :param max_pinned_log_bytes: maximum bytes of log that are kept for peers to which a snapshot is being sent.
     :param max_payload_entries: maximum number of entries in one append message.
     :param max_payload_bytes: maximum bytes of entries in one append message. A larger entry is sent alone.
-    :param max_inflight_appends: maximum number of append messages in flight to one peer.
-    :param max_inflight_bytes: maximum bytes of entries in flight to one peer.
+    :param max_inflight_appends: maximum number of append messages or snapshot chunks in flight to one peer.
+    :param max_inflight_bytes: maximum bytes of entries or snapshot chunks in flight to one peer.
     :param replication_lag_threshold: a learner that lacks at most this many entries counts as caught up.
     :param rpc_timeout: seconds after which an append or a snapshot chunk fails if none of its bytes have arrived in
         that time, and the timeout for connecting. Votes and heartbeats get half the shortest election timeout.
@@ -165,9 +166,24 @@ class ConsensusConfig:
                 f"must be at least max_proposal_bytes ({self.max_proposal_bytes})",
             )
 
+    @property
+    def wan(self) -> bool:
+        """Whether the profile is ``wan``."""
+        return self.profile == "wan"
+
     @cached_property
     def _factor(self) -> int:
-        return _WAN_FACTOR if self.profile == "wan" else 1
+        return _WAN_FACTOR if self.wan else 1
+
+    @cached_property
+    def effective_inflight_appends(self) -> int:
+        """``max_inflight_appends`` with the profile's factor."""
+        return self.max_inflight_appends * self._factor
+
+    @cached_property
+    def inflight_forwards(self) -> int:
+        """Maximum number of forwarded batches in flight. With short round trips, fewer and larger ones are cheaper."""
+        return self.effective_inflight_appends if self.wan else 1
 
     @cached_property
     def election_timeout_min(self) -> float:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import socket
+import subprocess
 from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest import skipIf
 
@@ -12,6 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.processes import PATIENCE, ProcessesTestCase
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
 from tests.kits.wan_router import Router
+from zlayer_consensus.demo._local_cluster import LocalCluster
 
 
 def packet(target: int = 2, protocol: int = socket.IPPROTO_TCP) -> bytes:
@@ -39,14 +42,40 @@ class RouterTests(SynchronousTestCase):
 
 @skipIf(MISSING, MISSING)
 class WanTests(ProcessesTestCase):
-    async def test_cluster_on_lossy_links(self) -> None:
-        wan = Wan(Link(loss=0.03))
-        self.addCleanup(wan.close)
-        cluster_type: Any = partial(WanCluster, wan=wan)
+    async def start(self, link: Link, congestion: str = "cubic") -> LocalCluster:
+        self.wan = Wan(link, congestion=congestion)
+        self.addCleanup(self.wan.close)
+        cluster_type: Any = partial(WanCluster, wan=self.wan)
         self.patch(self, "cluster_type", cluster_type)
         cluster = self.new_cluster({"election_timeout_min_ms": 500, "election_timeout_max_ms": 750})
         cluster.start(3)
         await cluster.wait_ready(timeout=PATIENCE)
+        return cluster
+
+    def connections(self, host: int, condition: str) -> list[str]:
+        """Return a line for each of a host's connections that match a filter of ``ss``."""
+        with self.wan.on(host):
+            return subprocess.check_output(["ss", "-HOtin", "state", "established", condition], text=True).splitlines()
+
+    async def test_cluster_on_lossy_links(self) -> None:
+        cluster = await self.start(Link(loss=0.03))
         await cluster.client().put(b"key", bytes(200_000))
-        self.assertGreater(wan.counters()["tcp_bytes"], 200_000)
-        self.assertGreater(wan.counters()["lost"], 0)
+        self.assertGreater(self.wan.counters()["tcp_bytes"], 200_000)
+        self.assertGreater(self.wan.counters()["lost"], 0)
+
+        # A follower has nothing to say to the other one, but three streams to it beside the greeting's connection.
+        one, other = {1, 2, 3} - {await cluster.leader()}
+        peer = cluster.nodes[other].peer_address
+        ends: list[str] = []
+        for _ in range(int(PATIENCE * 5)):
+            ends = self.connections(one, f"dst {peer}") + self.connections(other, f"src {peer} dst 10.0.0.{one}")
+            if sum(" bbr " in line for line in ends) >= 8:
+                return
+            await cluster.sleep(0.2)
+        self.fail(f"there are not four connections with BBR at both ends: {ends}")
+
+    async def test_system_that_refuses_bbr(self) -> None:
+        cluster = await self.start(Link(round_trip=0.002), "lock cubic")
+        await cluster.client().put(b"key", b"value")
+        log = Path(cluster.nodes[1].log_path).read_text("utf-8")
+        self.assertEqual(log.count("cannot use BBR"), 1, log)

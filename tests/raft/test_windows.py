@@ -35,6 +35,12 @@ class WindowTests(TestCase):
         c.advance(1.0)
         self.assertEqual(len(c[3].commands), 1000)
 
+    def test_wan_profile_has_four_times_as_many_in_flight(self) -> None:
+        c = Cluster(3, max_inflight_appends=4, profile="wan", leader=1)
+        for _ in range(100):
+            c[1].propose(*numbers(1))
+        self.assertEqual(len(self.under_way(c)), 16)
+
     def test_h32_bytes_are_bounded(self) -> None:
         """H-32: by the window, and in each message; an entry above the bound travels alone."""
         c = Cluster(3, max_payload_bytes=1000, max_inflight_bytes=3000, leader=1)

@@ -51,7 +51,9 @@ class _TcpTransport:
 
     def __init__(self, config: NodeConfig, reactor: Any, connections: int) -> None:
         kind = {"stream": StreamNetwork, "http": HttpNetwork}[config.transport]
-        network = kind(reactor, connect_timeout=config.consensus.bulk_timeout, tls=config.peer_tls)
+        network = kind(
+            reactor, connect_timeout=config.consensus.bulk_timeout, tls=config.peer_tls, wan=config.consensus.wan
+        )
         self.network: INetwork = network
         self.traffic = network.traffic
         self._reactor = reactor
@@ -62,7 +64,7 @@ class _TcpTransport:
     def listen(self, node: IRaftService) -> IAddress:
         """See :meth:`PeerTransport.listen`."""
         config, reactor = self._config, self._reactor
-        site = raft_site(node, reactor, connections=self._connections, traffic=self.traffic)
+        site = raft_site(node, reactor, connections=self._connections, traffic=self.traffic, wan=config.consensus.wan)
         self._listener = SiteListener(reactor, "listen.peer", config.peer_endpoint, site, config.peer_tls)
         return self._listener.listen()
 

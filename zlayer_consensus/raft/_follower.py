@@ -98,7 +98,7 @@ def on_append(s: State, token: Token, sender: int, message: AppendRequest) -> No
         release_held(s)
         inbox.stream, inbox.next_seq = stream, 0
     early = stream == inbox.stream and message.seq > inbox.next_seq
-    if early and message.seq not in inbox.held and len(inbox.held) < 2 * s.config.max_inflight_appends:
+    if early and message.seq not in inbox.held and len(inbox.held) < 2 * s.config.effective_inflight_appends:
         inbox.held[message.seq] = (token, sender, message)
         inbox.deadline = min(inbox.deadline, s.now + s.config.heartbeat_interval)
         return

@@ -134,7 +134,7 @@ def _has_room(s: State, p: Progress) -> bool:
     config = s.config
     if p.next_index > s.log.last.index:
         return p.owes_append and in_flight == 0
-    return in_flight < config.max_inflight_appends and p.inflight_bytes < config.max_inflight_bytes
+    return in_flight < config.effective_inflight_appends and p.inflight_bytes < config.max_inflight_bytes
 
 
 def _is_spared(s: State, peer: int, p: Progress) -> bool:

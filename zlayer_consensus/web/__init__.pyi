@@ -3,6 +3,9 @@
 from ._channel import (
     Channel as Channel,
 )
+from ._congestion import (
+    use_bbr as use_bbr,
+)
 from ._headers import (
     Head as Head,
     HttpResponse as HttpResponse,

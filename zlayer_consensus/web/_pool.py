@@ -20,12 +20,14 @@ from twisted.internet.endpoints import TCP4ClientEndpoint, TCP6ClientEndpoint
 from twisted.internet.error import ConnectError
 from twisted.internet.interfaces import IProtocol, IProtocolFactory, IStreamClientEndpoint, ISystemHandle
 from twisted.internet.protocol import Factory
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.client import URI, HTTPConnectionPool
 from twisted.web.iweb import IAgentEndpointFactory, IClientRequest, IResponse
 from zope.interface import implementer
 
 from ..tls import is_tls_error, secured, tls_reason
+from ._congestion import use_bbr
 from ._resolver import NamedEndpoint, Names
 
 if TYPE_CHECKING:
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
 __all__ = ["Endpoints", "cause_of", "make_pool", "reason_of"]
 
 _UNSENT_BYTES: Final = 64 << 10
+
+_log = Logger("zlayer_consensus.network")
 
 
 class _Connections:
@@ -110,25 +114,36 @@ class _Tracked:
 
 
 @implementer(IStreamClientEndpoint)
-class _ShortQueue:
-    """An endpoint whose sockets buffer only a small amount of unsent data.
+class _Tuned:
+    """An endpoint that sets the options of its sockets."""
 
-    Otherwise a socket takes megabytes at once, and an upload on a slow link looks like a peer that does not respond.
-    """
-
-    def __init__(self, endpoint: IStreamClientEndpoint) -> None:
+    def __init__(self, endpoint: IStreamClientEndpoint, options: _SocketOptions) -> None:
         self._endpoint = endpoint
+        self._options = options
 
     def connect(self, factory: IProtocolFactory) -> Deferred[IProtocol]:
         """Connect."""
-        return self._endpoint.connect(factory).addCallback(self._limit)
+        return self._endpoint.connect(factory).addCallback(self._options.apply)
 
-    @staticmethod
-    def _limit(protocol: Any) -> Any:
+
+class _SocketOptions:
+    """The options of new connections."""
+
+    def __init__(self, bbr: bool) -> None:
+        self._bbr = bbr
+        self._warned = False
+
+    def apply(self, protocol: Any) -> Any:
+        """Set the options on a protocol's socket, and return the protocol."""
         if ISystemHandle.providedBy(protocol.transport):
             handle: Any = protocol.transport.getHandle()
+            # Otherwise a socket takes megabytes at once, and an upload on a slow link looks like a silent peer.
             with suppress(AttributeError, OSError):  # not every system has this option
                 handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+            if self._bbr and (reason := use_bbr(handle)) and not self._warned:
+                self._warned = True
+                text = "Connections to peers cannot use BBR, so they will be slow if packets are lost: {reason}"
+                _log.warn(text, reason=reason)
         return protocol
 
 
@@ -139,11 +154,19 @@ class Endpoints:
     :param connect_timeout: seconds for making a connection.
     :param tls: for ``https``.
     :param together: whether a dead connection casts doubt on the connections to all addresses, not only to its own.
+    :param bbr: whether connections ask for BBR as their congestion control. A refusal is logged once.
     """
 
     def __init__(
-        self, reactor: Any, connect_timeout: float, tls: PeerTls | ClientTls | None = None, *, together: bool = False
+        self,
+        reactor: Any,
+        connect_timeout: float,
+        tls: PeerTls | ClientTls | None = None,
+        *,
+        together: bool = False,
+        bbr: bool = False,
     ) -> None:
+        self._options = _SocketOptions(bbr)
         shared = _Connections()
         self._connections: defaultdict[tuple[bytes, bytes, int], _Connections] = defaultdict(
             (lambda: shared) if together else _Connections
@@ -186,7 +209,7 @@ class Endpoints:
             endpoint = TCP6ClientEndpoint(self._reactor, name, port, timeout)
         else:
             endpoint = NamedEndpoint(self._reactor, self._names, name, port, timeout)
-        endpoint = _ShortQueue(endpoint)
+        endpoint = _Tuned(endpoint, self._options)
         return endpoint if self._tls is None else self._tls.connect(endpoint, self._member, self._reactor)
 
 

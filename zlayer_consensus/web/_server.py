@@ -34,6 +34,7 @@ from zope.interface import implementer
 
 from ..admission import Kind, Turns
 from ._channel import Channel
+from ._congestion import use_bbr
 from ._headers import Head, HttpResponse, RequestRefused
 from ._parser import MAX_HEAD_BYTES, RequestParser
 from ._site import LimitedSite, Route, SiteLimits
@@ -152,6 +153,8 @@ class Connection(Protocol):
         self._never_buffered = isinstance(self.transport, tcp.Connection) and not self.transport.TLS
         if ITCPTransport.providedBy(self.transport):
             self.transport.setTcpNoDelay(True)
+            if self.site.bbr:
+                use_bbr(_socket_of(self.transport))
         self.transport.registerProducer(self, True)
         self.site.add(self)
         self._set_timeout(self.site.limits.headers_timeout)
@@ -535,6 +538,9 @@ def _acknowledge(transport: Any) -> None:
     Many clients send head and body separately, and hold the body back until the head is acknowledged (Nagle's
     algorithm). Linux delays that by 40 ms, to send it together with the response.
     """
-    plain = getattr(transport, "transport", transport)  # below TLS
     with suppress(AttributeError, OSError):  # another system, or a unix socket
-        plain.getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+        _socket_of(transport).setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+
+
+def _socket_of(transport: Any) -> Any:
+    return getattr(transport, "transport", transport).getHandle()  # below TLS

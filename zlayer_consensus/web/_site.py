@@ -135,6 +135,8 @@ class LimitedSite(Site):
         """Bytes that clients have sent."""
         self.sent = 0
         """Bytes of responses."""
+        self.bbr = False
+        """Whether new connections ask for BBR as their congestion control."""
         self.stopping = False
         """Whether the site no longer listens. Then each response closes its connection, so that clients go elsewhere,
         and none of them sends a request while the process exits."""

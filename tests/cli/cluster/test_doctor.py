@@ -410,6 +410,12 @@ class NodeTests(CliTestCase):
     def test_nothing_is_wrong(self) -> None:
         self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
 
+    def test_system_that_refuses_bbr(self) -> None:
+        with patch.object(_doctor_node, "use_bbr", return_value="it is forbidden"):
+            self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
+            with patch.dict(os.environ, ZCONSENSUS_RAFT__PROFILE="wan"):
+                self.doctor("asks for BBR as TCP's congestion control, but it is forbidden", ExitCode.HARMLESS)
+
     def test_a_wrong_setting(self) -> None:
         self.replace("id = 1\n", "idd = 1\n")
         self.doctor('node.idd: unknown key; did you mean "id"?', ExitCode.CONFIGURATION)

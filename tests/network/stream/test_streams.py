@@ -352,6 +352,18 @@ class SilentPeerTests(Case):
         self.pass_time(101.0)
         self.assertEqual((self.ended, self.here.open), ([self.client], False))
 
+    def test_unused_connection_that_is_kept_open(self) -> None:
+        """Neither end closes it, until the peer stops responding."""
+        for _ in range(20):
+            self.client.keep_open()
+            self.pump()
+            self.pass_time(20.0)
+        self.assertEqual((self.ended, self.there.open), ([], True))
+        self.there.reads = False
+        self.client.keep_open()
+        self.pass_time(5.1)
+        self.assertEqual(self.ended, [self.client])
+
     def answered(self) -> Deferred[RpcReply]:
         call = self.call(REQUESTS["vote"])
         self.pump()

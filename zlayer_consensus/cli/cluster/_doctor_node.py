@@ -34,7 +34,7 @@ from ...storage.log.identity import read_identity
 from ...storage.log.index import LogIndex
 from ...storage.log.scan import walk_entries
 from ...tls import PeerTls
-from ...web import Endpoints, cause_of, reason_of
+from ...web import Endpoints, cause_of, reason_of, use_bbr
 from .._init import members_table
 from .._output import size
 from ..log._directory import DataDirectory, as_owner, logs_in
@@ -96,7 +96,7 @@ def examine_node(
     """
     directory = DataDirectory(config.data_dir)
     known, damage = _data(directory)
-    findings = [*_configuration(config), *damage, *_disk(config), *_open_files()]
+    findings = [*_configuration(config), *damage, *_disk(config), *_open_files(), *_congestion_control(config)]
     responses = ask([each.client_address for each in known.members.values() if each.client_address])
     best = best_informed(responses)
     findings += _old_addresses(config, [each.status for each in responses if each.status])
@@ -335,6 +335,21 @@ def _write_time(directory: str) -> float:
             sync_data(file.fileno())
             times.append(time.monotonic() - begin)
     return statistics.median(times)
+
+
+def _congestion_control(config: NodeConfig) -> Iterator[Finding]:
+    if not config.consensus.wan:
+        return
+    with as_owner(config.data_dir), socket.socket() as probe:  # root may choose any
+        reason = use_bbr(probe)
+    if reason:
+        yield Finding(
+            ExitCode.HARMLESS,
+            f'{config.sources.path}: raft.profile = "wan"',
+            f"asks for BBR as TCP's congestion control, but {reason}",
+            "If the links between members lose packets, large writes and snapshots will be very slow.",
+            'on Linux: modprobe tcp_bbr; sysctl net.ipv4.tcp_allowed_congestion_control="reno cubic bbr"',
+        )
 
 
 def _ports(config: NodeConfig) -> Iterator[Finding]:

@@ -20,7 +20,7 @@ _SELECT: Final = 1024
 _FILES: Final = 64
 """Descriptors for log, snapshots, values, backups, standard streams and the event loop. About 20 are used."""
 _PEERS: Final = 1000
-"""Maximum connections from peers, and also to them. A member opens at most 54 to each other member."""
+"""Maximum connections from peers, and also to them. A member keeps at most 54 idle ones to each other member."""
 
 
 class ConnectionLimits(NamedTuple):

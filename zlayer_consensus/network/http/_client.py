@@ -98,6 +98,8 @@ class HttpNetwork:
         the peer's site (75 for ours, 60 for twisted.web's); otherwise a request may be lost when the peer closes first.
     :param tls: enables TLS for all calls, with this node's certificate. A call then reaches the intended member or
         fails. With None, calls are neither encrypted nor authenticated.
+    :param wan: for long links, together with ``profile = "wan"``; see :doc:`/regions`. Connections ask for BBR as their
+        congestion control. If the system refuses, that is logged once, and they use its default.
     :param agent_factory: returns the agent for a kind of traffic (``control``, ``append``, ``snapshot``, ``forward``,
         ``probe``),
         instead of the default with a connection pool.
@@ -111,6 +113,7 @@ class HttpNetwork:
         connect_timeout: float = 5.0,
         idle_timeout: float = 50.0,
         tls: PeerTls | None = None,
+        wan: bool = False,
         agent_factory: Callable[[str], IAgent] | None = None,
     ) -> None:
         self._reactor = reactor
@@ -125,10 +128,11 @@ class HttpNetwork:
         self._stopped = False
         self._stop_waiters: list[Deferred[None]] | None = None
         self._tls = tls
+        self._wan = wan
         self._idle_timeout = idle_timeout
         self._connect_timeout = connect_timeout
         self._agent_factory = agent_factory
-        self._endpoints = Endpoints(reactor, connect_timeout, tls)
+        self._endpoints = Endpoints(reactor, connect_timeout, tls, bbr=wan)
         self.traffic = Traffic()
 
     def call(

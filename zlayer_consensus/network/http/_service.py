@@ -54,16 +54,18 @@ def raft_service_resource(
 
 
 def raft_site(
-    service: IRaftService, reactor: Any, *, connections: int = 1000, traffic: Traffic | None = None
+    service: IRaftService, reactor: Any, *, connections: int = 1000, traffic: Traffic | None = None, wan: bool = False
 ) -> LimitedSite:
     """Return a site that serves the peers' requests to a node and nothing else. It does not log requests.
 
     :param service: the node.
     :param connections: the maximum number of connections that peers may open.
     :param traffic: counts the bytes of requests and replies.
+    :param wan: whether replies are sent with BBR as TCP's congestion control, if the system allows it.
     """
     root = Resource()
     site = limited_site(root, limits=SiteLimits(body_rate=0, connections=connections, clients="peers"), reactor=reactor)
+    site.bbr = wan
     raft = raft_service_resource(service, clock=reactor, turns=site.admission.turns, traffic=traffic)
     root.putChild(b"raft", raft)
     site.serve(root, raft.route)

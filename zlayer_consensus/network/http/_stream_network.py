@@ -27,6 +27,10 @@ class StreamNetwork(HttpNetwork):
     it refuses the upgrade, single requests stay in use, and the upgrade is retried at increasing intervals of up to a
     minute.
 
+    With ``wan``, no election or write waits for a new connection. A node with that profile identifies itself to each
+    member every 20 seconds. Each reply opens the streams for votes, appends and forwarded proposals, or keeps them
+    open.
+
     The parameters are those of :class:`~zlayer_consensus.HttpNetwork`.
     """
 
@@ -40,6 +44,7 @@ class StreamNetwork(HttpNetwork):
             connect_timeout=self._connect_timeout,
             idle_timeout=self._idle_timeout,
             traffic=self.traffic,
+            keep_open=self._wan,
         )
 
     def call(

@@ -308,6 +308,14 @@ class ClientStream(Protocol):
             self.abort("the connection was not used")
         return end if self._open else math.inf
 
+    def keep_open(self) -> None:
+        """Restart the idle timeout, and ping the peer, so that neither it nor a NAT drops an unused connection."""
+        if not self._calls:
+            now = self._seconds()
+            self._idle = self._number, now
+            self._ping(now, now + self._ping_timeout)
+            self._due(self._ping_deadline)
+
     def retire(self) -> None:
         """Accept no more calls, and close the connection when the pending ones have finished."""
         self._retired = True

@@ -14,7 +14,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ...web import reason_of
-from .._messages import IdentifyRequest, ProbeRequest
+from .._messages import IdentifyReply, IdentifyRequest, ProbeRequest
 from .._schema import ENDPOINT_OF
 from ..interfaces import Envelope, Progress, RpcReply, RpcRequest
 from ._client import ClientStream
@@ -32,6 +32,8 @@ _LONGEST_DELAY: Final = 64.0
 _LOG_AT_DELAY: Final = 8.0
 """The delay at which the failure is logged. Earlier failures are normal while a peer starts or stops."""
 _MAX_LINKS: Final = 4096
+_KEPT_OPEN: Final = ("control", "append", "forward")
+"""The lanes that an election and the writes after it need."""
 
 _log = Logger("zlayer_consensus.network")
 
@@ -59,6 +61,8 @@ class StreamPool:
         call :meth:`suspect`.
     :param connect_timeout, idle_timeout: see :class:`~zlayer_consensus.HttpNetwork`.
     :param traffic: counts the bytes.
+    :param keep_open: whether each reply to a member's greeting opens the streams that elections and writes need, or
+        keeps them open.
     """
 
     def __init__(
@@ -71,6 +75,7 @@ class StreamPool:
         connect_timeout: float,
         idle_timeout: float,
         traffic: Traffic | None = None,
+        keep_open: bool = False,
     ) -> None:
         self._clock = clock
         self._call_single = call_single
@@ -79,6 +84,7 @@ class StreamPool:
         self._connect_timeout = connect_timeout
         self._idle_timeout = idle_timeout
         self._traffic = traffic
+        self._keeps_open = keep_open
         self._stopped = False
         self._links: dict[tuple[str, str], _Link] = {}
         """Keyed by address and lane. Contains only peers that have responded."""
@@ -91,6 +97,25 @@ class StreamPool:
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
     ) -> Deferred[RpcReply]:
         """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
+        reply = self._send(address, envelope, request, timeout, progress)
+        if self._keeps_open and isinstance(request, IdentifyRequest) and envelope.target_incarnation:
+            return reply.addCallback(self._keep_open, address, envelope)
+        return reply
+
+    def _keep_open(self, reply: RpcReply, address: str, envelope: Envelope) -> RpcReply:
+        """Prepare the streams to a member of this node's cluster."""
+        if isinstance(reply, IdentifyReply) and reply.cluster_id == envelope.cluster_id != b"":
+            for lane in _KEPT_OPEN:
+                link = self._links.get((address, lane))
+                if link is None or link.stream is None:
+                    self._reached(reply, address, lane, envelope)
+                elif link.stream.serves(envelope):
+                    link.stream.keep_open()
+        return reply
+
+    def _send(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None
+    ) -> Deferred[RpcReply]:
         lane = ENDPOINT_OF[type(request)].lane
         link = self._links.get((address, lane))
         if link is not None and link.stream is not None and link.stream.serves(envelope):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import cast
 
@@ -74,6 +75,8 @@ _SLOW_ROUND_TRIPS = 20
 """So many slow round trips in a row are due to the link, and not to a busy moment. A new TLS connection needs three."""
 _GREET_FROM = 1.0
 _GREET_TO = 60.0
+_GREET_WAN = 20.0
+"""Seconds between greetings on long links: less than the idle timeouts of connections, and of most NATs."""
 
 
 class _Silence:
@@ -322,6 +325,9 @@ class Peers(Part):
         """Send this node's run id to each other member once; retry if a member does not respond.
 
         Members that know this run id refuse a node that is later started on a copy of the directory.
+
+        With the ``wan`` profile, the greeting is repeated. Followers have nothing else to say to each other, and the
+        transport would close the connections that the next election needs.
         """
         for member in self._core.membership.members.values():
             if member.node_id != self._me.node_id and member.incarnation not in self._greeted:
@@ -329,12 +335,11 @@ class Peers(Part):
                 _ = self._lifecycle.background(partial(self._greet, member), "greeting a member")
 
     async def _greet(self, member: Member) -> None:
-        delay = _GREET_FROM
+        delay, wan = _GREET_FROM, self._config.wan
         while member.node_id in self._core.membership.members:
-            try:
+            with suppress(ConsensusError):
                 await self.call(member.node_id, IdentifyRequest(b""), self._config.control_timeout)
-            except ConsensusError:
-                await self._lifecycle.sleep(delay)
-                delay = min(2 * delay, _GREET_TO)
-            else:
-                return
+                if not wan:
+                    return
+            await self._lifecycle.sleep(delay)
+            delay = min(2 * delay, _GREET_WAN if wan else _GREET_TO)
