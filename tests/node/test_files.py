@@ -259,6 +259,7 @@ class TransferTests(FilesCase):
     def test_resume_in_the_middle_of_a_file(self) -> None:
         """What has arrived before a break is not sent again."""
         self.stop_at = (self.manifest.streams + 3, 2000)
+        self.cluster.network.default.delay = (0.002, 0.002)  # so that the chunks in flight arrive in order
         self.cluster.network.heal()
         self.cluster.until(lambda: self.stop_at is None)
         self.cluster.run(1.0)

@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.network import SnapshotChunk
+from zlayer_consensus.errors import NodeStopped
+from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
 from zlayer_consensus.node import ConsensusNode
 
 from ..kits.node_cluster import DiskCluster, Pieces, parts
@@ -15,6 +16,8 @@ from ..kits.node_cluster import DiskCluster, Pieces, parts
 IDS = (1, 2, 3)
 PART = 2000
 CHUNK = 300
+WINDOW = 8
+"""The most chunks in flight."""
 VALUE = "x" * 200
 
 
@@ -40,6 +43,8 @@ class TransferCase(SynchronousTestCase):
         )
         self.lead = self.cluster.begin(*IDS)
         self.sent: list[Sent] = []
+        self.confirmed = 0
+        """How many bytes the receiver has confirmed to the first leader."""
         self.cluster.network.watch = self.see
         behind, self.other = self.cluster.followers()
         self.behind = behind.node_id
@@ -55,6 +60,8 @@ class TransferCase(SynchronousTestCase):
             sizes = [size for size, _ in self.manifest(sender).parts]
             begin = sum(sizes[: message.part]) + message.offset
             self.sent.append(Sent(sender, begin, begin + len(message.data)))
+        elif isinstance(message, SnapshotChunkReply) and source == self.lead.address and message.status == "continue":
+            self.confirmed = sum(size for size, _ in self.manifest(self.lead_id).parts[: message.part]) + message.offset
 
     def manifest(self, node_id: int) -> Any:
         return self.cluster.nodes[node_id]._store.newest()
@@ -79,8 +86,8 @@ class TransferCase(SynchronousTestCase):
         """Let the transfer get so far; return how many bytes have arrived."""
         size = self.manifest(self.lead_id).size
         self.assertGreater(size, 20 * PART)
-        self.cluster.until(lambda: bool(self.sent) and self.sent[-1].end >= share * size)
-        return self.sent[-1].begin
+        self.cluster.until(lambda: self.confirmed >= share * size)
+        return self.confirmed
 
     def until_installed(self, seconds: float = 30.0) -> None:
         def installed() -> bool:
@@ -191,6 +198,71 @@ class BreakTests(TransferCase):
         self.cluster.network.heal()
         self.until_installed()
         self.assertEqual(min(sent.begin for sent in self.sent), 0)
+
+
+class PipelineTests(TransferCase):
+    """Several chunks are in flight."""
+
+    def transfer(self, delay: tuple[float, float]) -> float:
+        """Return the seconds from the first chunk to the last."""
+        self.size: int = self.manifest(self.lead_id).size
+        self.cluster.network.link(self.lead.address, self.cluster.address(self.behind)).delay = delay
+        self.cluster.network.heal()
+        self.cluster.until(lambda: bool(self.sent))
+        start, self.most = self.cluster.clock.seconds(), 0
+
+        def ended() -> bool:
+            self.most = max(self.most, self.sent[-1].end - self.confirmed)
+            return self.sent[-1].end == self.size
+
+        self.cluster.until(ended, 200)
+        seconds = self.cluster.clock.seconds() - start
+        self.until_installed()
+        return seconds
+
+    def repeated(self) -> int:
+        """Return how many chunks were sent again, except for the last, with which the sender polls."""
+        chunks = [each for each in self.sent if each.end < self.size]
+        return len(chunks) - len(set(chunks))
+
+    def test_long_link_is_filled_within_the_limit(self) -> None:
+        seconds = self.transfer((0.08, 0.08))
+        self.assertLess(seconds, len(self.sent) * 0.08 / 5)
+        self.assertLessEqual(self.most, WINDOW * CHUNK)
+
+    def test_chunks_that_overtake_each_other_are_sent_once(self) -> None:
+        self.transfer((0.001, 0.1))
+        self.assertEqual(self.repeated(), 0)
+
+    def test_slow_link_gets_one_chunk_at_a_time(self) -> None:
+        """More would share the link, and each of them could be silent for longer than its timeout."""
+        self.cluster.step = 0.1
+        self.transfer((0.65, 0.65))
+        self.assertEqual(self.most, CHUNK)
+
+    def test_receiver_that_takes_one_chunk_at_a_time(self) -> None:
+        """As an older version does. The sender stops wasting chunks."""
+        self.patch(parts(self.cluster.nodes[self.behind]).snapshot_receiver, "_is_early", lambda _chunk: False)
+        self.transfer((0.001, 0.1))
+        self.assertIn(self.repeated(), range(1, 16))
+
+    def test_chunks_behind_a_gap_wait_within_limits(self) -> None:
+        self.cluster.network.heal()
+        self.until_sent(0.2)
+        self.isolate()
+        receiver = parts(self.cluster.nodes[self.behind]).snapshot_receiver
+        self.cluster.run(3.0, step=0.1)
+        assert receiver._key is not None
+        chunk = SnapshotChunk(*receiver._key, b"", len(self.manifest(self.lead_id).parts) - 1, 0, b"x", False)
+        replies: list[SnapshotChunkReply] = []
+        for _ in range(20):
+            _ = receiver.chunk(self.lead_id, chunk).addCallback(replies.append)
+        self.assertEqual(len(replies), 4)
+        self.cluster.until(lambda: len(replies) == 20, self.lead._node.config.bulk_timeout * 0.6)
+        self.assertEqual({each.status for each in replies}, {"continue"})
+        waiting = receiver.chunk(self.lead_id, chunk)
+        self.cluster.stop(self.behind)
+        self.failureResultOf(waiting, NodeStopped)
 
 
 class LeaderChangeTests(TransferCase):

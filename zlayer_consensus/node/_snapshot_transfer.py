@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections import deque
+from functools import partial
 from hashlib import sha256
-from typing import Any
+from typing import Any, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.interfaces import IDelayedCall
 
-from ..errors import ConsensusError, InvalidMessage, NodeRemoved, StorageError, StorageFull
-from ..network import SnapshotChunk, SnapshotChunkReply
+from ..errors import ConsensusError, InvalidMessage, NodeRemoved, NodeStopped, StorageError, StorageFull
+from ..network import RpcReply, SnapshotChunk, SnapshotChunkReply
 from ..raft import LogId, RaftCore, Role, SendSnapshot
 from ..storage import decode_manifest, encode_manifest
 from ..storage.interfaces import ISnapshotReader, ISnapshotReceiver, IStateMachineStore
@@ -62,7 +65,7 @@ class SnapshotSenders(Part):
             try:
                 last = await sender.run()
             finally:
-                sender.reader.close()
+                sender.close()
         except CancelledError:
             pass
         except LookupError:
@@ -81,8 +84,25 @@ class SnapshotSenders(Part):
             task.cancel()
 
 
+class _Call(NamedTuple):
+    """A chunk in flight.
+
+    :param end: the position after its data.
+    """
+
+    reply: Deferred[RpcReply]
+    end: tuple[int, int]
+    has_data: bool
+    sent_at: float
+
+
 class _Sender(Part):
-    """One transfer: first the manifest, then the chunks, from the position that the receiver names."""
+    """One transfer: first the manifest, then the chunks, from the position that the receiver names.
+
+    Several chunks are in flight, within the limits for appends. Their number starts at one, and grows only while
+    replies come quickly, so that on a slow link no chunk times out because it shares the link with others. If a chunk
+    is not accepted, those behind it are given up.
+    """
 
     def __init__(
         self, node: NodeContext, core: RaftCore, driver: Driver, store: IStateMachineStore, peers: Peers, peer: int
@@ -93,16 +113,31 @@ class _Sender(Part):
         self._store = store
         self._peers = peers
         self._peer = peer
-        self.reader: ISnapshotReader = store.reader()
-        reader = self.reader
+        reader = store.reader()
+        self._reader: ISnapshotReader = reader
         self._term = core.term
         self._last = reader.manifest.point.last
         self._sizes = [size for size, _ in reader.manifest.parts]
         self._manifest = encode_manifest(reader.manifest)
         self._digest = sha256(self._manifest).digest()
         self._position = (0, 0)
+        """Up to where the peer has confirmed the data."""
         self._announced = False
         self._back_off = _BACK_OFF_FROM
+        self._in_flight: deque[_Call] = deque()
+        self._must_ask = False
+        """Whether the peer may be several chunks further, because their replies were lost."""
+        self._window = 1
+        """How many chunks may be in flight now."""
+        config = node.config
+        self._max_window = max(
+            1, min(config.effective_inflight_appends, config.max_inflight_bytes // config.snapshot_chunk_bytes)
+        )
+
+    def close(self) -> None:
+        """Release the snapshot, and give up the chunks in flight."""
+        self._give_up_in_flight()
+        self._reader.close()
 
     async def run(self) -> LogId | None:
         """Send the snapshot; return its position when the peer has it, or None if the transfer has failed."""
@@ -139,12 +174,43 @@ class _Sender(Part):
 
     def _superseded(self) -> bool:
         """Return whether this snapshot was replaced by another one, for which the peer may have room."""
-        return self._store.newest() != self.reader.manifest
+        return self._store.newest() != self._reader.manifest
 
     async def _exchange(self) -> str:
-        """Send one chunk; return the reply's status, or ``lost``."""
+        """Send as many chunks as may be in flight; return the status of the reply to the oldest, or ``lost``."""
+        await self._fill_window()
+        call = self._in_flight.popleft()
+        status = await self._status(call.reply)
+        self._must_ask = status == "lost" and (self._must_ask or bool(self._in_flight))
+        if status == "continue" and call.has_data and self._position == call.end:
+            quick = self._clock.seconds() - call.sent_at < self._config.bulk_timeout / 8
+            self._window = min(self._window + 1, self._max_window) if quick else max(1, self._window - 1)
+            return status
+        if self._in_flight and status in ("busy", "continue", "full") and self._position < call.end:
+            # The peer cannot keep so many chunks: it has lower limits, no room, or a version that takes one at a time.
+            self._max_window = max(1, self._window // 2)
+        self._give_up_in_flight()
+        return status
+
+    async def _fill_window(self) -> None:
+        while len(self._in_flight) < self._window:
+            start = self._in_flight[-1].end if self._in_flight else self._position
+            if self._in_flight and start[0] >= len(self._sizes):
+                return
+            chunk = await self._chunk(*start)
+            reply = self._peers.call(self._peer, chunk, self._config.bulk_timeout, partial(self._arrived, start))
+            end = self._normalize(chunk.part, chunk.offset + len(chunk.data))
+            self._in_flight.append(_Call(reply, end, bool(chunk.data), self._clock.seconds()))
+
+    def _give_up_in_flight(self) -> None:
+        self._window = 1
+        while self._in_flight:
+            self._in_flight.pop().reply.addErrback(lambda _failure: None).cancel()
+
+    async def _status(self, call: Deferred[RpcReply]) -> str:
+        """Wait for a reply, and take over the position that it names."""
         try:
-            reply = await self._peers.call(self._peer, await self._chunk(), self._config.bulk_timeout, self._arrived)
+            reply = await call
         except (CancelledError, StorageError):
             raise
         except NodeRemoved:
@@ -163,16 +229,17 @@ class _Sender(Part):
             self._announced = False  # the peer checks its disk space at each announcement
         if reply.status == "continue":
             self._position = self._normalize(reply.part, reply.offset)
-            self._arrived(0)
+            self._arrived(self._position, 0)
             if not self._announced:
                 self._announced = True
                 self._log_start()
         return reply.status
 
-    def _arrived(self, size: int) -> None:
-        """Record that ``size`` bytes after the current position have arrived."""
-        part, offset = self._position
-        self._driver.progressed(self._peer, (self._last.index, sum(self._sizes[:part]) + offset + size))
+    def _arrived(self, start: tuple[int, int], size: int) -> None:
+        """Record that ``size`` bytes of the chunk at ``start`` have arrived. Only the oldest chunk is progress."""
+        if start == self._position:
+            part, offset = start
+            self._driver.progressed(self._peer, (self._last.index, sum(self._sizes[:part]) + offset + size))
 
     def _log_start(self) -> None:
         """Log what is sent, and how much of it the peer already has from an interrupted transfer."""
@@ -190,16 +257,23 @@ class _Sender(Part):
             part, offset = part + 1, 0
         return part, offset
 
-    async def _chunk(self) -> SnapshotChunk:
-        part, offset = self._position
+    async def _chunk(self, part: int, offset: int) -> SnapshotChunk:
         if not self._announced:
             return SnapshotChunk(
                 self._term, self._last, self._digest, self._manifest, 0, 0, b"", False, self._is_needed()
             )
         if part >= len(self._sizes):
             return SnapshotChunk(self._term, self._last, self._digest, b"", part, offset, b"", True)
-        data = await self.reader.read(part, offset, self._config.snapshot_chunk_bytes)
+        data = b"" if self._must_ask else await self._reader.read(part, offset, self._config.snapshot_chunk_bytes)
         return SnapshotChunk(self._term, self._last, self._digest, b"", part, offset, data, False)
+
+
+class _Early(NamedTuple):
+    """A chunk that waits until those before it are written."""
+
+    sender: int
+    chunk: SnapshotChunk
+    reply: Deferred[SnapshotChunkReply]
 
 
 class SnapshotReceiver(Part):
@@ -232,6 +306,8 @@ class SnapshotReceiver(Part):
         self._receiver: ISnapshotReceiver | None = None
         self._writing = False
         self._installing: Deferred[None] | None = None
+        self._early: list[_Early] = []
+        self._early_timer: IDelayedCall | None = None
 
     @property
     def installing(self) -> bool:
@@ -276,6 +352,51 @@ class SnapshotReceiver(Part):
 
     def chunk(self, sender: int, chunk: SnapshotChunk) -> Deferred[SnapshotChunkReply]:
         """Handle one chunk of a transfer; see :class:`~zlayer_consensus.network.SnapshotChunkReply`."""
+        config = self._config
+        # Twice the sender's limits, because chunks that it has given up may still be here.
+        if (
+            self._is_early(chunk)
+            and len(self._early) < 2 * config.effective_inflight_appends
+            and sum(len(each.chunk.data) for each in self._early) + len(chunk.data) <= 2 * config.max_inflight_bytes
+        ):
+            early = _Early(sender, chunk, Deferred())
+            self._early.append(early)
+            if self._early_timer is None:
+                self._release_in(0)
+            return early.reply
+        return self._offer(sender, chunk).addBoth(self._handled)
+
+    def _is_early(self, chunk: SnapshotChunk) -> bool:
+        """Return whether a chunk belongs to the current transfer, but cannot be written yet."""
+        if not chunk.data or self._receiver is None or (chunk.term, chunk.last, chunk.digest) != self._key:
+            return False
+        return self._writing or (chunk.part, chunk.offset) > self._receiver.position
+
+    def _handled(self, result: Any) -> Any:
+        self._release_in(0)
+        return result
+
+    def _release_in(self, seconds: float) -> None:
+        """Schedule the next of the waiting chunks. After any delay but 0, none of them waits any longer."""
+        if self._early_timer is not None:
+            self._early_timer.cancel()
+        release = self._release_all if seconds else self._release_next
+        self._early_timer = self._clock.callLater(seconds, release) if self._early else None
+
+    def _release_next(self) -> None:
+        self._early_timer = None
+        at = next((at for at, each in enumerate(self._early) if not self._is_early(each.chunk)), None)
+        early = None if at is None else self._early.pop(at)
+        self._release_in(self._config.bulk_timeout / 2)  # so that the sender gets replies before its timeout
+        if early is not None:
+            _ = self._offer(early.sender, early.chunk).addBoth(self._handled).chainDeferred(early.reply)
+
+    def _release_all(self) -> None:
+        waiting, self._early, self._early_timer = self._early, [], None
+        for early in waiting:
+            _ = self._offer(early.sender, early.chunk).chainDeferred(early.reply)
+
+    def _offer(self, sender: int, chunk: SnapshotChunk) -> Deferred[SnapshotChunkReply]:
         verdict: Deferred[str] = Deferred()
         self._driver.snapshot_offered(verdict, sender, chunk.term, chunk.last)
         return verdict.addCallback(self._on_verdict, chunk)
@@ -419,6 +540,10 @@ class SnapshotReceiver(Part):
         self._lifecycle.fail(failure.value)
 
     def stop(self) -> None:
-        """Cancel the installation of a snapshot, if one is running."""
+        """Cancel the installation of a snapshot, if one is running, and refuse the chunks that wait."""
+        waiting, self._early = self._early, []
+        self._release_in(0)
+        for early in waiting:
+            early.reply.errback(NodeStopped(self._lifecycle.cause))
         if self._installing is not None:
             self._installing.cancel()
