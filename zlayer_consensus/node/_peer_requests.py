@@ -6,9 +6,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from .._encoding import _cbor
@@ -96,6 +97,8 @@ _MAX_OPERATIONS = 64
 """The most forwarded administrative operations in progress at once."""
 _RESERVED = 1024
 """Bytes reserved for each outcome of a batch, whatever the size of the others."""
+_HELD_BYTES = 1 << 20
+"""When more bytes of a member's batches wait for an earlier one, no further batch waits."""
 _WINDOW = 1024
 """How many accepted requests are remembered while an older one is missing. Beyond that, it is treated as seen."""
 
@@ -322,6 +325,16 @@ class PeerRequests(Part):
         """Fail all messages that the core has not answered."""
         inbound, self._inbound = self._inbound, set()
         end_all(inbound, Failure(NodeStopped(self._lifecycle.cause)))
+        self._forwarded.stop()
+
+
+class _Held(NamedTuple):
+    """A forwarded batch that waits for an earlier one, which it has overtaken."""
+
+    envelope: Envelope
+    request: ProposeRequest
+    reply: Deferred[ProposeReply]
+    timer: IDelayedCall
 
 
 class ForwardServer(Part):
@@ -350,6 +363,8 @@ class ForwardServer(Part):
         self._command_check = command_check
         self._duplicates = DuplicateFilter(node.me.node_id, start)
         self._operations = 0
+        self._held: dict[int, list[_Held]] = {}
+        """By sender, in the order of their numbers."""
 
     def _refusal(self, envelope: Envelope, request: ProposeRequest | OperateRequest) -> ConsensusError | None:
         """Return the reason to refuse a request, or None to execute it.
@@ -368,7 +383,57 @@ class ForwardServer(Part):
         return None
 
     def propose(self, envelope: Envelope, request: ProposeRequest) -> Deferred[ProposeReply]:
-        """Propose the commands of another node's clients, in order; fires with one outcome for each."""
+        """Propose the commands of another node's clients, in order; fires with one outcome for each.
+
+        A batch that has overtaken another one waits for it for a while. Otherwise that one could not be appended.
+        """
+        sender = envelope.sender_id
+        if self._must_wait(envelope, request):
+            timer = self._clock.callLater(self._config.control_timeout, self._release, sender, request.number)
+            held = _Held(envelope, request, Deferred(), timer)
+            self._held[sender] = sorted([*self._held.get(sender, ()), held], key=lambda each: each.request.number)
+            return held.reply
+        self._release(sender, request.number - 1)
+        reply = self._propose(envelope, request)
+        self._release(sender)
+        return reply
+
+    def _must_wait(self, envelope: Envelope, request: ProposeRequest) -> bool:
+        """Return whether a batch is early, and there is room for it. A sender pipelines only behind small batches."""
+        core, sender, run_id = self._core, envelope.sender_id, envelope.sender_run_id
+        held = self._held.get(sender, ())
+        return (
+            len(held) + 1 < self._config.inflight_forwards
+            and sum(len(each.payload) for batch in held for each in batch.request.proposals) <= _HELD_BYTES
+            and (core.role, core.term) == (Role.LEADER, request.term)
+            and sender in core.membership.members
+            and self._duplicates.is_early(sender, run_id, request)
+        )
+
+    def _release(self, sender: int, up_to: int = -1) -> None:
+        """Execute a sender's waiting batches whose turn has come, and in any case those with numbers ``up_to``."""
+        while held := self._held.get(sender):
+            envelope, request, reply, timer = held[0]
+            run_id = envelope.sender_run_id
+            same_run = self._duplicates.is_latest_run(sender, run_id)
+            if same_run and request.number > up_to and self._duplicates.is_early(sender, run_id, request):
+                return
+            del held[0]
+            if timer.active():
+                timer.cancel()
+            if same_run:
+                _ = self._propose(envelope, request).chainDeferred(reply)
+            else:
+                reply.errback(OutcomeUnknown("its sender has restarted"))
+
+    def stop(self) -> None:
+        """Refuse the batches that wait."""
+        held, self._held = self._held, {}
+        for each in [each for batches in held.values() for each in batches]:
+            each.timer.cancel()
+            each.reply.errback(NodeStopped(self._lifecycle.cause))
+
+    def _propose(self, envelope: Envelope, request: ProposeRequest) -> Deferred[ProposeReply]:
         results = _Results(len(request.proposals))
         refusal = self._refusal(envelope, request)
         for position, forwarded in enumerate(request.proposals):
@@ -525,11 +590,27 @@ class DuplicateFilter:
         overtaken = isinstance(request, ProposeRequest) and request.number < seen.proposed
         return overtaken or request.number < seen.floor or request.number in seen.above
 
-    def take(self, sender: int, run_id: RunId, request: ProposeRequest | OperateRequest) -> None:
-        """Record that a request is accepted now."""
+    def is_early(self, sender: int, run_id: RunId, request: ProposeRequest) -> bool:
+        """Return whether an earlier request may still arrive and be accepted. The run counts as the latest from now."""
+        seen = self._of_run(sender, run_id)
+        missing = max(request.oldest, seen.floor, seen.proposed + 1)
+        while missing in seen.above:
+            missing += 1
+        return missing < request.number
+
+    def is_latest_run(self, sender: int, run_id: RunId) -> bool:
+        """Return whether no request of a later run of the sender has arrived."""
+        return self._seen[sender].run_id == run_id
+
+    def _of_run(self, sender: int, run_id: RunId) -> _Seen:
         seen = self._seen.get(sender)
         if seen is None or seen.run_id != run_id:
             seen = self._seen[sender] = _Seen(run_id)
+        return seen
+
+    def take(self, sender: int, run_id: RunId, request: ProposeRequest | OperateRequest) -> None:
+        """Record that a request is accepted now."""
+        seen = self._of_run(sender, run_id)
         seen.above.add(request.number)
         if isinstance(request, ProposeRequest):
             seen.proposed = request.number

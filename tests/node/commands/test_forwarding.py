@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, ClassVar
 
 import attrs
 from twisted.internet.defer import Deferred, fail
@@ -39,6 +39,7 @@ from zlayer_consensus.network import (
     ProposeRequest,
     RpcReply,
     RpcRequest,
+    encode_forwarded_error,
 )
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.node._peer_requests import DuplicateFilter
@@ -481,3 +482,129 @@ class ForwardingTests(NodeTestCase):
         again: Deferred[Any] = self.lead.handle(envelope, requests[65])
         forever[-1].callback(None)
         self.assertEqual(self.successResultOf(again).error, "")
+
+
+class PipelineTests(NodeTestCase):
+    """With the ``wan`` profile, several batches are in flight."""
+
+    settings: ClassVar[dict[str, Any]] = {"profile": "wan", "election_timeout_min_ms": 400}
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.cluster.settle()
+        self.cluster.network.default.delay = (0.04, 0.04)
+        self.node = self.follower
+        self.watched = Watched(self.cluster, self.lead)
+
+    def propose(self, count: int, first: int = 0) -> list[Deferred[Any]]:
+        """Propose 100 commands a second."""
+        waiting = []
+        for number in range(first, first + count):
+            waiting.append(self.node.propose(["set", "x", number]))
+            self.cluster.clock.pump([0.005] * 2)
+        return waiting
+
+    def send(self, number: int, oldest: int = 1, padding: int = 0, **envelope: Any) -> Deferred[Any]:
+        """Give the leader a batch that sets ``x`` to its number."""
+        payload = self.lead._types.encode_request(["set", "x", [number, "p" * padding]])
+        request = ProposeRequest(self.lead.metrics().term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 9000),))
+        return parts(self.lead).requests._forwarded.propose(
+            replace(envelope_from(self.node, self.lead), **envelope), request
+        )
+
+    def errors(self, *replies: Deferred[Any]) -> list[str]:
+        return [each.outcomes[0].error for each in outcomes(self.cluster, list(replies), 0.5)]
+
+    def test_each_write_takes_two_round_trips(self) -> None:
+        clock, took = self.cluster.clock, list[float]()
+        for _ in range(60):
+            _ = self.node.propose(["set", "x", 1]).addCallback(
+                lambda _, at: took.append(clock.seconds() - at), clock.seconds()
+            )
+            clock.pump([0.002] * 5)
+        self.cluster.run(0.2, step=0.002)
+        self.assertEqual(len(took), 60)
+        self.assertLess(max(took), 0.2)
+
+    def test_batches_that_overtake_each_other_are_all_applied_in_order(self) -> None:
+        self.cluster.network.default.delay = (0.001, 0.15)
+        self.assertEqual(outcomes(self.cluster, self.propose(100)), [None, *range(99)])
+        self.assertGreater(self.watched.peak, 4)
+
+    def test_limits_of_a_silent_leader(self) -> None:
+        self.watched.answer = lambda _: Deferred()
+        waiting = self.propose(120)
+        self.assertEqual(self.watched.peak, 32)
+        _ = outcomes(self.cluster, waiting)
+
+    def test_no_batch_follows_a_large_one(self) -> None:
+        large = self.node.propose(["set", "y", "v" * 100_000])
+        self.cluster.clock.advance(0)
+        _ = outcomes(self.cluster, [large, *self.propose(5)])
+        self.assertEqual((self.watched.sizes, self.watched.peak), ([1, 5], 1))
+
+    def test_transfer_of_leadership_fails_no_write(self) -> None:
+        """All batches in flight are refused, and go to the next leader in their order."""
+        target = next(each for each in self.cluster.followers() if each is not self.node)
+        waiting = self.propose(30)
+        transfer = self.lead.transfer_leadership(target.node_id)
+        waiting += self.propose(60, first=30)
+        self.cluster.result(transfer)
+        self.assertEqual(outcomes(self.cluster, waiting), [None, *range(89)])
+
+    def test_refused_batch_is_not_sent_after_a_later_one(self) -> None:
+        """Whichever of the two replies comes first."""
+        not_leader = ForwardedOutcome(*encode_forwarded_error(NotLeader()), 0)
+        for delay in (0.0, 0.3):
+            refusal: Deferred[RpcReply] = Deferred()
+
+            def refuse_once(_: ProposeRequest, refusal: Deferred[RpcReply] = refusal) -> Deferred[RpcReply]:
+                self.watched.answer = None
+                return refusal
+
+            self.watched.answer = refuse_once
+            self.patch(parts(self.lead).requests._forwarded, "_must_wait", lambda *_: False)
+            self.cluster.run(0.3)
+            waiting = self.propose(1)
+            self.cluster.run(0.02)
+            waiting += self.propose(2, first=1)
+            self.cluster.clock.callLater(delay, refusal.callback, ProposeReply((not_leader,)))
+            self.assertIsInstance(outcomes(self.cluster, waiting)[0], NotLeader)
+            self.assertEqual(self.lead.machine.state["x"], 2)
+
+    def test_early_batch_waits_for_a_limited_time(self) -> None:
+        second = self.send(2)
+        self.cluster.run(self.lead._node.config.control_timeout - 0.1)
+        self.assertNotIn("x", self.lead.machine.state)
+        self.assertEqual(self.errors(second), [""])
+        self.assertEqual(self.errors(self.send(1)), ["outcome_unknown"])
+
+    def test_copy_of_a_waiting_batch(self) -> None:
+        self.assertEqual(self.errors(self.send(2), self.send(2), self.send(1)), ["", "outcome_unknown", ""])
+
+    def test_number_of_waiting_batches_is_limited(self) -> None:
+        self.assertEqual(self.errors(*map(self.send, range(2, 34))), [""] * 32)
+
+    def test_size_of_waiting_batches_is_limited(self) -> None:
+        self.assertEqual(self.errors(*(self.send(number, padding=600_000) for number in (2, 3, 4))), [""] * 3)
+
+    def test_waiting_batch_of_a_sender_that_restarts(self) -> None:
+        """It must not make the leader forget what the new run has sent."""
+        old, run_id = self.send(2), RunId(99, b"n" * 8)
+        self.assertEqual(self.errors(self.send(1, sender_run_id=run_id)), [""])
+        self.cluster.error(old, OutcomeUnknown)
+        self.assertEqual(self.errors(self.send(1, sender_run_id=run_id)), ["outcome_unknown"])
+
+    def test_leader_stops_with_a_waiting_batch(self) -> None:
+        waiting = self.send(2)
+        self.lead._node.lifecycle.abort()
+        self.cluster.error(waiting, NodeStopped, 0.1)
+
+    def test_next_leader_does_not_wait_for_a_batch_to_the_last(self) -> None:
+        self.watched.answer = lambda _: Deferred()
+        [stuck] = self.propose(1)
+        target = next(each for each in self.cluster.followers() if each is not self.node)
+        self.cluster.result(self.lead.transfer_leadership(target.node_id))
+        self.cluster.run(0.2)
+        self.cluster.result(self.node.propose(["set", "x", 1]), 0.25)
+        self.cluster.error(stuck, OutcomeUnknown)

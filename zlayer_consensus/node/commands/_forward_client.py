@@ -60,21 +60,27 @@ class _Sent:
     """A batch of proposals that was sent to a leader.
 
     :param moved_at: when it was sent, or when more of its bytes last arrived.
+    :param carried: earlier proposals that the leader has refused. They are sent again if it refuses this batch, too.
     """
 
     leader_id: int
     term: int
     proposals: list[Proposal]
     moved_at: float
+    carried: list[Proposal] = attrs.Factory(list)
+    size: int = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.size = sum(len(each.entry.payload) for each in self.proposals)
 
 
 class ForwardClient(Part):
     """Forwards proposals and administrative operations to the leader, where ``ForwardServer`` executes them.
 
-    Proposals are sent in batches, one batch at a time for each leader and term. New proposals gather for the next
-    batch. So they stay in order, and the leader handles one request of this node at a time, whatever the load. A batch
-    that may be lost holds up the next one for an election timeout, or a large one for ``rpc_timeout``; the leader never
-    appends it after a later one.
+    Proposals are sent in batches, of which ``inflight_forwards`` may be in flight for each leader and term. New
+    proposals gather for the next batch. No batch follows large ones before their replies, because it could overtake
+    them by more than the leader waits. Batches that may be lost hold up the next one for an election timeout, or large
+    ones for ``rpc_timeout``; the leader never appends a batch after a later one.
 
     :param has_become_leader: called while proposals wait here that this node could append; see :meth:`take_back`.
     """
@@ -97,12 +103,12 @@ class ForwardClient(Part):
         self._has_become_leader = has_become_leader
         self._number = 0
         """Number of the last request."""
-        self._awaited: dict[int, None] = {}
-        """The numbers of the requests that have no reply yet, oldest first."""
+        self._awaited: dict[int, int] = {}
+        """The numbers of the requests that have no reply yet, oldest first, with their terms."""
         self._waiting: deque[Proposal] = deque()
         self._under_way: set[_Sent] = set()
-        self._latest: _Sent | None = None
-        """The batch in progress after which nothing was sent or appended. The next one to its leader waits for it."""
+        self._pipeline: list[_Sent] = []
+        """The batches in flight to one leader, oldest first, after which nothing else can have been appended."""
         self._timer: IDelayedCall | None = None
         self._retry_interval = node.config.heartbeat_interval / 4
         self._not_before = -math.inf
@@ -129,7 +135,7 @@ class ForwardClient(Part):
 
     def take_back(self) -> deque[Proposal]:
         """Remove and return the queued proposals, because this node is about to append them, or later ones."""
-        waiting, self._waiting, self._latest = self._waiting, deque(), None
+        waiting, self._waiting, self._pipeline = self._waiting, deque(), []
         return waiting
 
     def _refusal(self) -> ConsensusError | None:
@@ -170,17 +176,34 @@ class ForwardClient(Part):
         elif self._refusal() is None and now >= self._not_before and not self._awaits_reply(now):
             assert core.leader_id is not None
             self._send(_Sent(core.leader_id, core.term, self._next_batch(), now))
+            if self._pipeline_has_room():
+                self._send_in(0)
+                return
         self._send_in(self._retry_interval)
 
+    def _pipeline_is_current(self) -> bool:
+        current = self._core.leader_id, self._core.term
+        return bool(self._pipeline) and (self._pipeline[0].leader_id, self._pipeline[0].term) == current
+
+    def _pipeline_is_large(self) -> bool:
+        return sum(each.size for each in self._pipeline) > _LARGE_BYTES
+
+    def _pipeline_has_room(self) -> bool:
+        """Return whether batches are in flight to the leader, and another one may follow them at once."""
+        return (
+            len(self._pipeline) < self._config.inflight_forwards
+            and self._pipeline_is_current()
+            and not self._pipeline_is_large()
+            and not any(each.carried for each in self._pipeline)
+        )
+
     def _awaits_reply(self, now: float) -> bool:
-        """Return whether the next batch has to wait for the one before."""
-        latest = self._latest
-        if latest is None or (latest.leader_id, latest.term) != (self._core.leader_id, self._core.term):
+        """Return whether the next batch has to wait for those before it."""
+        if not self._pipeline_is_current() or self._pipeline_has_room():
             return False
-        silence = now - latest.moved_at
+        silence = now - self._pipeline[-1].moved_at
         return silence < self._config.election_timeout_min or (
-            silence < self._config.bulk_timeout
-            and sum(len(each.entry.payload) for each in latest.proposals) > _LARGE_BYTES
+            silence < self._config.bulk_timeout and self._pipeline_is_large()
         )
 
     def _next_batch(self) -> list[Proposal]:
@@ -200,7 +223,7 @@ class ForwardClient(Part):
 
     def _send(self, sent: _Sent) -> None:
         self._under_way.add(sent)
-        self._latest = sent
+        self._pipeline = [*self._pipeline, sent] if self._pipeline_has_room() else [sent]
         now = sent.moved_at
         forwarded = []
         longest = 0.001
@@ -224,22 +247,35 @@ class ForwardClient(Part):
         if sent not in self._under_way:
             return
         self._under_way.discard(sent)
-        newest = self._latest is sent
-        if newest:
-            self._latest = None
-        ended = list(zip(sent.proposals, outcomes, strict=True))
-        # Only from the end of the newest batch, so that none is sent again after a later one.
+        newest = sent in self._pipeline
+        ended: list[tuple[Proposal, ForwardedOutcome | ConsensusError]] = [
+            *((each, each.refusal or self._book.not_leader()) for each in sent.carried),
+            *zip(sent.proposals, outcomes, strict=True),
+        ]
+        refused: deque[Proposal] = deque()
+        # Only from the end of the newest batches, so that none is sent again after a later one.
         while newest and ended and isinstance(refusal := ended[-1][1], NotLeader | TransferInProgress):
             proposal = ended.pop()[0]
             proposal.sent, proposal.refusal = False, refusal
-            self._waiting.appendleft(proposal)
+            refused.appendleft(proposal)
             self._not_before = self._clock.seconds() + self._retry_interval
+        if newest and (following := self._leave_pipeline(sent, all_refused=not ended)):
+            following.carried[:0] = refused
+        else:
+            self._waiting.extendleft(reversed(refused))
         for proposal, outcome in ended:
             if isinstance(outcome, ForwardedOutcome):
                 self._settle(proposal, outcome)
             else:
                 proposal.fail(self._book.not_leader() if isinstance(outcome, TransferInProgress) else outcome)
         self._send_in(0)
+
+    def _leave_pipeline(self, sent: _Sent, *, all_refused: bool) -> _Sent | None:
+        """Remove a batch, and return the next one. If any of it may be in the log, the earlier batches leave, too."""
+        at = self._pipeline.index(sent)
+        following = self._pipeline[at + 1] if at + 1 < len(self._pipeline) else None
+        del self._pipeline[at if all_refused else 0 : at + 1]
+        return following
 
     def _replied(self, reply: RpcReply, sent: _Sent) -> None:
         if not isinstance(reply, ProposeReply) or len(reply.outcomes) != len(sent.proposals):
@@ -288,10 +324,10 @@ class ForwardClient(Part):
             raise OutcomeUnknown(f"the operation was done, but the leader's reply cannot be read ({error})") from error
 
     def _next_numbers(self) -> tuple[int, int]:
-        """Return the number of the oldest request that waits for its reply, and the number of a new one."""
+        """Return the number of this term's oldest request that waits for its reply, and the number of a new one."""
         self._number += 1
-        self._awaited[self._number] = None
-        return next(iter(self._awaited)), self._number
+        term = self._awaited[self._number] = self._core.term
+        return next(number for number, each in self._awaited.items() if each == term), self._number
 
     def _call(
         self, leader_id: int, request: ProposeRequest | OperateRequest, timeout: float, progress: Progress | None = None
@@ -323,7 +359,7 @@ class ForwardClient(Part):
     def stop(self) -> None:
         """Fail all proposals: those that were sent have an unknown outcome, the others have done nothing."""
         under_way, self._under_way = self._under_way, set()
-        waiting = self.take_back()
+        waiting = [*(each for sent in under_way for each in sent.carried), *self.take_back()]
         self._cancel_timer()
         for proposal in [each for sent in under_way for each in sent.proposals]:
             proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
