@@ -1,6 +1,6 @@
 """``python -m tests.bench [PART ...]``: measure clusters of real nodes on this machine; ``make bench`` does it.
 
-Each part is described in ``docs/performance.rst``.
+Each part is described in ``docs/performance.rst``, and ``wan`` in ``docs/regions.rst``.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from ._report import TABLES, Column, cells, save
 from ._requests import CONNECTIONS, KINDS, PLACES, cases, measure_requests
 from ._sizes import measure_entries, measure_keys, measure_nodes
 from ._types import measure_types
+from ._wan import measure_wan, missing_wan
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -56,7 +57,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     # So that the nodes end, too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     signal.signal(signal.SIGHUP, lambda *_: sys.exit(1))
-    for missing in filter(None, [Etcd.missing(), missing_h2load(), missing_pysyncobj()]):
+    for missing in filter(None, [Etcd.missing(), missing_h2load(), missing_pysyncobj(), missing_wan()]):
         print(f"Left out: {missing}", file=sys.stderr)
     directory = tempfile.mkdtemp(prefix="zconsensus-bench-")
     try:
@@ -103,6 +104,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
                 yield from measure_idle(clusters, 10 if quick else 60)
         case "kills":
             yield from measure_lost_leaders(home, *((3, 1) if quick else (30, 10)))
+        case "wan":
+            yield from measure_wan(home, 0.1 if quick else 1.0)
 
 
 @contextmanager

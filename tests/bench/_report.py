@@ -98,6 +98,19 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("50 % (s)", "p50_s"),
         Column("longest (s)", "longest_s"),
     ),
+    "wan": (
+        Column("load", "load", 26),
+        Column("loss (%)", "loss_percent"),
+        Column("Mbit/s", "mbit"),
+        Column("over", "cluster", 4),
+        Column("50 % (ms)", "p50_ms"),
+        Column("99 % (ms)", "p99_ms"),
+        Column("MB/s", "mb_per_second", 4),
+        Column("share (%)", "share_percent"),
+        Column("time (s)", "snapshot_s"),
+        Column("leader CPU (µs)", "leader_us"),
+        Column("late (%)", "late_percent"),
+    ),
 }
 """What each part of the benchmark shows."""
 
@@ -147,6 +160,8 @@ def render(results: Mapping[str, Any]) -> dict[str, str]:
     }
     for part in TABLES.keys() - results.keys():  # a table needs a row, even before its first measurement
         files[f"{part}.csv"] = _table(TABLES[part], [{}])
+        if part in _CHARTS:
+            files[f"{part}.svg"] = '<svg xmlns="http://www.w3.org/2000/svg" width="0" height="0"/>\n'
     for part, found in results.items():
         rows = found["rows"]
         groups: dict[str, list[Row]] = {}
@@ -239,12 +254,22 @@ def _draw_kills(rows: Sequence[Row]) -> str:
     return draw("How soon writes resume after the leader has failed", panels)
 
 
+def _draw_wan(rows: Sequence[Row]) -> str:
+    steady = [row for row in rows if row["load"] == rows[0]["load"]]
+    panels = [
+        Panel(f"{percent} % of puts take at most (ms)", "loss (%)", _lines(steady, "loss_percent", f"p{percent}_ms"))
+        for percent in (50, 99)
+    ]
+    return draw(f"Latency at {rows[0]['load']} by the share of packets that is lost", panels)
+
+
 _CHARTS: Final[Mapping[str, Callable[[Sequence[Row]], str]]] = {
     "requests": _draw_requests,
     "proposals": _draw_proposals,
     "keys": partial(_draw_growth, across="keys"),
     "entries": partial(_draw_growth, across="entries"),
     "kills": _draw_kills,
+    "wan": _draw_wan,
 }
 
 

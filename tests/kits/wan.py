@@ -18,8 +18,8 @@ import struct
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
@@ -179,17 +179,20 @@ class WanCluster(LocalCluster):
 
 
 def _move_node(namespace: str, transport: str) -> None:
-    """Move a node's new process to its host, except for the sockets that will listen on the loopback interface."""
+    """Move a node's new process to its host, except for the sockets for the loopback interface."""
     os.environ["ZCONSENSUS_NODE__TRANSPORT"] = transport
     home = os.open(_OWN_NETWORK, os.O_RDONLY)
     with open(namespace, "rb") as host:
         setns(host.fileno(), NETWORK)
-    create = tcp.Port.createInternetSocket
 
-    def create_socket(port: Any) -> Any:
-        if port.interface != "127.0.0.1":
-            return create(port)
-        with _network(home):
-            return create(port)
+    def keep_loopback_at_home(kind: Any, address_of: Callable[[Any], str]) -> None:
+        create = kind.createInternetSocket
 
-    tcp.Port.createInternetSocket = create_socket  # type: ignore[method-assign]
+        def create_socket(owner: Any) -> Any:
+            with _network(home) if address_of(owner) == "127.0.0.1" else nullcontext():
+                return create(owner)
+
+        kind.createInternetSocket = create_socket
+
+    keep_loopback_at_home(tcp.Port, lambda port: port.interface)
+    keep_loopback_at_home(tcp.Client, lambda client: client.addr[0])  # a node checks that it can reach itself
