@@ -1,107 +1,85 @@
 """The public names. Each is loaded when it is first used."""
 
-from ._asyncio import (
-    asyncio_reactor as asyncio_reactor,
-)
-from .application import (
-    Application as Application,
-)
-from .config import (
-    ConsensusConfig as ConsensusConfig,
-)
-from .daemon import (
-    NodeService as NodeService,
-    node_service as node_service,
-    run as run,
-)
-from .errors import (
-    AddressInUse as AddressInUse,
-    ApplyFailed as ApplyFailed,
-    BootstrapMismatch as BootstrapMismatch,
-    ClusterMismatch as ClusterMismatch,
-    CommandTooNew as CommandTooNew,
-    ConfigError as ConfigError,
-    ConsensusError as ConsensusError,
-    ConversionError as ConversionError,
-    DeadlineExceeded as DeadlineExceeded,
-    DirectoryOutdated as DirectoryOutdated,
-    DomainError as DomainError,
-    IncarnationMismatch as IncarnationMismatch,
-    InvalidMessage as InvalidMessage,
-    InvariantBroken as InvariantBroken,
-    LogCompacted as LogCompacted,
-    MainFailed as MainFailed,
-    MembershipRefused as MembershipRefused,
-    NodeNotStarted as NodeNotStarted,
-    NodeRemoved as NodeRemoved,
-    NodeStopped as NodeStopped,
-    NotLeader as NotLeader,
-    OutcomeUnknown as OutcomeUnknown,
-    OutOfSpace as OutOfSpace,
-    Overloaded as Overloaded,
-    PeerRefused as PeerRefused,
-    PeerUnreachable as PeerUnreachable,
-    ProposalTooLarge as ProposalTooLarge,
-    QuotaExceeded as QuotaExceeded,
-    ResultUnavailable as ResultUnavailable,
-    SessionExpired as SessionExpired,
-    SessionSequenceReused as SessionSequenceReused,
-    SessionSequenceStale as SessionSequenceStale,
-    SnapshotFailed as SnapshotFailed,
-    StateDiverged as StateDiverged,
-    StorageCorrupt as StorageCorrupt,
-    StorageError as StorageError,
-    StorageFailed as StorageFailed,
-    StorageFull as StorageFull,
-    StorageLocked as StorageLocked,
-    TargetMismatch as TargetMismatch,
-    TransferFailed as TransferFailed,
-    TransferInProgress as TransferInProgress,
-    TypesChanged as TypesChanged,
-    VersionTooOld as VersionTooOld,
-    WrongIdentity as WrongIdentity,
-)
-from .network import (
-    HttpNetwork as HttpNetwork,
-    INetwork as INetwork,
-    IRaftService as IRaftService,
-    StreamNetwork as StreamNetwork,
-    raft_service_resource as raft_service_resource,
-    raft_site as raft_site,
-)
-from .node import (
-    Applied as Applied,
-    Change as Change,
-    CommandApplied as CommandApplied,
-    ConsensusNode as ConsensusNode,
-    InitialMember as InitialMember,
-    Leadership as Leadership,
-    Metrics as Metrics,
-    PeerMetrics as PeerMetrics,
-    SnapshotRestored as SnapshotRestored,
-    TimerFired as TimerFired,
-)
-from .raft import (
-    Member as Member,
-    Membership as Membership,
-)
-from .storage import (
-    ApplyContext as ApplyContext,
-    FileLogStore as FileLogStore,
-    FileStateMachine as FileStateMachine,
-    ILogStore as ILogStore,
-    IStateDigest as IStateDigest,
-    IStateMachine as IStateMachine,
-    IStateMachineStore as IStateMachineStore,
-    IStateTimers as IStateTimers,
-    MemLogStore as MemLogStore,
-    MemStateMachine as MemStateMachine,
-)
-from .types import (
-    RaftTypes as RaftTypes,
-    declare_raft_types as declare_raft_types,
-)
-from .web import (
-    SiteLimits as SiteLimits,
-    limited_site as limited_site,
-)
+from ._asyncio import asyncio_reactor as asyncio_reactor
+from .application import Application as Application
+from .config import ConsensusConfig as ConsensusConfig
+from .daemon import NodeService as NodeService
+from .daemon import node_service as node_service
+from .daemon import run as run
+from .errors import AddressInUse as AddressInUse
+from .errors import ApplyFailed as ApplyFailed
+from .errors import BootstrapMismatch as BootstrapMismatch
+from .errors import ClusterMismatch as ClusterMismatch
+from .errors import CommandTooNew as CommandTooNew
+from .errors import ConfigError as ConfigError
+from .errors import ConsensusError as ConsensusError
+from .errors import ConversionError as ConversionError
+from .errors import DeadlineExceeded as DeadlineExceeded
+from .errors import DirectoryOutdated as DirectoryOutdated
+from .errors import DomainError as DomainError
+from .errors import IncarnationMismatch as IncarnationMismatch
+from .errors import InvalidMessage as InvalidMessage
+from .errors import InvariantBroken as InvariantBroken
+from .errors import LogCompacted as LogCompacted
+from .errors import MainFailed as MainFailed
+from .errors import MembershipRefused as MembershipRefused
+from .errors import NodeNotStarted as NodeNotStarted
+from .errors import NodeRemoved as NodeRemoved
+from .errors import NodeStopped as NodeStopped
+from .errors import NotLeader as NotLeader
+from .errors import OutcomeUnknown as OutcomeUnknown
+from .errors import OutOfSpace as OutOfSpace
+from .errors import Overloaded as Overloaded
+from .errors import PeerRefused as PeerRefused
+from .errors import PeerUnreachable as PeerUnreachable
+from .errors import ProposalTooLarge as ProposalTooLarge
+from .errors import QuotaExceeded as QuotaExceeded
+from .errors import ResultUnavailable as ResultUnavailable
+from .errors import SessionExpired as SessionExpired
+from .errors import SessionSequenceReused as SessionSequenceReused
+from .errors import SessionSequenceStale as SessionSequenceStale
+from .errors import SnapshotFailed as SnapshotFailed
+from .errors import StateDiverged as StateDiverged
+from .errors import StorageCorrupt as StorageCorrupt
+from .errors import StorageError as StorageError
+from .errors import StorageFailed as StorageFailed
+from .errors import StorageFull as StorageFull
+from .errors import StorageLocked as StorageLocked
+from .errors import TargetMismatch as TargetMismatch
+from .errors import TransferFailed as TransferFailed
+from .errors import TransferInProgress as TransferInProgress
+from .errors import TypesChanged as TypesChanged
+from .errors import VersionTooOld as VersionTooOld
+from .errors import WrongIdentity as WrongIdentity
+from .network import HttpNetwork as HttpNetwork
+from .network import INetwork as INetwork
+from .network import IRaftService as IRaftService
+from .network import StreamNetwork as StreamNetwork
+from .network import raft_service_resource as raft_service_resource
+from .network import raft_site as raft_site
+from .node import Applied as Applied
+from .node import Change as Change
+from .node import CommandApplied as CommandApplied
+from .node import ConsensusNode as ConsensusNode
+from .node import InitialMember as InitialMember
+from .node import Leadership as Leadership
+from .node import Metrics as Metrics
+from .node import PeerMetrics as PeerMetrics
+from .node import SnapshotRestored as SnapshotRestored
+from .node import TimerFired as TimerFired
+from .raft import Member as Member
+from .raft import Membership as Membership
+from .storage import ApplyContext as ApplyContext
+from .storage import FileLogStore as FileLogStore
+from .storage import FileStateMachine as FileStateMachine
+from .storage import ILogStore as ILogStore
+from .storage import IStateDigest as IStateDigest
+from .storage import IStateMachine as IStateMachine
+from .storage import IStateMachineStore as IStateMachineStore
+from .storage import IStateTimers as IStateTimers
+from .storage import MemLogStore as MemLogStore
+from .storage import MemStateMachine as MemStateMachine
+from .types import RaftTypes as RaftTypes
+from .types import declare_raft_types as declare_raft_types
+from .web import SiteLimits as SiteLimits
+from .web import limited_site as limited_site

@@ -1,42 +1,38 @@
 """The public names. Each is loaded when it is first used."""
 
-from ._commands import (
-    MAX_DELETED_KEYS as MAX_DELETED_KEYS,
-    MAX_KEY_BYTES as MAX_KEY_BYTES,
-    MAX_RANGE_KEYS as MAX_RANGE_KEYS,
-    MAX_RESULT_BYTES as MAX_RESULT_BYTES,
-    MAX_TXN_OPERATIONS as MAX_TXN_OPERATIONS,
-    TO_THE_END as TO_THE_END,
-    Command as Command,
-    Compact as Compact,
-    CompactResult as CompactResult,
-    Compare as Compare,
-    Comparison as Comparison,
-    Delete as Delete,
-    DeleteResult as DeleteResult,
-    KeyValue as KeyValue,
-    Operation as Operation,
-    OperationResult as OperationResult,
-    Put as Put,
-    PutResult as PutResult,
-    Range as Range,
-    RangeResult as RangeResult,
-    Result as Result,
-    Target as Target,
-    Txn as Txn,
-    TxnResult as TxnResult,
-    UnknownCommand as UnknownCommand,
-    command_version as command_version,
-    decode as decode,
-    decode_result as decode_result,
-    encode as encode,
-    frees_space as frees_space,
-    prefix_end as prefix_end,
-    validate as validate,
-)
-from ._machine import (
-    APPLICATION as APPLICATION,
-    TYPES as TYPES,
-    KeyValueMachine as KeyValueMachine,
-    KeyValueMachineBase as KeyValueMachineBase,
-)
+from ._commands import MAX_DELETED_KEYS as MAX_DELETED_KEYS
+from ._commands import MAX_KEY_BYTES as MAX_KEY_BYTES
+from ._commands import MAX_RANGE_KEYS as MAX_RANGE_KEYS
+from ._commands import MAX_RESULT_BYTES as MAX_RESULT_BYTES
+from ._commands import MAX_TXN_OPERATIONS as MAX_TXN_OPERATIONS
+from ._commands import TO_THE_END as TO_THE_END
+from ._commands import Command as Command
+from ._commands import Compact as Compact
+from ._commands import CompactResult as CompactResult
+from ._commands import Compare as Compare
+from ._commands import Comparison as Comparison
+from ._commands import Delete as Delete
+from ._commands import DeleteResult as DeleteResult
+from ._commands import KeyValue as KeyValue
+from ._commands import Operation as Operation
+from ._commands import OperationResult as OperationResult
+from ._commands import Put as Put
+from ._commands import PutResult as PutResult
+from ._commands import Range as Range
+from ._commands import RangeResult as RangeResult
+from ._commands import Result as Result
+from ._commands import Target as Target
+from ._commands import Txn as Txn
+from ._commands import TxnResult as TxnResult
+from ._commands import UnknownCommand as UnknownCommand
+from ._commands import command_version as command_version
+from ._commands import decode as decode
+from ._commands import decode_result as decode_result
+from ._commands import encode as encode
+from ._commands import frees_space as frees_space
+from ._commands import prefix_end as prefix_end
+from ._commands import validate as validate
+from ._machine import APPLICATION as APPLICATION
+from ._machine import TYPES as TYPES
+from ._machine import KeyValueMachine as KeyValueMachine
+from ._machine import KeyValueMachineBase as KeyValueMachineBase

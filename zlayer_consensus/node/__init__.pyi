@@ -1,36 +1,20 @@
 """The public names. Each is loaded when it is first used."""
 
-from ._changes import (
-    Change as Change,
-    CommandApplied as CommandApplied,
-    SnapshotRestored as SnapshotRestored,
-    TimerFired as TimerFired,
-)
-from ._context import (
-    ChunkSizes as ChunkSizes,
-)
-from ._initial_members import (
-    InitialMember as InitialMember,
-    decode_members as decode_members,
-    encode_members as encode_members,
-)
-from .commands._leader_work import (
-    Leadership as Leadership,
-)
-from ._metrics import (
-    DigestMetrics as DigestMetrics,
-    LoopMetrics as LoopMetrics,
-    Metrics as Metrics,
-    PeerMetrics as PeerMetrics,
-    ScrubMetrics as ScrubMetrics,
-)
-from ._node import (
-    ConsensusNode as ConsensusNode,
-)
-from .commands._proposal import (
-    Applied as Applied,
-)
-from ._wait import (
-    Metric as Metric,
-    Wait as Wait,
-)
+from ._changes import Change as Change
+from ._changes import CommandApplied as CommandApplied
+from ._changes import SnapshotRestored as SnapshotRestored
+from ._changes import TimerFired as TimerFired
+from ._context import ChunkSizes as ChunkSizes
+from ._initial_members import InitialMember as InitialMember
+from ._initial_members import decode_members as decode_members
+from ._initial_members import encode_members as encode_members
+from .commands._leader_work import Leadership as Leadership
+from ._metrics import DigestMetrics as DigestMetrics
+from ._metrics import LoopMetrics as LoopMetrics
+from ._metrics import Metrics as Metrics
+from ._metrics import PeerMetrics as PeerMetrics
+from ._metrics import ScrubMetrics as ScrubMetrics
+from ._node import ConsensusNode as ConsensusNode
+from .commands._proposal import Applied as Applied
+from ._wait import Metric as Metric
+from ._wait import Wait as Wait
