@@ -12,8 +12,6 @@ from twisted.internet.error import ConnectionDone, ReactorNotRunning
 from twisted.internet.posixbase import PosixReactorBase
 from twisted.python.failure import Failure
 
-__all__ = ["asyncio_reactor"]
-
 
 class _GuestReactor(AsyncioSelectorReactor):
     def crash(self) -> None:

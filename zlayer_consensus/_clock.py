@@ -10,8 +10,6 @@ from typing import Any
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from zope.interface import implementer
 
-__all__ = ["monotonic", "monotonic_source"]
-
 
 def monotonic_source() -> Callable[[], float]:
     """Return a function that returns monotonic seconds, including the time for which the machine was suspended.

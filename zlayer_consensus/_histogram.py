@@ -5,8 +5,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import Final
 
-__all__ = ["BOUNDS", "Histogram"]
-
 BOUNDS: Final = tuple(0.00025 * 2**n for n in range(16))
 """The upper bound of each bucket but the last, in seconds: 0.25 ms to 8 s."""
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 import fcntl
 import os
 
-__all__ = ["sync_data", "sync_file"]
-
 _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 
 

@@ -5,6 +5,4 @@ Nodes report it too. Reading it from the package metadata instead would cost the
 
 from typing import Final
 
-__all__ = ["VERSION"]
-
 VERSION: Final = "0.1.0"

@@ -14,8 +14,6 @@ from typing import Any, NoReturn
 
 import cbor2
 
-__all__ = ["FEW_ITEMS", "MANY_ITEMS", "CborError", "check", "check_count", "dumps", "loads"]
-
 MAX_DEPTH = 16
 FEW_ITEMS = 1 << 14
 """A limit for lists and arguments that peers send inside a message. Decoding this many takes about 10 ms."""

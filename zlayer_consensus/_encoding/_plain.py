@@ -22,36 +22,6 @@ from typing import Any
 from ..errors import ConversionError
 from . import _cbor
 
-__all__ = [
-    "CBOR_DEPTH",
-    "CONTAINERS",
-    "INT_MAX",
-    "INT_MIN",
-    "LONG",
-    "MAPPINGS",
-    "MARKERS",
-    "MAX_DEPTH",
-    "SCALARS",
-    "PlainCodec",
-    "Problem",
-    "Read",
-    "TooLarge",
-    "Walk",
-    "Write",
-    "dumps",
-    "has_text_keys",
-    "make_container",
-    "open_container",
-    "shown",
-    "unwrap",
-    "unwrap_items",
-    "unwrap_pairs",
-    "wrap",
-    "wrap_container",
-    "wrap_items",
-    "wrap_pairs",
-]
-
 MAX_DEPTH = 64
 """How deep containers may be nested."""
 CBOR_DEPTH = 2 * MAX_DEPTH + 10

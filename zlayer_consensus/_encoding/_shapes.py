@@ -27,8 +27,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-__all__ = ["Change", "Shape", "changes"]
-
 Shape = list[list[Any]]
 
 _Member = tuple[str, str]

@@ -28,8 +28,6 @@ from ._output import Output, at_time, printable
 from .cluster._remote import Remote, cluster_command
 from .log._payload import describe_membership, plain_membership
 
-__all__ = ["backup_command", "stale_warning", "verified"]
-
 _CHUNK_BYTES = 1 << 20
 _TICK = 1.0
 """Seconds between two steps of the progress bar while a node takes its snapshot."""

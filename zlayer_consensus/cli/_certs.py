@@ -13,8 +13,6 @@ from ..raft import name_rule
 from ..tls import CertificateAuthority
 from ._options import DIRECTORY
 
-__all__ = ["certs_command", "check_name", "checked_host"]
-
 
 @click.command("certs")
 @click.argument("directory", type=DIRECTORY)

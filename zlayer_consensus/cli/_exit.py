@@ -15,8 +15,6 @@ import click
 from ..errors import ConsensusError, ExitCode, exit_code_for
 from ._output import printable
 
-__all__ = ["CommandFailed", "exit_codes"]
-
 
 class CommandFailed(click.ClickException):
     """A command cannot do what it was asked to do.

@@ -12,8 +12,6 @@ from .._sync import sync_file
 from ..errors import ExitCode
 from ._exit import CommandFailed
 
-__all__ = ["open_regular", "standard_input", "standard_output", "sync_directory_of", "write_new_file"]
-
 
 def open_regular(path: str) -> BinaryIO:
     """Open a file for reading.

@@ -22,8 +22,6 @@ from ._certs import check_name, checked_host
 from ._files import write_new_file
 from ._options import DIRECTORY
 
-__all__ = ["SYSTEMD_UNIT", "init_command", "members_table"]
-
 _HERE = "127.0.0.1"
 _PROGRAMS = "/srv/zconsensus/bin"
 _DATA = "/var/lib/zconsensus"

@@ -9,17 +9,6 @@ import click
 
 from ._output import Output
 
-__all__ = [
-    "DIRECTORY",
-    "FILE",
-    "NEW_FILE",
-    "SNAPSHOTS",
-    "SNAPSHOTS_OF_EACH",
-    "STREAM",
-    "common_options",
-    "output",
-]
-
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 

@@ -17,8 +17,6 @@ from typing import Any, TextIO
 import attrs
 import click
 
-__all__ = ["Output", "amount", "at_time", "confirmed", "passed", "plain", "printable", "size", "typed"]
-
 _LAST_MS = 253_402_300_799_999
 """The last millisecond of the year 9999, which is as far as datetime goes."""
 _UNITS = ("bytes", "kB", "MB", "GB", "TB", "PB")

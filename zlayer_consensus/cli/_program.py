@@ -10,8 +10,6 @@ import click
 from ..errors import ExitCode
 from ._exit import exit_codes
 
-__all__ = ["program"]
-
 _COMMANDS: Final = {
     "init": ("_init", "Write the files of a new cluster."),
     "certs": ("_certs", "Create certificates for the nodes of a cluster."),

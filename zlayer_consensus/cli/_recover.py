@@ -24,8 +24,6 @@ from ._options import DIRECTORY, FILE, NEW_FILE, SNAPSHOTS, SNAPSHOTS_OF_EACH, c
 from ._output import Output, amount, confirmed, typed
 from .log._directory import DataDirectory, as_owner, with_snapshots
 
-__all__ = ["recover_command"]
-
 _CLUSTER_ID_BYTES = 16
 _DECLINED = "nothing was changed"
 

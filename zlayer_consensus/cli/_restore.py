@@ -24,8 +24,6 @@ from ._files import open_regular, sync_directory_of
 from ._options import DIRECTORY, FILE, common_options, output
 from ._output import Output, amount, printable
 
-__all__ = ["restore_command"]
-
 
 def restore(
     path: str, directory: str, members: Sequence[InitialMember], cluster_name: str | None, out: Output

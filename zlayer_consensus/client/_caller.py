@@ -33,8 +33,6 @@ from ..web import (
 )
 from ._responses import Response
 
-__all__ = ["Caller", "Request", "ResponseTruncated", "reply_margin"]
-
 _T = TypeVar("_T")
 _CONNECT_TIMEOUT: Final = 5.0
 _IDLE_CONNECTIONS: Final = 64

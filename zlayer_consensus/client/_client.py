@@ -36,8 +36,6 @@ from ._types import (
     structure,
 )
 
-__all__ = ["ConsensusClient"]
-
 _T = TypeVar("_T")
 _JSON: Final = {"Content-Type": "application/json"}
 

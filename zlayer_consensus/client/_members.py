@@ -26,8 +26,6 @@ from ..web import base_url, ready_url
 from ._caller import Caller, Request, ResponseTruncated, reply_margin
 from ._responses import Response
 
-__all__ = ["STATUS", "Members", "Retry"]
-
 _SILENCE_TIMEOUT: Final = 3.0
 """Seconds of silence after which the first attempt ends, and the next member is tried."""
 _FIRST_PAUSE: Final = 0.05

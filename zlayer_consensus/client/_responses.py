@@ -10,8 +10,6 @@ from twisted.web.http_headers import Headers
 
 from ..errors import ConsensusError, NotLeader, RequestRefused, error_classes
 
-__all__ = ["Response"]
-
 _KINDS: Final = {**{kind.code: kind for kind in error_classes()}, "no_leader": NotLeader}
 
 

@@ -11,8 +11,6 @@ from twisted.internet.interfaces import IReactorTime
 
 from ..errors import DeadlineExceeded, SessionExpired, SessionSequenceStale
 
-__all__ = ["Sessions"]
-
 _WINDOW: Final = 64
 """Maximum span of sequence numbers from the oldest unfinished write to the newest. By default (``session_window``), the
 cluster keeps this many replies."""

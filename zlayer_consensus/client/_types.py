@@ -9,23 +9,6 @@ from typing import Any, Literal, NamedTuple
 import attrs
 import cattrs
 
-__all__ = [
-    "Compare",
-    "Delete",
-    "Deleted",
-    "Get",
-    "KeyValue",
-    "LogPosition",
-    "Member",
-    "Membership",
-    "Page",
-    "Peer",
-    "Put",
-    "Status",
-    "TxnResult",
-    "Written",
-]
-
 
 class KeyValue(NamedTuple):
     """A key and its value, as of one revision.

@@ -16,8 +16,6 @@ from .config._model import ConfigFileError, NodeConfig
 if TYPE_CHECKING:
     from ..node import ConsensusNode
 
-__all__ = ["application_named", "application_resource", "load_application"]
-
 _log = Logger()
 
 

@@ -27,8 +27,6 @@ from .config._model import NodeConfig
 if TYPE_CHECKING:
     from .api._resource import ClientResource
 
-__all__ = ["Recovering", "build_node", "client_root", "client_site", "initial_members", "make_stores"]
-
 
 def make_stores(config: NodeConfig, application: Application, reactor: Any) -> tuple[FileLogStore, FileStateMachine]:
     """Return the stores of the log and of the snapshots. Nothing is opened yet.

@@ -23,8 +23,6 @@ from ..offline.backup import BackupDamage, BackupFile, BackupHeader, encode_back
 from ..storage import IExecutor, ISnapshotReader, RealFileSystem
 from .config._model import BackupConfig
 
-__all__ = ["LastBackup", "ScheduledBackups", "copy_backup", "header_of"]
-
 _T = TypeVar("_T")
 _CHUNK_BYTES: Final = 256 << 10
 """Bytes that are read and written at a time. No more of a backup is in memory."""

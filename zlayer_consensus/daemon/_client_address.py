@@ -20,8 +20,6 @@ from ..web import Endpoints, reason_of
 from .config._clients import Client
 from .config._model import NodeConfig
 
-__all__ = ["check_client_address"]
-
 _TIMEOUT = 5.0
 _MAX_STATUS_BYTES = 1 << 20
 """Longest status that is read, in bytes. This node's own is shorter."""

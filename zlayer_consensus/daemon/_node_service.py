@@ -45,8 +45,6 @@ from .process._descriptors import connection_limits, descriptor_limit
 from .process._gc import CollectorStats
 from .process._listen import SiteListener
 
-__all__ = ["NodeService", "OwnedProcess", "node_service"]
-
 _REFRESH_SECONDS = 10.0
 """How often the files of certificates are checked for changes."""
 _TOKEN_SECONDS = 1.0

@@ -19,8 +19,6 @@ from .process._exit import ProcessExit, explain, print_error
 from .process._gc import CollectorStats, collect_periodically, tune_collector
 from .process._log import observer_for, shows_on_stderr
 
-__all__ = ["ProcessService"]
-
 _SWITCH_SECONDS = 0.0002
 """The interpreter's thread switch interval. With Python's 5 ms, a write to the log waits for milliseconds while the
 event loop is busy, and the loop waits just as long for a thread that reads a snapshot."""

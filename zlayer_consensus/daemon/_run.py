@@ -12,8 +12,6 @@ from ..config import ConsensusConfig
 if TYPE_CHECKING:
     from ..node import InitialMember
 
-__all__ = ["run"]
-
 
 def run(
     node_id: int,

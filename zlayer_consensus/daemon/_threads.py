@@ -9,8 +9,6 @@ from twisted.internet.defer import Deferred
 
 from ..storage import ThreadExecutor
 
-__all__ = ["in_thread"]
-
 _T = TypeVar("_T")
 
 

@@ -17,8 +17,6 @@ from ..network import (
 from .config._model import NodeConfig
 from .process._listen import SiteListener
 
-__all__ = ["PeerTransport", "make_transport"]
-
 
 class PeerTransport(Protocol):
     """Both directions of the traffic between a node and its peers. Creating one opens nothing."""

@@ -23,8 +23,6 @@ from ._local_cluster import ClusterFailed, LocalCluster
 from ._program import run_with_cluster
 from ._progress import AckClock, Progress
 
-__all__ = ["main"]
-
 _NODES = 3
 _WRITERS = 8
 _READERS = 8

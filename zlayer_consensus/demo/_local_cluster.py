@@ -26,8 +26,6 @@ from twisted.web.http_headers import Headers
 from ..client import ConsensusClient
 from ..tls import CertificateAuthority
 
-__all__ = ["TWISTD", "ClusterFailed", "LocalCluster", "LocalNode", "child_environment", "free_ports"]
-
 _HOST = "127.0.0.1"
 # Seconds for each call of a client: an election on a busy machine may take several attempts.
 _CLIENT_TIMEOUT = 60.0

@@ -17,8 +17,6 @@ from twisted.internet.task import react
 from ..errors import ExitCode
 from ._local_cluster import ClusterFailed, LocalCluster
 
-__all__ = ["run_with_cluster"]
-
 
 def run_with_cluster(
     name: str,

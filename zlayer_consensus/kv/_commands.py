@@ -18,40 +18,6 @@ import attrs
 from ..errors import ConversionError, DomainError
 from . import _plain
 
-__all__ = [
-    "MAX_DELETED_KEYS",
-    "MAX_KEY_BYTES",
-    "MAX_RANGE_KEYS",
-    "MAX_RESULT_BYTES",
-    "MAX_TXN_OPERATIONS",
-    "TO_THE_END",
-    "Command",
-    "Compact",
-    "CompactResult",
-    "Compare",
-    "Comparison",
-    "Delete",
-    "DeleteResult",
-    "KeyValue",
-    "Operation",
-    "OperationResult",
-    "Put",
-    "PutResult",
-    "Range",
-    "RangeResult",
-    "Result",
-    "Target",
-    "Txn",
-    "TxnResult",
-    "decode",
-    "decode_result",
-    "encode",
-    "frees_space",
-    "has_put",
-    "prefix_end",
-    "validate",
-]
-
 MAX_KEY_BYTES: Final = 4096
 """Maximum length of a key. Percent-encoded, such a key still fits in a request line of 16 KiB."""
 MAX_TXN_OPERATIONS: Final = 128

@@ -14,8 +14,6 @@ from typing import Final
 from ._ordered import OrderedMap
 from ._records import Values
 
-__all__ = ["Event", "History"]
-
 Event = tuple[int, bytes, bytes | None, bytes | None]
 """Revision, key, record before, record after. A record is None if the key did not exist. A plain tuple, because the
 garbage collector can stop tracking it."""

@@ -42,8 +42,6 @@ from ._records import check_record
 from ._snapshot import BLOCK_ITEMS, INLINE, Snapshot, SnapshotLoader
 from ._store import HISTORY_BYTES, HISTORY_CHANGES, Store
 
-__all__ = ["APPLICATION", "TYPES", "KeyValueMachine", "KeyValueMachineBase", "holds"]
-
 _NUMBERS = struct.Struct("<QQQ")
 
 TYPES = declare_raft_types(request=bytes, response=Any)

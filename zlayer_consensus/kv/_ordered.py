@@ -12,8 +12,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Final
 
-__all__ = ["OrderedMap"]
-
 _LEAF: Final = 340
 """Maximum number of keys in a leaf: the capacity of a dict with 512 slots. Half of them fit in 256 slots."""
 _LEAVES_PER_STEP: Final = 4

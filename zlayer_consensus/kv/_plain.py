@@ -8,8 +8,6 @@ import cbor2
 
 from ..types import declare_raft_types
 
-__all__ = ["dumps", "loads"]
-
 _PLAIN = declare_raft_types()
 
 

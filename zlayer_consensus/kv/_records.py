@@ -12,8 +12,6 @@ from typing import Final, Protocol
 
 from ._commands import RECORD_HEAD
 
-__all__ = ["InlineValues", "Values", "check_record", "make_head", "share_of", "value_is"]
-
 _NUMBERS: Final = struct.Struct("<QQQQ")
 _SHARE: Final = slice(_NUMBERS.size, RECORD_HEAD.size)
 

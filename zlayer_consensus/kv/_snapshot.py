@@ -23,8 +23,6 @@ from ._history import Event
 from ._ordered import OrderedMap
 from ._store import Store
 
-__all__ = ["BLOCK_ITEMS", "INLINE", "IN_FILES", "FileTable", "Reading", "Snapshot", "SnapshotLoader"]
-
 INLINE: Final = 1
 IN_FILES: Final = 2
 """The two formats: values in the records, and values in files."""

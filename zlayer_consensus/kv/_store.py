@@ -17,8 +17,6 @@ from ._history import Event, History
 from ._ordered import OrderedMap
 from ._records import InlineValues, Values, make_head, share_of
 
-__all__ = ["FIRST_REVISION", "HISTORY_BYTES", "HISTORY_CHANGES", "Page", "Store"]
-
 FIRST_REVISION: Final = 1
 """The revision of an empty store, as in etcd. 0 means no revision."""
 HISTORY_CHANGES: Final = 1 << 15

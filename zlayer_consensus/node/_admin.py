@@ -41,8 +41,6 @@ from ._observers import Observers
 from .commands._forward_client import ForwardClient
 from .members._address_book import GENERATION, AddressBook
 
-__all__ = ["Admin"]
-
 _SCHEMAS: Mapping[str, Mapping[str, type | tuple[type, ...]]] = {
     "add_learner": {"node_id": int, "address": str, "client_address": str, "blocking": bool, "auto_promote": bool},
     "add_voter": {"node_id": int, "address": (str, type(None)), "client_address": str},

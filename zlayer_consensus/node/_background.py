@@ -12,8 +12,6 @@ from twisted.python.failure import Failure
 
 from ._events import one_line
 
-__all__ = ["BackgroundTasks", "GuardedClock", "name_of"]
-
 _SHOWN_SECONDS = 60.0
 """How long a failure is reported for tasks that never report success."""
 

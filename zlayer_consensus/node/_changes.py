@@ -8,8 +8,6 @@ from typing import Any, Generic, TypeAlias
 from ..errors import DomainError
 from ..types import Request, Response
 
-__all__ = ["Change", "CommandApplied", "SnapshotRestored", "TimerFired"]
-
 
 @dataclass(frozen=True, slots=True)
 class CommandApplied(Generic[Request, Response]):

@@ -15,8 +15,6 @@ from ._lifecycle import Lifecycle
 from ._local_member import LocalMember
 from ._upgrades import Release
 
-__all__ = ["ChunkSizes", "NodeContext", "Part"]
-
 
 @attrs.frozen(kw_only=True)
 class ChunkSizes:

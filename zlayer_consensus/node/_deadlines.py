@@ -11,8 +11,6 @@ from twisted.internet.interfaces import IDelayedCall
 
 from ..admission import TURN_SECONDS
 
-__all__ = ["MAX_TIMEOUT", "Deadlines", "Expiring", "check_timeout"]
-
 MAX_TIMEOUT = 86_400
 """The longest timeout that a caller may ask for, in seconds."""
 _COMPACT_AT = 256

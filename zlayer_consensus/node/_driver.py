@@ -43,8 +43,6 @@ from ..storage.interfaces import ILogStore
 from ._context import NodeContext, Part
 from ._lifecycle import end_all
 
-__all__ = ["Driver", "Outlets"]
-
 
 @attrs.frozen(kw_only=True)
 class Outlets:

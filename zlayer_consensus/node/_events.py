@@ -10,8 +10,6 @@ from zope.interface import implementer
 
 from ..network import MAX_EVENTS, Event
 
-__all__ = ["EventLog", "one_line"]
-
 _MAX_TEXT: Final = 1000
 
 

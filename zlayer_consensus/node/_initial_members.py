@@ -9,8 +9,6 @@ from hashlib import sha256
 from .._encoding import _cbor
 from ..raft import Membership, default_name
 
-__all__ = ["InitialMember", "cluster_id_of", "decode_members", "encode_members", "name_digest"]
-
 _CLUSTER_ID_BYTES = 16
 
 

@@ -16,8 +16,6 @@ from ..errors import ConsensusError, InvariantBroken, NodeNotStarted, NodeStoppe
 from ._background import BackgroundTasks
 from ._local_member import LocalMember
 
-__all__ = ["Lifecycle", "end_all", "error_in"]
-
 T = TypeVar("T")
 
 _RETRY_SECONDS = 10.0

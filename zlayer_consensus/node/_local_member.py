@@ -6,8 +6,6 @@ from ..raft import default_name
 from ..storage.interfaces import Identity
 from ._initial_members import decode_members
 
-__all__ = ["LocalMember"]
-
 
 class LocalMember:
     """This node as a member, according to its data directory and its configuration.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["LogLimit"]
-
 _MIN_REPEAT_SECONDS = 60.0
 _MAX_REPEAT_SECONDS = 600.0
 _SOONER = 6

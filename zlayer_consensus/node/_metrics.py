@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 from .._histogram import Histogram
 from ..raft import FIRST_LEVELS, NO_LOG, FeatureLevels, LogId, Membership
 
-__all__ = ["CallMetrics", "DigestMetrics", "LoopMetrics", "Metrics", "PeerMetrics", "ScrubMetrics"]
-
 
 @dataclass(frozen=True, slots=True)
 class LoopMetrics:

@@ -48,8 +48,6 @@ from .state._digests import digest_kind_of
 from .state._recovery import recover
 from .state._sessions import SessionSettings
 
-__all__ = ["ConsensusNode"]
-
 T = TypeVar("T")
 
 _CHECK_BYTES = 16 << 10

@@ -18,8 +18,6 @@ from ._context import NodeContext, Part
 from ._lifecycle import end_all
 from ._metrics import Metrics
 
-__all__ = ["Observers"]
-
 _HUGE_JUMP = 1_000_000
 """A larger increase of the term than elections can explain. Such a jump is legal, but a peer may be faulty (H-15)."""
 

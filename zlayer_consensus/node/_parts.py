@@ -54,8 +54,6 @@ from .state._scrub import Scrubber
 from .state._snapshots import SnapshotBuilder
 from .state._space import Space
 
-__all__ = ["Parts"]
-
 
 class Parts:
     """Everything between the core and the node's public interface.

@@ -85,8 +85,6 @@ from .state._digests import Digests
 from .state._sessions import SessionSettings, decode_registration
 from .state._space import Space
 
-__all__ = ["ForwardServer", "PeerRequests"]
-
 _FROM_LEADER = (AppendRequest, HeartbeatRequest, SnapshotChunk)
 _MAX_INBOUND = 4096
 """The most messages that may wait for the core's answer."""

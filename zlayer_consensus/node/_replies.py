@@ -14,8 +14,6 @@ from .._encoding._plain import PlainCodec
 from ..errors import ConsensusError, ConversionError, DomainError, InvariantBroken, ResultUnavailable, StorageError
 from ..types import RaftTypes
 
-__all__ = ["KeptReply", "Replies", "describe", "refusal_for"]
-
 _OK, _DOMAIN, _UNAVAILABLE = b"\x00", b"\x01", b"\x02"
 _REFUSAL = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS)
 """Its item limit is lower than that for errors forwarded by a leader, which add a few values."""

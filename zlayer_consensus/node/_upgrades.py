@@ -14,8 +14,6 @@ from ..storage import IStateTimers
 from ..types import RaftTypes
 from ._replies import describe
 
-__all__ = ["Release", "shapes_in"]
-
 _MAX_SCHEMA_BYTES = 64 << 10
 """The limit for the encoded types of an application. Each configuration entry and each snapshot has a copy."""
 

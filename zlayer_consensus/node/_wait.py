@@ -17,8 +17,6 @@ from ._deadlines import check_timeout
 from ._metrics import Metrics
 from ._observers import Observers
 
-__all__ = ["Metric", "Wait", "wait_at_most"]
-
 _T = TypeVar("_T")
 
 

@@ -28,8 +28,6 @@ from ..storage.log.segment import SEGMENT_HEADER, Seal, Segment, SegmentHeader
 from ..storage.log.verify import check_end, check_link
 from .inspect_log import SegmentFile, scan_records
 
-__all__ = ["Run", "Traces", "find_runs"]
-
 _Counter = Callable[[int], None]
 
 

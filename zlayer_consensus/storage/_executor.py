@@ -11,8 +11,6 @@ from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.python.failure import Failure
 from zope.interface import Interface, implementer
 
-__all__ = ["IExecutor", "InlineExecutor", "ThreadExecutor"]
-
 _T = TypeVar("_T")
 
 

@@ -15,8 +15,6 @@ from .._encoding._shapes import Shape
 from .._encoding.typed import StateCodec, is_class_type
 from .interfaces import ApplyContext, IStateMachine, IStateMachineFiles, IStateTimers
 
-__all__ = ["FunctionStateMachine", "as_state_machine"]
-
 _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
 
 

@@ -25,8 +25,6 @@ from ._inside import Inside
 from ._memory_network import MemoryNetwork
 from ._simfs import SimulatedFileSystem
 
-__all__ = ["Cluster"]
-
 T = TypeVar("T")
 
 _START_OF_TIME = 1_700_000_000.0

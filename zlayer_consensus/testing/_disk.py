@@ -15,8 +15,6 @@ from ..storage import IExecutor, IFileSystem, InlineExecutor
 from ..types import Request, Response, State
 from ._simfs import SimulatedFileSystem
 
-__all__ = ["Disk", "Testable", "application_on", "inline_disk"]
-
 
 @attrs.frozen(kw_only=True)
 class Disk:

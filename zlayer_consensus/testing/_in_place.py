@@ -8,8 +8,6 @@ from typing import Any
 
 from ..storage import FunctionStateMachine
 
-__all__ = ["RULE", "InPlaceCheck"]
-
 RULE = "apply must change its first argument in place, and what it returns is only the command's result"
 
 

@@ -8,8 +8,6 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Literal, TypeVar
 
-__all__ = ["SECTOR", "Content", "Copier", "Directory", "Inode", "Keep", "Unsynced", "image"]
-
 _T = TypeVar("_T")
 
 SECTOR = 512

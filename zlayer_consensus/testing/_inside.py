@@ -6,8 +6,6 @@ from ..node import ConsensusNode
 from ..raft import RaftCore
 from ..storage import Manifest
 
-__all__ = ["Inside"]
-
 
 class Inside:
     """A view of a running node. Only :meth:`age`, :meth:`check_timers` and :meth:`abort` change it.

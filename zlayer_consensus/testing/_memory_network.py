@@ -30,8 +30,6 @@ from ..network import (
 )
 from ..network._schema import ENDPOINT_OF
 
-__all__ = ["Link", "MemoryNetwork"]
-
 _log = Logger()
 
 

@@ -29,8 +29,6 @@ from ._files import read_file
 from ._identity import MEMBER_URI, member_of
 from ._revocation import read_lists
 
-__all__ = ["CertificateAuthority"]
-
 CERTIFICATE: Final = "certificate.pem"
 KEY: Final = "key.pem"
 AUTHORITY: Final = "authority.pem"

@@ -15,17 +15,6 @@ from ._connection import HandshakeFailed, tls_reason
 from ._files import read_file
 from ._identity import describe
 
-__all__ = [
-    "first_to_expire",
-    "handshake_problem",
-    "is_issued_by",
-    "read_certificates",
-    "refusal",
-    "relevant_authorities",
-    "trust",
-    "verified_path",
-]
-
 _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's ``X509_V_FLAG_NO_CHECK_TIME``, for which pyOpenSSL has no name."""
 _CODES = SSL.X509VerificationCodes

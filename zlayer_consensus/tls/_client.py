@@ -16,8 +16,6 @@ from ._files import WatchedFiles
 from ._identity import describe
 from ._revocation import Revocations
 
-__all__ = ["ClientTls"]
-
 
 class ClientTls:
     """TLS for the clients of a cluster, with files that may be replaced while it is in use.

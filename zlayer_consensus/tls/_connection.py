@@ -19,8 +19,6 @@ from twisted.internet.interfaces import (
 from twisted.protocols.tls import TLSMemoryBIOProtocol
 from zope.interface import implementer
 
-__all__ = ["HandshakeFailed", "TlsConnection", "refuses_certificate", "tls_reason", "wrap_endpoint"]
-
 _HANDSHAKE_SECONDS: Final = 8.0
 """Time for a handshake, on both sides."""
 _FAULTS: Final = {

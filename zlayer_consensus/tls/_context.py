@@ -22,8 +22,6 @@ from ._files import read_secret
 from ._identity import member_of
 from ._revocation import Revocations
 
-__all__ = ["Certificates", "is_ip_address", "is_valid_for", "make_context", "verify_certificate"]
-
 Certificates = Sequence[x509.Certificate]
 _TLS_1_2_CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20"
 """TLS 1.3 has its own list, all of which are good."""

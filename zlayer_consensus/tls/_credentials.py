@@ -32,8 +32,6 @@ from ._identity import MEMBER_URI, describe, member_of, speaks_for
 from ._listener import TlsListener
 from ._revocation import Revocations
 
-__all__ = ["ListenerTls", "PeerTls"]
-
 _log = Logger("zlayer_consensus.tls")
 
 _EXPIRY_WARNING: Final = timedelta(days=30)

@@ -8,8 +8,6 @@ from typing import Final, Generic, TypeVar
 
 from ..errors import ConfigError
 
-__all__ = ["WatchedFiles", "read_file", "read_secret", "stamp_of"]
-
 _T = TypeVar("_T")
 
 _LARGEST_FILE: Final = 1 << 20

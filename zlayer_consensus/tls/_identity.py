@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from cryptography import x509
 
-__all__ = ["MEMBER_URI", "describe", "member_of", "speaks_for"]
-
 MEMBER_URI = "zconsensus://member/"
 """The prefix of a member's URI; its name follows. Twisted's clients refuse certificates with two colons in a URI."""
 

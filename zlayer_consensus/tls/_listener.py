@@ -19,8 +19,6 @@ from zope.interface import implementer
 from ..admission import Admission, Turns
 from ._connection import HandshakeFailed, TlsConnection
 
-__all__ = ["TlsListener"]
-
 _TURN_SECONDS: Final = 0.005
 """How long TLS may hold the event loop in one turn, for all callers of a listener. A handshake takes about 1 ms."""
 _HANDSHAKE_BYTES: Final = 32 << 10

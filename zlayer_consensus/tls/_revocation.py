@@ -15,8 +15,6 @@ from cryptography import x509
 from ..errors import ConfigError
 from ._files import WatchedFiles, read_file
 
-__all__ = ["Revocations", "read_lists"]
-
 _BEGIN: Final = b"-----BEGIN X509 CRL-----"
 _PEM: Final = re.compile(_BEGIN + rb"[^-]*-----END X509 CRL-----")
 

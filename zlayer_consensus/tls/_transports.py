@@ -8,8 +8,6 @@ from OpenSSL import SSL
 from twisted.internet.defer import Deferred, succeed
 from twisted.protocols.tls import TLSMemoryBIOProtocol
 
-__all__ = ["certified_name", "is_tls_error", "secured"]
-
 
 def certified_name(transport: Any) -> str | None:
     """Return the name in the certificate of the member at the other end of a connection.

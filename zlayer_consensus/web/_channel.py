@@ -15,8 +15,6 @@ from twisted.web.server import Request
 from ._headers import Head, header_lines
 from ._site import LimitedSite
 
-__all__ = ["Channel"]
-
 _log = Logger()
 
 

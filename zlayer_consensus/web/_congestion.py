@@ -10,8 +10,6 @@ import errno
 import socket
 from typing import Any
 
-__all__ = ["use_bbr"]
-
 _REASONS: dict[int | None, str] = {
     errno.ENOENT: "the kernel module tcp_bbr is not loaded",
     errno.EPERM: "net.ipv4.tcp_allowed_congestion_control does not list it, or the route forbids it",

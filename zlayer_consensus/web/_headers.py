@@ -8,8 +8,6 @@ from typing import Any, NamedTuple
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IRequest
 
-__all__ = ["Head", "HttpResponse", "RequestRefused", "header_lines"]
-
 
 class Head(NamedTuple):
     """A request line and headers. They are enough to decide whether the body is worth reading.

@@ -15,8 +15,6 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from ._headers import Head, RequestRefused
 
-__all__ = ["MAX_HEAD_BYTES", "RequestParser"]
-
 MAX_HEAD_BYTES: Final = 16 << 10
 """The limit for a request line and its headers together."""
 _MAX_HEADERS: Final = 500

@@ -33,8 +33,6 @@ from ._resolver import NamedEndpoint, Names
 if TYPE_CHECKING:
     from ..tls import ClientTls, PeerTls
 
-__all__ = ["Endpoints", "cause_of", "make_pool", "reason_of"]
-
 _UNSENT_BYTES: Final = 64 << 10
 
 _log = Logger("zlayer_consensus.network")

@@ -34,8 +34,6 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import directlyProvides, implementer, providedBy
 
-__all__ = ["NamedEndpoint", "Names"]
-
 _CACHE_SECONDS = 10.0
 """Seconds after which the next use of a name starts a new lookup. The cached result is used in the meantime."""
 _LOOKUP_TIMEOUT = 5.0

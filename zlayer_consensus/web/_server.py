@@ -39,8 +39,6 @@ from ._headers import Head, HttpResponse, RequestRefused
 from ._parser import MAX_HEAD_BYTES, RequestParser
 from ._site import LimitedSite, Route, SiteLimits
 
-__all__ = ["limited_site"]
-
 _UNCOUNTED_BYTES: Final = 1 << 10
 """Bytes that a connection may buffer without being charged to the site's memory limit."""
 _ORDINARY_HEAD_MEMORY: Final = 16 << 10

@@ -24,8 +24,6 @@ from .._histogram import Histogram
 from ..admission import Admission, Kind, RefusalLog, Turns
 from ._headers import Head, HttpResponse, RequestRefused, header_lines
 
-__all__ = ["LimitedSite", "Route", "SiteLimits"]
-
 _PARSING_SECONDS: Final = 0.005
 """How long requests that have to wait may be parsed in one turn of the event loop."""
 _EVICTION_CANDIDATES: Final = 100

@@ -19,8 +19,6 @@ from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IBodyProducer, IResponse
 from zope.interface import implementer
 
-__all__ = ["NO_COOKIES", "BytesProducer", "ReadyUrl", "base_url", "make_client", "ready_url"]
-
 _CHUNK = 64 << 10
 
 

@@ -11,8 +11,6 @@ from .._plain import MAPPINGS, SCALARS, Problem, shown
 from ._declared import field_names, is_class_type
 from ._forms import slot_names, type_name
 
-__all__ = ["compare", "contents"]
-
 _EXACT = frozenset((type(None), bool, int, str, bytes))
 """Types whose equal values cannot be told apart."""
 

@@ -17,8 +17,6 @@ import cattrs
 from .._plain import CONTAINERS, MAPPINGS, MAX_DEPTH, SCALARS, Problem, TooLarge, Walk, unwrap, wrap
 from ._forms import ANY, Choice, Container, Custom, Default, Field, FixedTuple, Flags, Form, Optional, Record, Union
 
-__all__ = ["Configure", "declared_name", "field_names", "form_of", "is_class_type"]
-
 Configure = Callable[[cattrs.Converter], None]
 """Registers hooks for types that the toolkit does not convert."""
 

@@ -37,26 +37,6 @@ from .._plain import (
 )
 from .._shapes import Shape
 
-__all__ = [
-    "ANY",
-    "Choice",
-    "Container",
-    "Custom",
-    "Default",
-    "Field",
-    "FixedTuple",
-    "Flags",
-    "Form",
-    "Optional",
-    "Record",
-    "Union",
-    "form_of_shape",
-    "path_of_problem",
-    "shape_of",
-    "slot_names",
-    "type_name",
-]
-
 _Position = Callable[["Form"], int]
 
 

@@ -43,8 +43,6 @@ from .._plain import (
 from ._compare import compare
 from ._forms import ANY, Container, FixedTuple, Form, Optional, Record, Union, type_name
 
-__all__ = ["Loader", "Shared", "Step", "Writer"]
-
 MAX_STEP_VALUES = 4000
 """The most values that are converted in one step; see :attr:`~.Walk.size`. Runs aim at a quarter of this."""
 _OPEN, _RUN, _CLOSE = b"(", b"*", b")"

@@ -16,8 +16,6 @@ from ._declared import declared_name, form_of, is_class_type
 from ._forms import form_of_shape, path_of_problem, shape_of
 from ._slices import MAX_STEP_VALUES, Loader, Shared, Writer
 
-__all__ = ["StateCodec", "StateReader"]
-
 _MAGIC = b"zstate\x00\x02"
 _CHUNK = 256 << 10
 _DIGEST_BYTES = 16

@@ -18,8 +18,6 @@ from ._finding import Finding, show_findings
 from ._remote import cluster_options, remote_from
 from ._survey import Response, check_writes, query_members
 
-__all__ = ["doctor_command"]
-
 
 @click.command("doctor")
 @cluster_options

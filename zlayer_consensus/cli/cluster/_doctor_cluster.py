@@ -19,8 +19,6 @@ from ._finding import NEW_MEMBER, Finding, clocks_differ
 from ._remote import advice_on
 from ._survey import Response, best_informed, peer_reports
 
-__all__ = ["examine_cluster", "lost_majority", "works"]
-
 _SOON_MS: Final = 30 * 86_400_000
 _CLOCKS_APART_MS: Final = 5000
 _LONG_STALL_MS: Final = ConsensusConfig().election_timeout_min_ms

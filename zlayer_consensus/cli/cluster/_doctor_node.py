@@ -43,8 +43,6 @@ from ._finding import NEW_MEMBER, Finding, clocks_differ
 from ._remote import run
 from ._survey import Response, best_informed
 
-__all__ = ["examine_node", "load_node", "member_clocks", "silent_process"]
-
 _SLOW_SECONDS = 0.01
 """A slower disk write is noticeable, because every write to the cluster waits for the disks of a majority."""
 _WRITES = 20

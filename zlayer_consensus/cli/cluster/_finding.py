@@ -10,8 +10,6 @@ import attrs
 from ...errors import ExitCode
 from .._output import Output, printable
 
-__all__ = ["NEW_MEMBER", "Finding", "clocks_differ", "show_findings"]
-
 NEW_MEMBER: Final = "zconsensus init DIRECTORY --join HOST:PORT --first-id ID NAME=HOST, which prints the next steps"
 _SEVERITIES: Final = ("error", "warning", "note")
 

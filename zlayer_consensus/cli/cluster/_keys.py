@@ -15,8 +15,6 @@ from .._files import standard_input, standard_output
 from .._output import Output, amount, plain
 from ._remote import Remote, cluster_command, completions
 
-__all__ = ["del_command", "get_command", "put_command", "range_command", "txn_command"]
-
 _COMPLETED: Final = 100
 """The maximum number of keys that shell completion offers."""
 

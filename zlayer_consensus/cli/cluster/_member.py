@@ -20,8 +20,6 @@ from ._doctor_cluster import lost_majority
 from ._remote import Remote, cluster_command, completions, is_distrusted
 from ._survey import Response, query_members
 
-__all__ = ["member_command", "snapshot_command", "transfer_command"]
-
 _T = TypeVar("_T")
 _STARTUP_TIMEOUT: Final = 30.0
 """Seconds to wait for a newly started node to respond."""

@@ -31,17 +31,6 @@ from ...errors import (
 from .._exit import CommandFailed
 from .._options import FILE, common_options, output
 
-__all__ = [
-    "Remote",
-    "advice_on",
-    "cluster_command",
-    "cluster_options",
-    "completions",
-    "is_distrusted",
-    "remote_from",
-    "run",
-]
-
 _T = TypeVar("_T")
 _DEFAULT = "127.0.0.1:8001"
 _TOKEN = "ZCONSENSUS_TOKEN"

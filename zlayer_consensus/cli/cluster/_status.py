@@ -16,8 +16,6 @@ from ._finding import show_findings
 from ._remote import Remote, cluster_command
 from ._survey import Response, best_informed, peer_reports, query_members
 
-__all__ = ["status_command"]
-
 _POLL_INTERVAL: Final = 1.0
 """Seconds between two polls, with ``--watch`` and ``--wait``."""
 _CLEAR: Final = "\x1b[H\x1b[J"

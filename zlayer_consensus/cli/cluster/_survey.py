@@ -17,8 +17,6 @@ from ...client import ConsensusClient
 from ...errors import ClusterUnreachable, ConsensusError, WrongCluster
 from ._remote import Remote
 
-__all__ = ["Response", "best_informed", "check_writes", "peer_reports", "query_members"]
-
 _STATUS_TIMEOUT: Final = 3.0
 """The timeout for a member's status, in seconds. A healthy member responds within a few milliseconds."""
 

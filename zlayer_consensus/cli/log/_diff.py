@@ -19,8 +19,6 @@ from ._directory import DataDirectory
 from ._dump import entry_fields, entry_text
 from ._payload import Payloads
 
-__all__ = ["diff"]
-
 _REPORT_EVERY = 4096
 
 

@@ -19,8 +19,6 @@ from ...storage import Identity, IFileSystem, RealFileSystem
 from ...storage.log.recovery import Findings, Layout
 from .._exit import CommandFailed
 
-__all__ = ["DataDirectory", "as_owner", "lock_holder", "logs_in", "with_snapshots"]
-
 _T = TypeVar("_T")
 _PAUSE = 0.05
 _REREADS = 20

@@ -18,8 +18,6 @@ from ._payload import Payloads, kind_name
 from ._reading import counted
 from ._verdict import Verdict, judge, refusal, show_verdict
 
-__all__ = ["ENTRY_TYPES", "TYPES", "Selection", "dump", "first_of_newest"]
-
 ENTRY_TYPES = ("noop", "command", "config", "session", "timer", "digest", "initial")
 TYPES = (*ENTRY_TYPES, "state", "truncate", "reset", "purge", "mark", "seal")
 _RECORDS = {BATCH: "batch", MARK: "mark", SEAL: "seal"}

@@ -13,8 +13,6 @@ from ._repair import repair
 from ._stat import stat
 from ._verify import verify
 
-__all__ = ["log_command"]
-
 _DIRECTORY = click.argument("directory", type=DIRECTORY)
 _CLUSTER_ID_BYTES = 16
 _PAYLOAD = click.option(

@@ -13,8 +13,6 @@ from ...raft import Entry, EntryKind, Membership, schema_id
 from ...storage import Manifest
 from .._output import amount, plain, printable
 
-__all__ = ["MODES", "Payloads", "describe_membership", "describe_parts", "kind_name", "plain_membership"]
-
 MODES = ("masked", "none", "hex", "text", "decoded")
 _DIGEST_DIGITS = 12
 """Enough to distinguish payloads."""

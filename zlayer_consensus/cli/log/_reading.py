@@ -12,8 +12,6 @@ from ...storage.log.segment import SegmentHeader
 from .._output import Output
 from ._directory import DataDirectory
 
-__all__ = ["Reading", "Stretch", "counted", "read_segments"]
-
 _STEP = 1 << 20
 """Bytes between two updates of the progress bar."""
 

@@ -18,8 +18,6 @@ from ._directory import DataDirectory, as_owner
 from ._verdict import judge, refusal, show_finding
 from ._verify import verify
 
-__all__ = ["repair"]
-
 _SOLE_VOTER = "this node is the only voter, so no member can restore what it lost, and its mark never clears. "
 _RECOVER = "Use zconsensus recover to create a cluster from what it still has."
 _NOTHING_LEFT = "Nothing would be left for zconsensus recover: restore a backup instead."

@@ -28,8 +28,6 @@ from ._payload import describe_membership, describe_parts, kind_name, plain_memb
 from ._reading import Reading, Stretch, read_segments
 from ._verdict import Verdict, fit, judge, refusal, show_verdict
 
-__all__ = ["stat"]
-
 _HARD_STATE_AT = 120
 """Offset of term, vote and commit in a segment's header."""
 _RUNS_SHOWN = 8

@@ -16,8 +16,6 @@ from ...storage.log.segment import Segment
 from .._output import Output, printable
 from ._directory import DataDirectory
 
-__all__ = ["Verdict", "fit", "judge", "refusal", "show_finding", "show_verdict"]
-
 _FOREIGN_ADVICE = (
     "A file from another data directory was copied here. Restore this node's own files, and do not start it before."
 )

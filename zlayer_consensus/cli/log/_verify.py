@@ -20,8 +20,6 @@ from ._directory import DataDirectory
 from ._payload import describe_parts
 from ._verdict import Verdict, fit, judge, refusal, show_finding, show_verdict
 
-__all__ = ["verify"]
-
 _UNREAD = (
     "The node can start, since it does not read this part then, but stops when it reads it later. While the other "
     "members are intact, stop the node, and then: "

@@ -22,8 +22,6 @@ from ..config._clients import NOBODY, Client, Clients, Right
 from ._browsers import BrowserRules
 from ._http import ApiError, bad
 
-__all__ = ["Gate", "Policy", "Principal", "principal_of"]
-
 _CLUSTER_ID: Final = re.compile(rb"[0-9a-f]{32}")
 _VERBS: Final = {
     Right.READ: "read these keys",

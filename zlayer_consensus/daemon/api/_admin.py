@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from ...tls import ListenerTls
 from ...node import ConsensusNode
 
-__all__ = ["AdminApi"]
-
 _ID: Final = re.compile(r"[0-9]{1,19}", re.ASCII)
 _OPTIONS: Final = ("forward", "timeout")
 

@@ -18,8 +18,6 @@ from .._backups import copy_backup, header_of
 from ._access import principal_of
 from ._http import Options
 
-__all__ = ["BackupApi"]
-
 _STALL_TIMEOUT: Final = 60.0
 """Seconds without progress after which the client is disconnected, since the snapshot cannot be removed meanwhile."""
 _OPTIONS: Final = ("consistency", "forward", "timeout")

@@ -16,8 +16,6 @@ from ...node import ConsensusNode
 from ...web import Head
 from ._http import ApiError
 
-__all__ = ["BrowserRules"]
-
 _JSON: Final = b"application/json"
 
 

@@ -18,8 +18,6 @@ from ._errors import ErrorResponses
 if TYPE_CHECKING:
     from ...tls import ListenerTls
 
-__all__ = ["Components"]
-
 
 @attrs.frozen(kw_only=True)
 class Components:

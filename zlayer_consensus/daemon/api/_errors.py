@@ -18,8 +18,6 @@ from ...node import ConsensusNode
 from ...web import Head, HttpResponse, RequestRefused, header_lines
 from ._http import ApiError, Headers, to_json
 
-__all__ = ["DirectResource", "ErrorResponses"]
-
 _log = Logger()
 
 _REFUSED: Final = {

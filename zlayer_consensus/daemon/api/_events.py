@@ -22,8 +22,6 @@ from ...network import StatusReply
 from ...node import ConsensusNode
 from ._http import Options, reply_json, to_json
 
-__all__ = ["EventsApi"]
-
 _INTERVAL: Final = 1.0
 """Seconds between polls of the members."""
 _MAX_WATCHERS: Final = 32

@@ -12,24 +12,6 @@ from typing import Any, Final
 from twisted.web.http import parse_qs
 from twisted.web.iweb import IRequest
 
-__all__ = [
-    "MAX_JSON_BYTES",
-    "NO_STORE",
-    "ApiError",
-    "Headers",
-    "Options",
-    "bad",
-    "has_broken_escape",
-    "integer_field",
-    "invalid_field",
-    "json_fields",
-    "read_json",
-    "reply",
-    "reply_json",
-    "text_of",
-    "to_json",
-]
-
 Headers = Mapping[bytes, bytes]
 
 NO_STORE: Final = {b"Cache-Control": b"no-store"}

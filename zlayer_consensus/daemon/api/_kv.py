@@ -43,8 +43,6 @@ from ._http import (
 )
 from ._txn import encode_page, encode_txn_result, parse_txn
 
-__all__ = ["KeyValueApi", "write_options"]
-
 T = TypeVar("T")
 
 _NO_KEY: Final = to_json({"code": "key_not_found", "message": "there is no such key", "attributes": {}})

@@ -32,8 +32,6 @@ from ..process._gc import CollectorStats
 from ._components import Components
 from ._http import Options, reply
 
-__all__ = ["MetricsApi", "NodeCollector"]
-
 _TEXT: Final = b"text/plain; version=0.0.4; charset=utf-8"
 _FRESH_SECONDS: Final = 1.0
 """How long a response is cached, because any client may request it."""

@@ -13,8 +13,6 @@ from ...errors import NodeStopped
 from ._errors import ErrorResponses
 from ._http import reply
 
-__all__ = ["MountedResource"]
-
 
 class MountedResource(Resource):
     """Passes each request to ``target``, as if it were the root of a site.

@@ -12,8 +12,6 @@ from twisted.web.resource import Resource
 from ._errors import ErrorResponses
 from ._http import ApiError, reply
 
-__all__ = ["PageResource"]
-
 _TYPES: Final = {
     "html": b"text/html; charset=utf-8",
     "css": b"text/css; charset=utf-8",

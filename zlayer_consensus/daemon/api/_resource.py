@@ -28,8 +28,6 @@ from ._metrics import MetricsApi, NodeCollector
 if TYPE_CHECKING:
     from ._routes import Endpoint, Routes
 
-__all__ = ["ClientResource", "client_resource"]
-
 _DEFAULTS: Final = ConsensusConfig()
 
 

@@ -29,8 +29,6 @@ from ._kv import KeyValueApi
 from ._metrics import MetricsApi
 from ._page import PageResource
 
-__all__ = ["Endpoint", "Routes"]
-
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 _SMALL: Final = 16 << 10

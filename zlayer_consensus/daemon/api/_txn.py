@@ -26,8 +26,6 @@ from ...kv import (
 )
 from ._http import ApiError, integer_field, invalid_field, json_fields
 
-__all__ = ["encode_page", "encode_txn_result", "parse_txn"]
-
 
 def parse_txn(body: dict[str, Any]) -> Txn:
     """Parse the body of ``POST /v1/txn``.

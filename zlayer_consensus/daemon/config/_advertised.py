@@ -12,8 +12,6 @@ from typing import NamedTuple
 
 from ..._addresses import is_loopback
 
-__all__ = ["Mismatch", "bound_to", "is_for_this_machine", "loopback_warning", "mismatch", "remote_and_loopback"]
-
 _SEPARATOR = re.compile(r"(?<!\\):")
 _EVERYWHERE = {"tcp": "0.0.0.0", "tcp6": "::"}
 

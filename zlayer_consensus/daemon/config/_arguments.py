@@ -15,8 +15,6 @@ from ...node import InitialMember
 from ._model import ConfigFileError, NodeConfig, Sources
 from ._parser import parse_config
 
-__all__ = ["config_from_arguments"]
-
 
 def config_from_arguments(
     node_id: int,

@@ -17,8 +17,6 @@ from ...errors import ConfigError
 from ...kv import prefix_end
 from ...tls import read_secret, stamp_of
 
-__all__ = ["ANYBODY", "NOBODY", "Client", "Clients", "Right"]
-
 _TOKEN: Final = re.compile(rb"[A-Za-z0-9._~+/-]{16,256}=*", re.ASCII)
 _BEARER: Final = b"bearer "
 

@@ -19,8 +19,6 @@ from ...storage.consistency import check_node
 from ...storage.log.identity import read_identity
 from ._model import ConfigFileError, NodeConfig
 
-__all__ = ["EffectiveConfig", "effective_config"]
-
 
 class EffectiveConfig(NamedTuple):
     """The configuration with which a node starts.

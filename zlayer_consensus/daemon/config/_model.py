@@ -16,16 +16,6 @@ from ._clients import Clients
 if TYPE_CHECKING:
     from ...tls import ListenerTls, PeerTls
 
-__all__ = [
-    "MISSING",
-    "BackupConfig",
-    "ConfigFileError",
-    "ConfiguredMember",
-    "LogConfig",
-    "NodeConfig",
-    "Sources",
-    "StorageConfig",
-]
 MISSING: Any = object()
 
 

@@ -39,8 +39,6 @@ from ._table import Table, text_rule
 if TYPE_CHECKING:
     from ...tls import ListenerTls, PeerTls
 
-__all__ = ["LOG_FORMATS", "LOG_LEVELS", "SECTOR", "TRANSPORTS", "VALUES", "load_config", "parse_config"]
-
 SECTOR = 512
 TRANSPORTS = ("stream", "http")
 VALUES = ("memory", "disk")

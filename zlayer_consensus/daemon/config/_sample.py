@@ -9,9 +9,6 @@ import attrs
 from ...config import ConsensusConfig
 from ._model import StorageConfig
 
-__all__ = ["sample_config"]
-
-
 _SAMPLE_HEAD = """\
 # One node of a Raft cluster. Run it with: twistd -n --pidfile= zconsensus --config node.toml
 # Keys that are commented out show their defaults.

@@ -9,7 +9,6 @@ from typing import Any, NoReturn
 
 from ._model import MISSING, ConfigFileError, Sources
 
-__all__ = ["Table", "text_rule"]
 _SECRET_FILES = ("token", "key")
 """Keys that name a file with a secret. Errors show their value only if it is an existing path, since it might be the
 secret itself."""

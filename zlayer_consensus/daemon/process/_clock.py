@@ -11,8 +11,6 @@ from typing import Any
 
 from ..._clock import monotonic_source
 
-__all__ = ["install_monotonic_clock"]
-
 
 def install_monotonic_clock(reactor: Any) -> None:
     """Make a reactor use the monotonic clock.

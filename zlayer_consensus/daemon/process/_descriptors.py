@@ -11,8 +11,6 @@ from typing import Any, Final, NamedTuple
 
 from twisted.internet.selectreactor import SelectReactor
 
-__all__ = ["ConnectionLimits", "connection_limits", "descriptor_limit", "raise_descriptor_limit"]
-
 _MAX_DESCRIPTORS: Final = 65_536
 """More than a node can use. Some programs loop over all descriptors up to the limit, so it should not be huge."""
 _SELECT: Final = 1024

@@ -20,8 +20,6 @@ from twisted.internet.error import CannotListenError, ReactorNotRunning
 from ...errors import ConsensusError, ExitCode, NodeStopped, exit_code_for
 from ._log_writer import BackgroundWriter
 
-__all__ = ["ProcessExit", "exit_on_error", "explain", "print_error", "stop_on_signals"]
-
 
 def explain(error: BaseException) -> tuple[ExitCode, str]:
     """Return the exit code for an error that ends the node, and one line that says what happened and what to do."""

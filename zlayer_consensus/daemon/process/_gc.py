@@ -14,8 +14,6 @@ from typing import Final
 
 from twisted.internet.task import LoopingCall
 
-__all__ = ["CollectorStats", "collect_periodically", "tune_collector"]
-
 _Repeat = Callable[[str, Callable[[], None], float], LoopingCall]
 
 _LONG: Final = 0.01

@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from ...tls import ListenerTls
     from ...web import LimitedSite
 
-__all__ = ["SiteListener", "listen", "remove_stale_pid_file"]
-
 _BACKLOG = 1024
 """How many connections may wait to be accepted. With Twisted's 50, a rush of clients waits for retransmissions of a
 second and more. The kernel may have a lower limit."""

@@ -31,8 +31,6 @@ from twisted.python.reflect import safe_str
 from ..config._model import LogConfig
 from ._log_writer import BackgroundWriter
 
-__all__ = ["as_json", "level_filter", "observer_for", "shows_on_stderr"]
-
 _LEGACY: Final = frozenset({"format", "isError", "message", "system", "time", "why"})
 """What ``twisted.python.log`` adds to its events. It repeats the text and the other fields."""
 

@@ -18,8 +18,6 @@ from typing import Any, Final
 
 from twisted.logger import LogEvent, LogLevel, formatEventAsClassicLogText
 
-__all__ = ["BackgroundWriter"]
-
 _MAX_QUEUED: Final = 1 << 20
 """Maximum number of characters waiting to be written."""
 _DRAIN_SECONDS: Final = 1.0

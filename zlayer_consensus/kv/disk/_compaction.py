@@ -15,8 +15,6 @@ from .._store import Store
 from ._files import MAGIC, Scanned
 from ._log import ValueFile, ValueLog
 
-__all__ = ["Compactor"]
-
 _CHECK_SECONDS: Final = 1.0
 """Delay from the first value that becomes garbage to the search for files to compact."""
 _SLICE_BYTES: Final = 256 << 10

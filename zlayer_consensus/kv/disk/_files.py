@@ -20,24 +20,6 @@ from typing import Final, NamedTuple
 from ...errors import ConfigError, StorageCorrupt, StorageError, StorageFailed, StorageFull
 from ...storage import IFile, IFileSystem, StateFile
 
-__all__ = [
-    "MAGIC",
-    "Append",
-    "Done",
-    "FileWriter",
-    "Job",
-    "Remove",
-    "Scanned",
-    "Seal",
-    "ValueLocation",
-    "create_directory",
-    "link_files",
-    "path_of",
-    "read_value",
-    "record_bytes",
-    "scan",
-]
-
 MAGIC: Final = b"zvalues\x01"
 _HEADER: Final = struct.Struct("<IIIQ")
 _CHECKED: Final = struct.Struct("<IIQ")

@@ -19,8 +19,6 @@ from .._commands import RECORD_HEAD
 from ._files import MAGIC, Append, ValueLocation, record_bytes
 from ._storage import ValueStorage
 
-__all__ = ["PinnedFiles", "ValueFile", "ValueLog", "revision_of"]
-
 _LOCATOR: Final = struct.Struct("<III")  # number of the file, offset of the record in it, size of the value
 _NUMBER: Final = struct.Struct("<I")
 _SIZE: Final = struct.Struct("<I")

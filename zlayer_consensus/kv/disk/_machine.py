@@ -40,8 +40,6 @@ from ._compaction import Compactor
 from ._log import PinnedFiles, ValueFile, ValueLog
 from ._storage import ValueStorage
 
-__all__ = ["FileKeyValueMachine"]
-
 FILE_BYTES = 16 << 20
 BUFFER_BYTES = 16 << 20
 COMPACTION_BYTES = 8 << 20

@@ -14,8 +14,6 @@ from ...storage import IExecutor, IFileSystem, StateFile
 from ._files import FileWriter, Scanned, ValueLocation, create_directory, link_files, path_of, read_value, scan
 from ._write_behind import WriteBehind
 
-__all__ = ["ValueStorage"]
-
 _READ_BATCH_SIZE: Final = 64
 """Maximum number of requests in a batch of reads. They all complete when the last one is done."""
 

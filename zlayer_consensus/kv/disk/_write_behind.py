@@ -14,8 +14,6 @@ from ...errors import StorageFull
 from ...storage import IExecutor, StateFile
 from ._files import Append, Done, FileWriter, Job, Remove, Seal, record_bytes
 
-__all__ = ["WriteBehind"]
-
 _OVERHEAD: Final = 300
 """Approximate memory overhead of a waiting value, in bytes, besides its key and value."""
 _RETRY_SECONDS: Final = 1.0

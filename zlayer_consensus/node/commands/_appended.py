@@ -11,8 +11,6 @@ from .._replies import Replies
 from ..members._address_book import AddressBook
 from ._proposal import Proposal
 
-__all__ = ["AppendedProposals"]
-
 
 class AppendedProposals(Part):
     """Gives each proposal the outcome of its entry, which it recognizes by index and term (J-41).

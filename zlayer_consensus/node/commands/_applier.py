@@ -25,8 +25,6 @@ from ..state._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
 from ..state._digests import DIGEST_EVERY, Digests
 from ._appended import AppendedProposals
 
-__all__ = ["Applier"]
-
 _MOMENT_SECONDS = 0.001
 """A slice that takes longer is the last one in its reactor turn. RPCs that arrive together each ask for a slice, and
 would otherwise block the reactor together."""

@@ -14,8 +14,6 @@ from typing import Any
 
 from twisted.internet.interfaces import IDelayedCall
 
-__all__ = ["BatchTimer"]
-
 _ENOUGH = 32
 """So many proposals do not wait for others."""
 _WAIT_FOR_BATCH = 0.01

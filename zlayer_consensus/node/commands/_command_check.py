@@ -10,8 +10,6 @@ from ...raft import RaftCore, Role
 from .._context import NodeContext, Part
 from ..state._applied import AppliedState
 
-__all__ = ["CommandCheck"]
-
 
 class CommandCheck(Part):
     """Runs ``check_command`` at the leader. A follower's state may be far behind, or empty while it is replaced."""

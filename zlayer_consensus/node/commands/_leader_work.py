@@ -19,8 +19,6 @@ from .._context import NodeContext, Part
 from ..state._applied import AppliedState
 from ._proposal import Proposal
 
-__all__ = ["LeaderWork", "Leadership"]
-
 _RESTART_SECONDS = 1.0
 """How long work pauses after an exception."""
 _REFUSAL_SECONDS = 0.001

@@ -11,8 +11,6 @@ from ...errors import ConsensusError, DeadlineExceeded, DomainError, OutcomeUnkn
 from ...raft import NewEntry
 from ...types import Response
 
-__all__ = ["Applied", "Proposal", "ProposalCounts", "check_session"]
-
 
 class Applied(NamedTuple, Generic[Response]):
     """The result of a command, and the index of its entry in the log."""

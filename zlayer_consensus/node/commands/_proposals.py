@@ -16,8 +16,6 @@ from ._batch_timer import BatchTimer
 from ._forward_client import ForwardClient
 from ._proposal import Proposal, ProposalCounts
 
-__all__ = ["Proposals"]
-
 _SPACE_RETRY_SECONDS = 0.01
 """How long proposals wait at a time while the log has almost no space (S-10)."""
 

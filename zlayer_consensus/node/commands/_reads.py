@@ -22,8 +22,6 @@ from ..state._applied import AppliedState
 from ..state._space import Space
 from ._applier import Applier
 
-__all__ = ["Read", "Reads"]
-
 T = TypeVar("T")
 
 _AGAIN_SECONDS = 0.05

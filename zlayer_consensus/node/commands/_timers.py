@@ -12,8 +12,6 @@ from .._driver import Driver
 from .._upgrades import shapes_in
 from ..state._applied import AppliedState
 
-__all__ = ["Timers"]
-
 _SPACING_SECONDS = 0.01
 """How long the leader waits after an applied entry before it asks for the next timer. This limits the rate of timer
 entries, and the calls of ``next_timer`` in a busy cluster."""

@@ -12,8 +12,6 @@ from .._log_limit import LogLimit
 from ..members._address_book import AddressBook
 from ..members._peers import Peers
 
-__all__ = ["Announcements"]
-
 _REASONS = {
     "no_quorum": (LogLevel.warn, "a majority of the voters does not respond"),
     "disk_stalled": (LogLevel.warn, "its disk has not completed a write for {limit:g} s, and the others are ahead"),

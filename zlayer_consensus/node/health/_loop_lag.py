@@ -9,8 +9,6 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from .._metrics import LoopMetrics
 
-__all__ = ["STALL_SECONDS", "LoopProbe"]
-
 STALL_SECONDS = 0.05
 """A longer delay counts as a stall. Nothing may block the loop for longer."""
 _IDLE_INTERVAL = 0.25

@@ -15,8 +15,6 @@ from ..members._address_book import AddressBook
 from ..state._applied import AppliedState
 from ._announcements import Announcements
 
-__all__ = ["Readiness"]
-
 _FASTER = 4
 """Barriers start this many times as often while the node is not ready."""
 

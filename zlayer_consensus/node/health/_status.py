@@ -13,8 +13,6 @@ from .._events import one_line
 from .._metrics import Metrics
 from ..members._peers import Peers
 
-__all__ = ["StatusReports"]
-
 _TIMEOUT: Final = 2.0
 """Seconds to wait for the status of a member."""
 

@@ -22,8 +22,6 @@ from ...storage.interfaces import ILogStore
 from .._context import NodeContext, Part
 from .._initial_members import name_digest
 
-__all__ = ["GENERATION", "AddressBook"]
-
 GENERATION = 1000
 """The successor of node 2 is node 1002, and its successor node 2002. Ids that people choose are rarely among these."""
 _RETRY_FROM = 0.1

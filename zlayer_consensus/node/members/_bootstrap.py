@@ -36,8 +36,6 @@ from .._log_limit import LogLimit
 from .._observers import Observers
 from ._address_book import AddressBook
 
-__all__ = ["Bootstrap"]
-
 
 class _DataLost(Exception):
     """This node's data directory is empty, but its cluster knows it with another one (H-29, J-11).

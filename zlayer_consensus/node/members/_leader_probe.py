@@ -12,8 +12,6 @@ from .._context import NodeContext, Part
 from .._driver import Driver
 from ._peers import Peers
 
-__all__ = ["LeaderProbe"]
-
 
 class LeaderProbe(Part):
     """Asks the leader whether it still leads, when its last connection to this node has closed."""

@@ -56,8 +56,6 @@ from .._metrics import CallMetrics
 from ._address_book import AddressBook
 from ._run_ids import RunIds
 
-__all__ = ["Peers"]
-
 _REPLIES: dict[type, type] = {
     VoteRequest: VoteReply,
     HeartbeatRequest: HeartbeatReply,

@@ -20,8 +20,6 @@ from ...raft import NO_RUN_ID, NONCE_BYTES, Membership, RunId
 from ...storage.interfaces import ILogStore
 from .._context import NodeContext, Part
 
-__all__ = ["RunIds"]
-
 _LEAP = 1 << 32
 """A start count that grows by more than this comes from a faulty message, which must not shut a member out."""
 

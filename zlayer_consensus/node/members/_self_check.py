@@ -10,8 +10,6 @@ from ...errors import MembershipRefused
 from .._context import NodeContext, Part
 from ._address_book import AddressBook
 
-__all__ = ["SelfCheck", "until_right"]
-
 _RETRY_FROM = 1.0
 _RETRY_TO = 60.0
 

@@ -14,8 +14,6 @@ from .._context import NodeContext
 from .._upgrades import shapes_in
 from ._sessions import SessionLoader, SessionTable
 
-__all__ = ["REST_SECONDS", "SLICE_SECONDS", "AppliedState", "load_newest_snapshot"]
-
 SLICE_SECONDS = 0.01
 """How long divisible work may hold the reactor at a time."""
 REST_SECONDS = SLICE_SECONDS / 2

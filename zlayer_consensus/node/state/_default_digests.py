@@ -23,8 +23,6 @@ from ._digest_comparison import Verdict, compare
 from ._digests import Digests
 from ._pauses import Pauses
 
-__all__ = ["DefaultDigests"]
-
 _KIND = "whole state 1"
 _KEPT = 8
 """The leader compares the newest digest of each member with its own, so it keeps some for members that lag."""

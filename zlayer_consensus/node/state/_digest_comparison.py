@@ -9,8 +9,6 @@ from typing import NamedTuple
 from ...network import DigestReply
 from ...raft import Membership, has_quorum
 
-__all__ = ["Findings", "Verdict", "compare"]
-
 _At = dict[int, dict[bytes, set[int]]]
 """By index and digest: the members that have it."""
 

@@ -24,8 +24,6 @@ from ..members._peers import Peers
 from ._applied import AppliedState
 from ._digest_comparison import Findings, Verdict, compare
 
-__all__ = ["DIGEST_EVERY", "Digests", "digest_kind_of"]
-
 DIGEST_EVERY = 64
 """A digest is taken after each entry whose index is a multiple of this."""
 _STEPS = (DIGEST_EVERY, 64 * DIGEST_EVERY)

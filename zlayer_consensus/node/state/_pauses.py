@@ -9,8 +9,6 @@ from twisted.internet.defer import CancelledError
 from .._context import NodeContext, Part
 from ._applied import SLICE_SECONDS, AppliedState
 
-__all__ = ["Pauses"]
-
 _LONG_SECONDS = 1.0
 """A longer pause is logged."""
 

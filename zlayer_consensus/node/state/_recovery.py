@@ -8,8 +8,6 @@ from ...raft import HardState, LogId, LogWrite, RecoveredState, SnapshotPoint
 from ...storage.consistency import check_node, check_owner, log_needs_reset
 from ...storage.interfaces import ILogStore, IStateMachineStore
 
-__all__ = ["recover"]
-
 
 async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore, name: str = "") -> RecoveredState:
     """Open both stores, and check that they belong together. The application's state is not loaded yet.

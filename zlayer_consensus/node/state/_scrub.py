@@ -11,8 +11,6 @@ from ...storage.interfaces import ILogStore, IStateMachineStore, ScrubStep
 from .._context import NodeContext, Part
 from .._metrics import ScrubMetrics
 
-__all__ = ["Scrubber"]
-
 _CHUNK_BYTES = 256 << 10
 """Bytes that are read at once. A write waits for one such chunk at most."""
 _FIRST_PASS_AFTER = 60.0

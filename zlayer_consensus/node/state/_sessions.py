@@ -18,8 +18,6 @@ from ..._encoding import _cbor
 from ...config import ConsensusConfig
 from ...errors import ConsensusError, ResultUnavailable, SessionExpired, SessionSequenceReused, SessionSequenceStale
 
-__all__ = ["SessionLoader", "SessionSettings", "SessionTable", "decode_registration"]
-
 _ROW_OVERHEAD = 48
 _DIGEST_BYTES = 16
 _VERSION = 1

@@ -29,8 +29,6 @@ from ._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
 from ._pauses import Pauses
 from ._space import Space
 
-__all__ = ["SnapshotBuilder"]
-
 _REST_FACTOR = 20
 """After a snapshot has paused applying, the number of entries triggers none for this many times as long."""
 

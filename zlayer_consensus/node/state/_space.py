@@ -37,8 +37,6 @@ from .._context import NodeContext, Part
 from .._driver import Driver
 from ._applied import AppliedState
 
-__all__ = ["Space"]
-
 _CHECK_INTERVAL = 1.0
 """Seconds between two checks."""
 _RECOVERY_SECONDS = 5.0

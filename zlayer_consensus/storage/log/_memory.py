@@ -18,8 +18,6 @@ from .index import LogIndex, Summary
 from .record import Purge, Reset, Truncate
 from .segment import Segment, SegmentHeader
 
-__all__ = ["MemLogStore"]
-
 _UNBOUNDED = 1 << 62
 _FRESH = Summary(NO_LOG, NO_LOG, HardState(), 0)
 

@@ -8,8 +8,6 @@ from ...raft import Entry, LogWrite
 from .index import LogIndex
 from .record import Operation, Purge, Reset, SetState, Truncate, encode_batch, encode_operation
 
-__all__ = ["RecordBuilder", "pack_writes"]
-
 
 class RecordBuilder:
     """Collects the operations of one record.

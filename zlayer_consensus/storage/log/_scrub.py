@@ -18,8 +18,6 @@ from .scan import replay_steps
 from .segment import SEGMENT_HEADER, BadSegment, Segment, SegmentHeader, decode_header
 from .verify import check_end
 
-__all__ = ["LogScrub"]
-
 
 class LogScrub:
     """The progress of a scrub. It runs on the log writer's thread, so that no file is deleted during a step."""

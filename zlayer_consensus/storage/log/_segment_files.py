@@ -6,8 +6,6 @@ from ...errors import StorageFull
 from ..files import DiskSpace, IFile, IFileSystem
 from .segment import Segment, SegmentHeader, encode_header, segment_name
 
-__all__ = ["SegmentFiles"]
-
 _SPARE_STEP = 512 << 10
 """Bytes to zero and sync at a time. Writes may be waiting meanwhile."""
 _SEGMENT_SHARE, _RESERVE_SHARE = 16, 32

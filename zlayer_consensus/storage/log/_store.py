@@ -22,8 +22,6 @@ from .record import SECTOR, Purge
 from .recovery import Layout
 from .run_ids import RunIdRecord
 
-__all__ = ["FileLogStore"]
-
 _T = TypeVar("_T")
 _Item = tuple[LogWrite | Purge, Deferred[None]]
 _MIN_SEGMENT_BYTES = 16 << 10

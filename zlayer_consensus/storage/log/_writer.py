@@ -22,8 +22,6 @@ from .run_ids import RunIdFile, RunIdRecord, forget_run_ids, make_run_ids, read_
 from .scan import read_entries
 from .segment import SEGMENT_HEADER, Segment, SegmentHeader, seal_bound
 
-__all__ = ["LogWriter"]
-
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 

@@ -24,8 +24,6 @@ from .files import PartsReceiver, PartsWriter, SnapshotDirectory
 from .format import PART_BYTES
 from .parts import PartsReader
 
-__all__ = ["FileStateMachine"]
-
 _S = TypeVar("_S")
 
 

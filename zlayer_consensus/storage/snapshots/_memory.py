@@ -20,8 +20,6 @@ from ._store import SnapshotStore
 from ._streams import ReaderParts, ReceiverParts, WriterParts
 from .format import PART_BYTES, FrameReader
 
-__all__ = ["MemStateMachine"]
-
 _S = TypeVar("_S")
 
 

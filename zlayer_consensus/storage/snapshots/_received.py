@@ -16,8 +16,6 @@ from ..files import IFileSystem
 from ..interfaces import Manifest
 from .format import MAX_MANIFEST_FILE, ManifestDamage, seal_manifest, unseal_manifest
 
-__all__ = ["ANNOUNCED", "PARTIAL_SUFFIX", "Received", "announce", "find_received", "tidy"]
-
 ANNOUNCED = "announced"
 PARTIAL_SUFFIX = ".part"
 """The suffix of an incomplete part's name."""

@@ -9,8 +9,6 @@ from contextlib import contextmanager, suppress
 from ...errors import StorageFailed, StorageFull
 from ..files import IFileSystem
 
-__all__ = ["SnapshotReserve"]
-
 _BLOCK = 4096
 """The smallest unit of allocation of a file system."""
 _STEP = 64 << 20

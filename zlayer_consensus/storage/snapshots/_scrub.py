@@ -12,8 +12,6 @@ from ..interfaces import Manifest
 from .files import SnapshotDirectory
 from .parts import verify_steps
 
-__all__ = ["ScrubProgress", "SnapshotScrub"]
-
 
 class ScrubProgress(NamedTuple):
     """The result of one step.

@@ -27,8 +27,6 @@ from ._scrub import ScrubProgress
 from ._streams import BUFFER_BYTES, Reader, ReaderParts, Receiver, ReceiverParts, Writer, WriterParts, uncancelled
 from .format import check_point
 
-__all__ = ["SnapshotStore"]
-
 
 class SnapshotStore:
     """Base class of the stores. Subclasses read and write the data.

@@ -16,17 +16,6 @@ from .._executor import IExecutor
 from ..interfaces import ISnapshotReader, ISnapshotReceiver, ISnapshotWriter, Manifest, StateFile
 from .format import check_chunk, frame
 
-__all__ = [
-    "BUFFER_BYTES",
-    "Reader",
-    "ReaderParts",
-    "Receiver",
-    "ReceiverParts",
-    "Writer",
-    "WriterParts",
-    "uncancelled",
-]
-
 _T = TypeVar("_T")
 BUFFER_BYTES = 256 << 10
 

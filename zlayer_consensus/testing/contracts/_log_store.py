@@ -22,8 +22,6 @@ else:
     # Mixed into a TestCase or a SynchronousTestCase, so that nothing runs where the suite itself is imported.
     Base = object
 
-__all__ = ["LogStoreContract", "contract_test"]
-
 _C = TypeVar("_C", bound=Base)
 
 _MANY = 1000

@@ -83,8 +83,6 @@ if TYPE_CHECKING:
 else:
     Base = object
 
-__all__ = ["ENVELOPE", "REPLIES", "REQUESTS", "NetworkContract", "RecordingService"]
-
 REQUESTS: dict[str, Any] = {
     "vote": VoteRequest(5, LogId(4, 10), 3, True, False),
     "heartbeat": HeartbeatRequest(5, 7, 9, b"r" * 16),

@@ -12,8 +12,6 @@ from ...raft import LogId, SnapshotPoint
 from ...storage import ISnapshotReader, IStateMachineStore, Manifest
 from ._log_store import Base, contract_test, membership, refused, scrub
 
-__all__ = ["StateMachineStoreContract"]
-
 _MANY = 100
 """More chunks and messages than any test needs here, so that a broken store cannot hang the suite."""
 _CHUNKS = (b"sessions", b"", b"\0" * 3000, b"x", bytes(range(256)) * 4096, b"\xff")

@@ -16,8 +16,6 @@ from ...node._replies import refusal_for
 from ...storage import ApplyContext, IStateDigest, IStateMachine, IStateMachineFiles, IStateTimers, StateFile
 from ._log_store import Base
 
-__all__ = ["StateMachineContract", "apply_as_nodes_do", "restore_snapshot"]
-
 _CHUNK_BYTES = 1 << 20
 """The maximum size of a chunk that a state machine should yield."""
 

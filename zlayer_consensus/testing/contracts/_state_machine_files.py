@@ -12,8 +12,6 @@ from ...errors import DomainError
 from ...storage import ApplyContext, IFileSystem, IStateMachine, IStateMachineFiles, StateFile
 from ._state_machine import StateMachineContract
 
-__all__ = ["StateMachineFilesContract"]
-
 _MANY = 100
 """More calls of ``prepare`` than any machine needs to get ready."""
 

@@ -16,8 +16,6 @@ from ._scripts import SCRIPTS, random_script
 from ._snapshots import SNAPSHOT_STEPS, SnapshotSubject, snapshot_story
 from ._survivors import Depth, survivors
 
-__all__ = ["LogStoreCrashContract", "NodeCrashContract", "StateMachineStoreCrashContract"]
-
 
 class _Crashes(Base):
     depth: ClassVar[Depth] = Depth()

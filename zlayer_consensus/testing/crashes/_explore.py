@@ -11,8 +11,6 @@ from ...errors import StorageError
 from .._simfs import SimulatedFileSystem
 from ._survivors import Depth, survivors
 
-__all__ = ["CrashSubject", "CrashViolation", "Explored", "Story", "explore_crashes", "explore_failures"]
-
 Story = Callable[[SimulatedFileSystem], Iterator[Sequence[Any]]]
 """A workload on a disk. At its start, and whenever they change, it yields the states that are allowed after a power
 failure from then on: a single one when no operation is pending.

@@ -16,19 +16,6 @@ from ...storage import Identity, IExecutor, ILogStore
 from .._simfs import SimulatedFileSystem
 from ._explore import CrashSubject, Story
 
-__all__ = [
-    "GatedExecutor",
-    "LogContent",
-    "LogStep",
-    "LogSubject",
-    "MakeLog",
-    "foresee",
-    "log_story",
-    "outcome",
-    "parts_of",
-    "work",
-]
-
 _T = TypeVar("_T")
 
 LogStep = LogWrite | LogId | Identity | tuple[LogWrite, ...] | Literal["reopen"]

@@ -18,8 +18,6 @@ from ._logs import GatedExecutor, LogContent, LogStep, LogSubject, MakeLog, fore
 from ._scripts import Script
 from ._snapshots import MakeMachineStore, SnapshotContent, content, read_newest, receive, write
 
-__all__ = ["NODE_SCRIPTS", "NodeContent", "NodeScript", "NodeStep", "NodeSubject", "node_story"]
-
 _NODE_ID = 1
 _NOTHING = bytes(32)
 

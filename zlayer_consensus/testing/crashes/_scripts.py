@@ -11,8 +11,6 @@ from ...storage import Identity
 from .._inodes import SECTOR
 from ._logs import LogStep
 
-__all__ = ["SCRIPTS", "Script", "random_script"]
-
 _MEMBERSHIP = Membership.initial(Member(each, bytes([each]) * 16, f"host-{each}:7001") for each in (1, 2, 3))
 _TIME_MS = 1_700_000_000_000
 _KINDS = (EntryKind.COMMAND, EntryKind.COMMAND, EntryKind.COMMAND, EntryKind.CONFIG, EntryKind.NOOP, EntryKind.SESSION)

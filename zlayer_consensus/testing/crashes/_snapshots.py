@@ -20,18 +20,6 @@ from .._simfs import SimulatedFileSystem
 from ._explore import CrashSubject, Story
 from ._logs import GatedExecutor, outcome
 
-__all__ = [
-    "SNAPSHOT_STEPS",
-    "MakeMachineStore",
-    "SnapshotContent",
-    "SnapshotStep",
-    "SnapshotSubject",
-    "read_newest",
-    "receive",
-    "snapshot_story",
-    "write",
-]
-
 MakeMachineStore = Callable[[SimulatedFileSystem, IExecutor], IStateMachineStore]
 """Makes a store, not open, whose blocking work runs on the executor. Its state machine is not used."""
 

@@ -11,8 +11,6 @@ from typing import TypeVar
 from .._inodes import Unsynced
 from .._simfs import SimulatedFileSystem
 
-__all__ = ["Depth", "survivors"]
-
 _T = TypeVar("_T")
 _PAGE = 8
 """How many sectors a page has. Kernels write whole pages."""

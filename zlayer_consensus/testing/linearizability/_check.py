@@ -17,8 +17,6 @@ from ._minimize import minimize as _minimize
 from ._model import Model, Operation
 from ._search import BudgetExhausted, Search
 
-__all__ = ["Outcome", "Verdict", "check"]
-
 _MINIMIZING_STEPS = 2_000_000
 # All keys are searched with few steps first, since a violation is usually easy to find.
 _FIRST_STEPS = 100_000

@@ -23,8 +23,6 @@ from collections.abc import Sequence
 
 from ._model import Model, Operation
 
-__all__ = ["Closure", "settle_unknown"]
-
 # With more operations, comparing all pairs would take longer than the search that it speeds up.
 _MAX_SETTLED = 4000
 

@@ -10,8 +10,6 @@ import attrs
 
 from ._model import Model, Operation
 
-__all__ = ["Counterexample"]
-
 
 @attrs.frozen(kw_only=True)
 class Counterexample:

@@ -10,8 +10,6 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-__all__ = ["EdnError", "Keyword", "Map", "Value", "read_forms", "value_of"]
-
 
 class EdnError(ValueError):
     """The text is not EDN.

@@ -14,8 +14,6 @@ import attrs
 from ._edn import EdnError, Map, read_forms, value_of
 from ._history import History, HistoryError
 
-__all__ = ["FORMATS", "Format", "FormatError", "read_history"]
-
 Format = Literal["jepsen", "knossos", "kv"]
 
 

@@ -8,8 +8,6 @@ from typing import Any
 
 from ._model import Operation
 
-__all__ = ["History", "HistoryError"]
-
 
 class HistoryError(ValueError):
     """A recorded event contradicts the earlier ones, which would make the history worthless."""

@@ -30,8 +30,6 @@ from ._closure import Closure, settle_unknown
 from ._model import Model, Operation
 from ._search import BudgetExhausted, Search
 
-__all__ = ["Minimal", "minimize"]
-
 _MAX_STARTS = 256
 
 

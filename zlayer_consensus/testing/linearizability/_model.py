@@ -8,8 +8,6 @@ from typing import Any
 
 import attrs
 
-__all__ = ["Conflict", "Model", "Operation"]
-
 
 @attrs.define(eq=False)
 class Operation:

@@ -7,8 +7,6 @@ from typing import Any
 
 from ._model import Model, Operation
 
-__all__ = ["CasRegister", "StringRegister"]
-
 
 class CasRegister(Model):
     """A register with ``read``, ``write`` and ``cas``.

@@ -17,8 +17,6 @@ from typing import Any, NamedTuple
 
 from ._model import Model, Operation
 
-__all__ = ["BudgetExhausted", "Search"]
-
 
 class BudgetExhausted(Exception):
     """The search has exceeded its budget without a result."""

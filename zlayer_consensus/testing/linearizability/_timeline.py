@@ -9,8 +9,6 @@ from html import escape
 from ._counterexample import Counterexample, in_words
 from ._model import Operation
 
-__all__ = ["timeline"]
-
 # Pixels: between two events, height of a row and of a bar, width of the column with the names of the processes.
 _STEP = 96
 _ROW = 64

@@ -8,8 +8,6 @@ from typing import Any
 from ...kv import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 from ._model import Conflict, Model, Operation
 
-__all__ = ["VersionedRegister"]
-
 # A state is (value, version, create_revision, mod_revision); without a value it is (None, 0, 0, r), where r is a
 # revision that the next change must exceed. An unknown revision is (lowest, excluded): a number of at least `lowest`
 # that is not in `excluded`. `lowest` itself is never excluded.
