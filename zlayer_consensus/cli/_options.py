@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from functools import wraps
+from typing import Any
 
 import click
 
 from ._output import Output
-
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class _Named(click.Path):
@@ -30,6 +29,7 @@ FILE = _Named(exists=True, dir_okay=False)
 NEW_FILE = _Named(dir_okay=False, readable=False)
 STREAM = _Named(dir_okay=False, readable=False, allow_dash=True)
 
+YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 SNAPSHOTS = click.option(
     "--snapshots",
     type=DIRECTORY,
@@ -45,21 +45,18 @@ SNAPSHOTS_OF_EACH = click.option(
 )
 
 
-def common_options(command: _F) -> _F:
-    """Add ``--json`` and ``--color``."""
-    for option in (
-        click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line."),
-        click.option(
-            "--color",
-            type=click.Choice(["auto", "always", "never"]),
-            default="auto",
-            help="Use colours; auto: on a terminal, unless NO_COLOR is set.",
-        ),
-    ):
-        command = option(command)
-    return command
+def common_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--json`` and ``--color``. The command gets an :class:`Output` as ``out``."""
 
+    @click.option(
+        "--color",
+        type=click.Choice(["auto", "always", "never"]),
+        default="auto",
+        help="Use colours; auto: on a terminal, unless NO_COLOR is set.",
+    )
+    @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+    @wraps(command)
+    def with_output(as_json: bool, color: str, **given: Any) -> Any:
+        return command(out=Output(as_json, None if color == "auto" else color == "always"), **given)
 
-def output(as_json: bool, color: str) -> Output:
-    """Return the output for the values of ``--json`` and ``--color``."""
-    return Output(as_json, None if color == "auto" else color == "always")
+    return with_output

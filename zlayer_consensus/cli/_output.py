@@ -118,9 +118,7 @@ class Output:
     @classmethod
     def silent(cls) -> Output:
         """Return an output that only shows progress."""
-        made = cls(False, False)
-        made._stream = io.StringIO()
-        return made
+        return cls(False, False, io.StringIO())
 
     def put(self, kind: str, fields: Mapping[str, Any], text: str | Callable[[], str] = "") -> None:
         """Print one result.

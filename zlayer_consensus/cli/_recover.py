@@ -20,7 +20,7 @@ from ..offline.survivors import Survey, survey
 from ..storage import RealFileSystem
 from ._exit import CommandFailed
 from ._files import write_new_file
-from ._options import DIRECTORY, FILE, NEW_FILE, SNAPSHOTS, SNAPSHOTS_OF_EACH, common_options, output
+from ._options import DIRECTORY, FILE, NEW_FILE, SNAPSHOTS, SNAPSHOTS_OF_EACH, YES, common_options
 from ._output import Output, amount, confirmed, typed
 from .log._directory import DataDirectory, as_owner, with_snapshots
 
@@ -215,15 +215,14 @@ def _lost_by_repairs(plan: RecoveryPlan) -> Iterator[str]:
 # Applying the plan
 
 
-def apply_plan(plan: RecoveryPlan, directory: DataDirectory, out: Output, *, yes: bool, ask: bool = True) -> ExitCode:
+def apply_plan(plan: RecoveryPlan, directory: DataDirectory, out: Output, *, yes: bool) -> ExitCode:
     """Make one directory part of the new cluster.
 
-    :param ask: whether to ask for confirmation.
     :raises CannotRecover: if the directory does not match the plan.
     :raises CommandFailed: if the node is running.
     """
     directory.require_stopped()
-    if ask and not confirmed(f"Make {directory.path} part of cluster {plan.new_cluster.hex()}?", yes):
+    if not confirmed(f"Make {directory.path} part of cluster {plan.new_cluster.hex()}?", yes):
         out.note(_DECLINED)
         return ExitCode.CANCELLED
     with as_owner(directory.path):
@@ -261,7 +260,7 @@ def recover(
     out.note(f"the plan is in {path}; if the recovery is interrupted, complete it with: {command}")
     by_id = {each.node_id: directory for each, directory in zip(survivors, directories, strict=True)}
     for node_id in [plan.base, *(each for each in by_id if each != plan.base)]:
-        apply_plan(plan, by_id[node_id], out, yes=True, ask=False)
+        apply_plan(plan, by_id[node_id], out, yes=True)
     return ExitCode.OK
 
 
@@ -296,7 +295,6 @@ _LOST = click.option(
 _REPAIRED = click.option(
     "--allow-repaired", is_flag=True, help="Accept survivors whose log was repaired and may lack acknowledged entries."
 )
-_YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 _DIRECTORY = click.argument("directory", type=DIRECTORY)
 
 
@@ -325,7 +323,7 @@ def recover_command() -> None:
     metavar="FILE",
     help="File for the plan; by default recovery-….json in the current directory.",
 )
-@_YES
+@YES
 @common_options
 @click.pass_context
 def all_command(
@@ -336,12 +334,11 @@ def all_command(
     allow_repaired: bool,
     plan_path: str | None,
     yes: bool,
-    as_json: bool,
-    color: str,
+    out: Output,
 ) -> None:
     """Recover with the survivors' directories on this machine. The word "all" may be omitted."""
 
-    out, found = output(as_json, color), with_snapshots(directories, snapshots)
+    found = with_snapshots(directories, snapshots)
     ctx.exit(recover(found, lost, out, plan_path=plan_path, repaired=allow_repaired, yes=yes))
 
 
@@ -352,7 +349,7 @@ def all_command(
 def survey_command(ctx: click.Context, directory: str, snapshots: str | None) -> None:
     """Verify a survivor's data, and print a summary as JSON. Nothing is changed."""
 
-    out = output(True, "never")
+    out = Output(as_json=True, color=False)
     click.echo(read_survivor(DataDirectory(directory, snapshots), out).to_json())
     ctx.exit(ExitCode.OK)
 
@@ -362,7 +359,7 @@ def survey_command(ctx: click.Context, directory: str, snapshots: str | None) ->
 @_LOST
 @_REPAIRED
 @click.option("--out", "path", required=True, type=NEW_FILE, metavar="FILE", help="File for the plan.")
-@_YES
+@YES
 @common_options
 @click.pass_context
 def plan_command(
@@ -372,12 +369,10 @@ def plan_command(
     allow_repaired: bool,
     path: str,
     yes: bool,
-    as_json: bool,
-    color: str,
+    out: Output,
 ) -> None:
     """Make a plan from the surveys of all survivors. Shows what will be lost, and asks for confirmation."""
 
-    out = output(as_json, color)
     plan = make_plan([read_survey(each) for each in surveys], lost, out, repaired=allow_repaired, yes=yes)
     if plan is None:
         out.note("no plan was written")
@@ -392,13 +387,12 @@ def plan_command(
 @click.argument("plan_path", metavar="PLAN", type=FILE)
 @_DIRECTORY
 @SNAPSHOTS
-@_YES
+@YES
 @common_options
 @click.pass_context
 def apply_command(
-    ctx: click.Context, plan_path: str, directory: str, snapshots: str | None, yes: bool, as_json: bool, color: str
+    ctx: click.Context, plan_path: str, directory: str, snapshots: str | None, yes: bool, out: Output
 ) -> None:
     """Make a survivor's directory part of the new cluster. Running this again changes nothing."""
 
-    out = output(as_json, color)
     ctx.exit(apply_plan(read_plan(plan_path), DataDirectory(directory, snapshots), out, yes=yes))

@@ -21,7 +21,7 @@ from ..storage import RealFileSystem
 from ._backup import stale_warning, verified
 from ._exit import CommandFailed
 from ._files import open_regular, sync_directory_of
-from ._options import DIRECTORY, FILE, common_options, output
+from ._options import DIRECTORY, FILE, common_options
 from ._output import Output, amount, printable
 
 
@@ -157,8 +157,7 @@ def restore_command(
     directory: str,
     members: list[InitialMember],
     cluster_name: str | None,
-    as_json: bool,
-    color: str,
+    out: Output,
 ) -> None:
     """Create a new cluster from a backup.
 
@@ -166,4 +165,4 @@ def restore_command(
     State, revisions and sessions are those of the backup. Nodes of the old cluster cannot connect to the new one.
     """
 
-    ctx.exit(restore(path, directory.rstrip("/") or "/", members, cluster_name, output(as_json, color)))
+    ctx.exit(restore(path, directory.rstrip("/") or "/", members, cluster_name, out))

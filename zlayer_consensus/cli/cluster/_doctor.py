@@ -10,7 +10,7 @@ import click
 
 from ...client import ConsensusClient
 from ...errors import ExitCode
-from .._options import common_options, output
+from .._options import common_options
 from .._output import Output, amount
 from ._doctor_cluster import examine_cluster, works
 from ._doctor_node import examine_node, load_node
@@ -23,7 +23,7 @@ from ._survey import Response, check_writes, query_members
 @cluster_options
 @common_options
 @click.pass_context
-def doctor_command(ctx: click.Context, /, as_json: bool, color: str, config: str | None, **given: Any) -> None:
+def doctor_command(ctx: click.Context, /, out: Output, config: str | None, **given: Any) -> None:
     """Diagnose a cluster or a node, and suggest fixes.
 
     This queries all members of the cluster, and has each write an entry that changes nothing. With --config, it first
@@ -55,7 +55,6 @@ def doctor_command(ctx: click.Context, /, as_json: bool, color: str, config: str
     else:
         findings, responses = examine_node(node, ask)
         findings += examine_cluster(responses)
-    out = output(as_json, color)
     show_findings(findings, out)
     ctx.exit(_verdict(findings, out))
 

@@ -15,6 +15,7 @@ from ..._addresses import address_rule
 from ...client import ConsensusClient, Member, Membership
 from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused
 from .._exit import CommandFailed
+from .._options import YES
 from .._output import Output, confirmed, printable
 from ._doctor_cluster import lost_majority
 from ._remote import Remote, cluster_command, completions, is_distrusted
@@ -256,7 +257,7 @@ def replace_command(remote: Remote, out: Output, member: str, peer_address: str)
 @click.argument("member", type=_MEMBER)
 @click.option("--retain", is_flag=True, help="Only demote it: it stays as a learner.")
 @click.option("--force", is_flag=True, help="Remove it even if no majority of the others can be reached.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@YES
 @cluster_command
 @click.pass_context
 def remove_command(

@@ -29,7 +29,7 @@ from ...errors import (
     WrongCluster,
 )
 from .._exit import CommandFailed
-from .._options import FILE, common_options, output
+from .._options import FILE, common_options
 
 _T = TypeVar("_T")
 _DEFAULT = "127.0.0.1:8001"
@@ -58,7 +58,7 @@ def run(action: Callable[[Any], Awaitable[_T]]) -> _T:
     async def call() -> _T:
         return await action(reactor)
 
-    def begin() -> None:
+    def start() -> None:
         running = Deferred.fromCoroutine(call())
         reactor.addSystemEventTrigger("before", "shutdown", interrupt, running)
         _ = running.addBoth(end)
@@ -77,7 +77,7 @@ def run(action: Callable[[Any], Awaitable[_T]]) -> _T:
         running.cancel()
         return interrupted[0].addTimeout(_CLOSE_TIMEOUT, reactor, onTimeoutCancel=lambda *_: None)
 
-    reactor.callWhenRunning(begin)
+    reactor.callWhenRunning(start)
     with _signals_restored():
         reactor.run(installSignalHandlers=threading.current_thread() is threading.main_thread())
     # A reactor that has stopped keeps the pipe open with which threads wake it.
@@ -220,9 +220,9 @@ def cluster_command(command: Callable[..., Any]) -> Callable[..., Any]:
     """
 
     @wraps(command)
-    def with_remote(as_json: bool, color: str, **given: Any) -> Any:
+    def with_remote(**given: Any) -> Any:
         remote = remote_from(**{name: given.pop(name) for name in _NAMES})
-        return command(remote=remote, out=output(as_json, color), **given)
+        return command(remote=remote, **given)
 
     return common_options(cluster_options(with_remote))
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from .._options import DIRECTORY, SNAPSHOTS, SNAPSHOTS_OF_EACH, common_options, output
+from .._options import DIRECTORY, SNAPSHOTS, SNAPSHOTS_OF_EACH, YES, common_options
+from .._output import Output
 from ._diff import diff
 from ._directory import DataDirectory, with_snapshots
 from ._dump import TYPES, Selection, dump, first_of_newest
@@ -89,8 +90,7 @@ def dump_command(
     types: tuple[str, ...],
     payload: str | None,
     application: str | None,
-    as_json: bool,
-    color: str,
+    out: Output,
 ) -> None:
     """Show every record with its content."""
 
@@ -103,7 +103,7 @@ def dump_command(
     if newest is not None:
         first = first_of_newest(found, newest)
     selection = Selection(first, last, frozenset(terms), frozenset(types))
-    ctx.exit(dump(found, output(as_json, color), payloads, selection))
+    ctx.exit(dump(found, out, payloads, selection))
 
 
 @log_command.command("verify")
@@ -111,10 +111,10 @@ def dump_command(
 @SNAPSHOTS
 @common_options
 @click.pass_context
-def verify_command(ctx: click.Context, directory: str, snapshots: str | None, as_json: bool, color: str) -> None:
+def verify_command(ctx: click.Context, directory: str, snapshots: str | None, out: Output) -> None:
     """Check every record and every snapshot, and show whether the node would start."""
 
-    ctx.exit(verify(DataDirectory(directory, snapshots), output(as_json, color)))
+    ctx.exit(verify(DataDirectory(directory, snapshots), out))
 
 
 @log_command.command("stat")
@@ -130,14 +130,13 @@ def stat_command(
     snapshots: str | None,
     full: bool,
     upto: int | None,
-    as_json: bool,
-    color: str,
+    out: Output,
 ) -> None:
     """Show identity, term, vote, segments and snapshots."""
 
     if upto is not None and not full:
         raise click.UsageError("--to needs --full")
-    ctx.exit(stat(DataDirectory(directory, snapshots), output(as_json, color), full, upto))
+    ctx.exit(stat(DataDirectory(directory, snapshots), out, full, upto))
 
 
 @log_command.command("repair")
@@ -150,7 +149,7 @@ def stat_command(
     help="The cluster's id, if the identity is damaged and no segment has it. GET /v1/status of a member shows it.",
 )
 @click.option("--dry-run", is_flag=True, help="Show the repair, and change nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@YES
 @common_options
 @click.pass_context
 def repair_command(
@@ -160,8 +159,7 @@ def repair_command(
     cluster: bytes,
     dry_run: bool,
     yes: bool,
-    as_json: bool,
-    color: str,
+    out: Output,
 ) -> None:
     """Remove damaged data, so that the node can start and get it back from the other members.
 
@@ -171,7 +169,6 @@ def repair_command(
     repairable.
     """
 
-    out = output(as_json, color)
     ctx.exit(repair(DataDirectory(directory, snapshots), out, cluster_id=cluster, dry_run=dry_run, yes=yes))
 
 
@@ -190,8 +187,7 @@ def diff_command(
     snapshots: tuple[str, ...],
     payload: str | None,
     application: str | None,
-    as_json: bool,
-    color: str,
+    out: Output,
 ) -> None:
     """Find the first index at which the logs of two nodes differ.
 
@@ -201,4 +197,4 @@ def diff_command(
 
     payloads = _payloads(payload, application)
     a, b = with_snapshots((first, second), snapshots)
-    ctx.exit(diff(a, b, output(as_json, color), payloads))
+    ctx.exit(diff(a, b, out, payloads))
