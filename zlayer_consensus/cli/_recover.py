@@ -12,8 +12,6 @@ import click
 
 from .._version import VERSION
 from ..errors import ExitCode, StorageCorrupt
-from ..offline.inspect_log import list_segments
-from ..offline.inspect_snapshots import list_snapshots
 from ..offline.recover import RecoveryPlan, join_new_cluster, plan_recovery
 from ..offline.repair import interrupted
 from ..offline.survivors import Survey, survey
@@ -43,12 +41,8 @@ def read_survivor(directory: DataDirectory, out: Output) -> Survey:
             f"{directory.path}: a repair was interrupted here; finish it: {directory.command('repair')}",
             ExitCode.DATA_DAMAGED,
         )
-    total = sum(each.size for each in list_segments(directory.files, directory.path))
-    total += sum(
-        each.manifest.size for each in list_snapshots(directory.files, directory.snapshots)[0] if each.manifest
-    )
     try:
-        with out.progress(total, f"reading {directory.path}") as advance:
+        with out.progress(directory.total_bytes(), f"reading {directory.path}") as advance:
             return survey(directory.files, directory.path, directory.snapshots, advance)
     except StorageCorrupt as error:
         raise CommandFailed(
@@ -113,7 +107,7 @@ def _survivor_fields(each: Survey) -> dict[str, Any]:
     return {
         "node_id": each.node_id,
         "cluster_id": each.identity.cluster_id.hex(),
-        "last": {"term": each.last.term, "index": each.last.index},
+        "last": each.last._asdict(),
         "term": each.state.term,
         "committed": each.committed,
         "snapshot": each.snapshot or None,
@@ -135,7 +129,7 @@ def _show(plan: RecoveryPlan, out: Output) -> None:
             "base": plan.base,
             "term": plan.term,
             "committed": committed,
-            "last": {"term": base.last.term, "index": base.last.index},
+            "last": base.last._asdict(),
             "survivors": [each.node_id for each in plan.survivors],
             "lost": list(plan.lost),
             "replaced": [{"node_id": one, "first": at[0], "last": at[1]} for one, at in replaced.items() if at],

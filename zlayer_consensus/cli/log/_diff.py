@@ -120,8 +120,8 @@ def _show_side(out: Output, side: _Side) -> None:
         "node_id": identity.node_id,
         "cluster_id": identity.cluster_id.hex(),
         "first": side.first,
-        "last": {"term": index.last.term, "index": side.last},
-        "purged": {"term": index.purged.term, "index": index.purged.index},
+        "last": index.last._asdict(),
+        "purged": index.purged._asdict(),
         "term": index.state.term,
         "committed": side.committed,
     }

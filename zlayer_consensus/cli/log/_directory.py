@@ -14,7 +14,8 @@ from typing import TypeVar
 import click
 
 from ...errors import ExitCode, NoLog, StorageCorrupt, StorageError, StorageFailed
-from ...offline.inspect_log import ReadOnlyFileSystem, examine_log
+from ...offline.inspect_log import ReadOnlyFileSystem, examine_log, list_segments
+from ...offline.inspect_snapshots import list_snapshots
 from ...storage import Identity, IFileSystem, RealFileSystem
 from ...storage.log.recovery import Findings, Layout
 from .._exit import CommandFailed
@@ -128,6 +129,12 @@ class DataDirectory:
         """Return a path relative to the directory, for messages."""
         prefix = f"{self.path}/"
         return path[len(prefix) :] if path.startswith(prefix) else path
+
+    def total_bytes(self) -> int:
+        """Return the size of all segments and snapshots, for a progress bar."""
+        total = sum(each.size for each in list_segments(self.files, self.path))
+        snapshots, _ = list_snapshots(self.files, self.snapshots)
+        return total + sum(each.manifest.size for each in snapshots if each.manifest is not None)
 
     def require(self) -> None:
         """Check that the directory has a log.

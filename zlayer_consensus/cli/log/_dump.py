@@ -9,7 +9,7 @@ from typing import Any
 
 from ...errors import ExitCode, StorageCorrupt, StorageError, StorageFailed
 from ...offline.inspect_log import ScannedRecord, SegmentFile, list_segments, scan_records
-from ...raft import Entry, LogId
+from ...raft import Entry
 from ...storage.log.record import BATCH, MARK, SEAL, Batch, Purge, RecordHeader, Reset, SetState, Truncate, walk_payload
 from ...storage.log.segment import SEGMENT_HEADER, Segment, decode_seal
 from .._output import Output, amount, at_time, passed
@@ -192,14 +192,14 @@ class _Dump:
                 self._put_record(name, record)
             self._damage(name, record.offset, record.size, record.problem)
             return
-        begun = False
+        started = False
         for kind, fields, text in self._items(record):
-            if not begun:
-                begun = True
+            if not started:
+                started = True
                 head()
                 self._put_record(name, record)
             self._out.put(kind, {"file": name, "offset": record.offset, **fields}, text)
-        if not begun and self._selection.wants(_RECORDS[record.header.type], record.header):
+        if not started and self._selection.wants(_RECORDS[record.header.type], record.header):
             head()
             self._put_record(name, record)
 
@@ -257,10 +257,6 @@ def entry_text(entry: Entry, shown: str) -> str:
     return f"{kind}{at_time(time_ms)}  after {passed(elapsed_ms)}{client}{size}  {shown}".rstrip()
 
 
-def _position(position: LogId) -> dict[str, int]:
-    return {"term": position.term, "index": position.index}
-
-
 def _operation(operation: SetState | Truncate | Reset | Purge) -> Item:
     if isinstance(operation, SetState):
         term, vote, commit = operation.state
@@ -272,9 +268,9 @@ def _operation(operation: SetState | Truncate | Reset | Purge) -> Item:
     if isinstance(operation, Reset):
         to = operation.position
         text = f"the log is empty and starts after {to.index} (term {to.term})"
-        return "reset", _position(to), lambda: f"      RESET     {text}"
+        return "reset", to._asdict(), lambda: f"      RESET     {text}"
     upto = operation.upto
-    return "purge", _position(upto), lambda: f"      PURGE     up to {upto.index} (term {upto.term})"
+    return "purge", upto._asdict(), lambda: f"      PURGE     up to {upto.index} (term {upto.term})"
 
 
 def _seal(payload: bytes) -> Item:
@@ -306,8 +302,8 @@ def segment_fields(each: SegmentFile, name: str) -> dict[str, Any]:
         "cluster_id": header.cluster_id.hex(),
         "node_id": header.node_id,
         "incarnation": header.incarnation.hex(),
-        "last": _position(header.last),
-        "purged": _position(header.purged),
+        "last": header.last._asdict(),
+        "purged": header.purged._asdict(),
         "term": header.state.term,
         "vote": header.state.voted_for,
         "commit": header.state.commit,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from ...errors import StorageCorrupt, StorageFailed
+from ...errors import StorageCorrupt
 from ...offline.inspect_log import ScannedRecord, scan_records
 from ...storage.log.record import BATCH, Reset, Truncate, walk_payload
 from ...storage.log.segment import SegmentHeader
@@ -64,12 +64,8 @@ def read_segments(directory: DataDirectory, out: Output, stretches: list[Stretch
     found: dict[str, Reading] = {}
     with out.progress(sum(each.header.size for each in stretches), "reading segments") as advance:
         for each in stretches:
-            try:
+            with directory.purging(out.note):
                 found[each.path] = _read(directory, each, advance)
-            except StorageFailed:
-                if not directory.is_gone(each.path):
-                    raise
-                out.note(f"{directory.name(each.path)} was purged meanwhile")
     return found
 
 

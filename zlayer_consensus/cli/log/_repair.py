@@ -7,8 +7,6 @@ from functools import partial
 from typing import Any
 
 from ...errors import ExitCode
-from ...offline.inspect_log import list_segments
-from ...offline.inspect_snapshots import list_snapshots
 from ...offline.repair import RepairOutcome, execute, finish_interrupted, interrupted, locked
 from ...offline.repair_plan import RepairPlan, plan_repair
 from ...storage import IFileSystem, RealFileSystem
@@ -113,10 +111,7 @@ class _Repair:
 
     def _plan(self) -> RepairPlan:
         directory = self._directory
-        total = sum(each.size for each in list_segments(directory.files, directory.path))
-        snapshots, _ = list_snapshots(directory.files, directory.snapshots)
-        total += sum(each.manifest.size for each in snapshots if each.manifest is not None)
-        with self._out.progress(total, "reading") as advance:
+        with self._out.progress(directory.total_bytes(), "reading") as advance:
             return plan_repair(directory.files, directory.path, directory.snapshots, self._cluster_id, advance)
 
     def _nothing(self) -> ExitCode:
@@ -161,7 +156,7 @@ class _Repair:
             "cluster_id": plan.identity.cluster_id.hex(),
             "identity": "rebuilt" if plan.identity_damaged else "ok",
             "first": start if start < first else None,
-            "last": {"term": plan.last.term, "index": plan.last.index},
+            "last": plan.last._asdict(),
             "snapshot": None if plan.point is None else plan.point.last.index,
             "goes_first": first if goes else None,
             "goes_last": goes,

@@ -12,7 +12,7 @@ from typing import Any
 from ...errors import ExitCode, StorageCorrupt, StorageError, StorageFailed, WrongIdentity
 from ...offline.inspect_log import list_segments, scan_records
 from ...offline.inspect_snapshots import SnapshotFile, list_snapshots, verify_parts
-from ...raft import ENTRY_OVERHEAD, Entry, EntryKind, LogId
+from ...raft import ENTRY_OVERHEAD, Entry, EntryKind
 from ...storage import Identity
 from ...storage.log.identity import IDENTITY_NAME, read_identity
 from ...storage.log.index import LogIndex
@@ -164,8 +164,8 @@ def _log(directory: DataDirectory, out: Output, index: LogIndex) -> StorageCorru
         damage = error
     fields = {
         "first": first if count else None,
-        "last": _position(last),
-        "purged": _position(index.purged),
+        "last": last._asdict(),
+        "purged": index.purged._asdict(),
         "entries": count,
         "configs": len(index.configs()),
         "committed": index.committed,
@@ -183,7 +183,7 @@ def _log(directory: DataDirectory, out: Output, index: LogIndex) -> StorageCorru
     if oldest and newest:
         out.text(f"  time       {at_time(oldest.time_ms)} to {at_time(newest.time_ms)}")
         out.text(f"  elapsed    {passed(newest.elapsed_ms)} since the cluster was bootstrapped")
-    shown = ", ".join(f"{term} from {begin}" for begin, term in runs[-_RUNS_SHOWN:])
+    shown = ", ".join(f"{term} from {start}" for start, term in runs[-_RUNS_SHOWN:])
     if shown:
         earlier = f" (and {len(runs) - _RUNS_SHOWN} earlier)" if len(runs) > _RUNS_SHOWN else ""
         out.text(f"  terms      {shown}{earlier}")
@@ -275,10 +275,6 @@ def _crc_text(out: Output, reading: Reading | None) -> str:
         return ""
     style = {"ok": out.good, "torn": out.warning}.get(reading.crc, out.bad)
     return f", CRC {style(reading.crc.upper())}"
-
-
-def _position(position: LogId) -> dict[str, int]:
-    return {"term": position.term, "index": position.index}
 
 
 def _totals(
@@ -395,11 +391,7 @@ def _other_files(directory: DataDirectory, out: Output, found: Findings | None) 
     text = (
         amount(reserve, "byte") if reserve else out.warning("none: the disk is full, or the node has not started yet")
     )
-    out.put(
-        "reserve",
-        {"bytes": reserve},
-        f"{out.heading('reserve')}  {text}",
-    )
+    out.put("reserve", {"bytes": reserve}, f"{out.heading('reserve')}  {text}")
     for path in _files_below(directory, layout.quarantine):
         size, name = files.size(path), directory.name(path)
         out.put("quarantine", {"file": name, "bytes": size}, f"  {printable(name)}  {size:,} bytes")

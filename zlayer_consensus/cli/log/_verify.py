@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from ...errors import ExitCode, StorageCorrupt, StorageError, StorageFailed, WrongIdentity
@@ -110,7 +109,7 @@ class _Verification:
     def _parts(self, found: Findings | None) -> list[_Part]:
         """Return the segments that a start does not read in full, or all segments if it would refuse."""
         if found is None:
-            listed = [each for each in list_segments(self._directory.files, self._directory.path) if each.header]
+            listed = list_segments(self._directory.files, self._directory.path)
             headers = [(each.path, each.header) for each in listed if each.header is not None]
         else:
             headers = [(each.path, each.header) for each in found.index.segments]
@@ -204,7 +203,8 @@ class _Verification:
         assert each.manifest is not None
         try:
             with self._out.progress(each.manifest.size, "verifying snapshot") as advance:
-                self._drain(verify_parts(self._directory.files, each), advance)
+                for size in verify_parts(self._directory.files, each):
+                    advance(size)
         except StorageError as error:
             if self._directory.is_gone(each.path):
                 self._out.note(f"{self._directory.name(each.path)} was removed meanwhile")
@@ -215,11 +215,6 @@ class _Verification:
         detail = f"manifest and {describe_parts(each.manifest)}, {each.manifest.size:,} bytes"
         self._good("snapshot", self._directory.name(each.path), detail)
         return None
-
-    @staticmethod
-    def _drain(sizes: Iterator[int], advance: Callable[[int], None]) -> None:
-        for size in sizes:
-            advance(size)
 
     def _fit(self, identity: Identity) -> None:
         """Check that the log continues the newest snapshot, and that both belong to the same member."""
