@@ -7,7 +7,7 @@ import re
 from base64 import b64decode
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from copy import copy
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from twisted.internet.defer import Deferred
@@ -36,7 +36,6 @@ from ._types import (
     structure,
 )
 
-_T = TypeVar("_T")
 _JSON: Final = {"Content-Type": "application/json"}
 
 

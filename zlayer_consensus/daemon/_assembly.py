@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -70,7 +69,6 @@ def build_node(
         clock=reactor,
         turns=turns,
         check_command=check,
-        wall_clock=time.time,
     )
 
 

@@ -13,6 +13,8 @@ from ..._addresses import address_rule
 from ..._version import VERSION
 from ...errors import TargetMismatch
 from ...kv import KeyValueMachineBase
+from ...node import ConsensusNode
+from ...raft import LogId
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
 from ..config._clients import Clients, Right
@@ -23,7 +25,6 @@ from ._http import ApiError, Options, bad, integer_field, invalid_field, json_fi
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls
-from ...node import ConsensusNode
 
 _ID: Final = re.compile(r"[0-9]{1,19}", re.ASCII)
 _OPTIONS: Final = ("forward", "timeout")
@@ -90,7 +91,7 @@ class AdminApi:
             "last_applied": metrics.last_applied,
             "durable": metrics.durable,
             "last": _log_id(metrics.last),
-            "purged": _log_id(metrics.purged),
+            "purged": metrics.purged,
             "snapshot": _log_id(metrics.snapshot),
             "snapshot_problem": metrics.snapshot_problem or None,
             "failing_tasks": dict(metrics.failing_tasks),
@@ -297,11 +298,8 @@ def _members(membership: Any) -> list[dict[str, Any]]:
     ]
 
 
-def _log_id(position: Any) -> dict[str, int] | int | None:
-    """Return a log position as JSON, with its term if that is known."""
-    if position is None or isinstance(position, int):
-        return position
-    return {"term": position.term, "index": position.index}
+def _log_id(position: LogId | None) -> dict[str, int] | None:
+    return None if position is None else position._asdict()
 
 
 def _peer(peer: int, metrics: Any) -> dict[str, Any]:

@@ -135,10 +135,8 @@ class KeyValueApi:
 
         :param keywords: for ``propose``.
         """
-        waiting: Deferred[Applied]
         if "session" not in keywords or client is ANYBODY:
-            waiting = self._node.propose_with_index(command, **keywords)
-            return waiting
+            return self._node.propose_with_index(command, **keywords)
         session, timeout = keywords["session"], keywords.get("timeout")
         started, waited = self._clock.seconds(), False
 
@@ -154,8 +152,7 @@ class KeyValueApi:
 
         checking = self._node.session_owner(session, timeout=timeout, forward=keywords.get("forward"))
         waited = not checking.called
-        waiting = checking.addCallback(propose)
-        return waiting
+        return checking.addCallback(propose)
 
     def _read(self, options: Options | None, read: Callable[[Any], Any], show: Callable[[Any], T]) -> Deferred[T]:
         """Return what ``show`` makes of the tuple that ``read`` returns.
@@ -178,21 +175,13 @@ class KeyValueApi:
         return waiting.addCallback(lambda values: (values, *rest))
 
     def _read_with(self, options: Options | None, read: Callable[[Any], Any]) -> Deferred[Any]:
-        waiting: Deferred[Any]
         if options is None:
-            waiting = self._node.read_state(read)
-            return waiting
-        consistency = options.raw("consistency")
-        if consistency in (None, b"linearizable"):
-            waiting = self._node.read_state(read, options.timeout, forward=options.forward)
-            return waiting
-        if consistency == b"stale":
-            waiting = self._node.read_state(read, linearizable=False)
-            return waiting
-        if consistency == b"lease":
+            return self._node.read_state(read)
+        if options.raw("consistency") == b"lease":
             raise bad("consistency", "lease reads are not offered; use linearizable or stale", "lease_reads_refused")
-        options.choice("consistency", ("linearizable", "stale"))
-        raise AssertionError("choice refuses what is not a choice")
+        if options.choice("consistency", ("linearizable", "stale")) == "stale":
+            return self._node.read_state(read, linearizable=False)
+        return self._node.read_state(read, options.timeout, forward=options.forward)
 
     # --- ranges and transactions: routed by Klein
 

@@ -76,12 +76,10 @@ class Table:
             self.refuse(key, value, rule)
         return value
 
-    def integer(self, key: str, low: int, high: int, default: int | None = None, *, missing: str = "") -> int:
+    def integer(self, key: str, low: int, high: int, default: int) -> int:
         """Return an integer within bounds."""
         value = self.get(key)
         if value is MISSING:
-            if default is None:
-                self.missing(key, f"is missing; it must be {missing}")
             return default
         if not isinstance(value, int) or isinstance(value, bool):
             self.refuse(key, value, "must be an integer")
@@ -89,11 +87,11 @@ class Table:
             self.refuse(key, value, f"must be between {low} and {high}")
         return value
 
-    def flag(self, key: str, *, default: bool = False) -> bool:
-        """Return a boolean."""
+    def flag(self, key: str) -> bool:
+        """Return a boolean; False if it is missing."""
         value = self.get(key)
         if value is MISSING:
-            return default
+            return False
         if not isinstance(value, bool):
             self.refuse(key, value, "must be true or false")
         return value
