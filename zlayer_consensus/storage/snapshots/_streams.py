@@ -108,8 +108,38 @@ def _check_receive(manifest: Manifest, position: tuple[int, int], part: int, off
         raise ValueError(f"received {len(data)} bytes for part {part}, which has only {left} left")
 
 
+class _Unpublished:
+    """What a writer and a receiver share: their snapshot is published or aborted, and the store is notified once."""
+
+    _parts: WriterParts | ReceiverParts
+
+    def __init__(self, executor: IExecutor, publish: Publish, ended: Callable[[], None]) -> None:
+        self._executor = executor
+        self._publish = publish
+        self._ended = ended
+        self._state = "open"
+
+    def abort(self) -> Deferred[None]:
+        """Delete the data. After ``publish`` has succeeded it does nothing."""
+        if self._state == "ended":
+            return succeed(None)
+        self._state = "aborted"
+        return uncancelled(self._abort())
+
+    async def _abort(self) -> None:
+        try:
+            await self._executor.run(self._parts.discard)
+        finally:  # the next opening deletes any leftovers
+            self._end()
+
+    def _end(self) -> None:
+        if self._state != "ended":
+            self._state = "ended"
+            self._ended()
+
+
 @implementer(ISnapshotWriter)
-class Writer:
+class Writer(_Unpublished):
     """See :class:`ISnapshotWriter`. Small chunks are buffered.
 
     :param buffer_bytes: the size of the buffer.
@@ -126,15 +156,12 @@ class Writer:
         ended: Callable[[], None],
         buffer_bytes: int,
     ) -> None:
-        self._executor = executor
+        super().__init__(executor, publish, ended)
         self._buffer_bytes = buffer_bytes
-        self._parts = parts
+        self._parts: WriterParts = parts
         self._point = point
-        self._publish = publish
-        self._ended = ended
         self._frames: list[bytes] = []
         self._size = 0
-        self._state = "open"
         self._failure: Exception | None = None
 
     def write(self, chunk: bytes) -> Deferred[None]:
@@ -192,27 +219,10 @@ class Writer:
             raise self._failure
         return self._parts.publish(frames, files, self._point)
 
-    def _discard(self) -> Deferred[None]:
-        return self._executor.run(self._parts.discard)
-
     def abort(self) -> Deferred[None]:
         """See :meth:`ISnapshotWriter.abort`. After ``publish`` has succeeded it does nothing."""
-        if self._state == "ended":
-            return succeed(None)
-        self._state = "aborted"
         self._frames = []
-        return uncancelled(self._abort())
-
-    async def _abort(self) -> None:
-        try:
-            await self._discard()
-        finally:  # the next opening deletes any leftovers
-            self._end()
-
-    def _end(self) -> None:
-        if self._state != "ended":
-            self._state = "ended"
-            self._ended()
+        return super().abort()
 
 
 @implementer(ISnapshotReader)
@@ -271,7 +281,7 @@ class Reader:
 
 
 @implementer(ISnapshotReceiver)
-class Receiver:
+class Receiver(_Unpublished):
     """See :class:`ISnapshotReceiver`. Only one call may run at a time.
 
     :param publish: the store's part of publishing.
@@ -281,15 +291,12 @@ class Receiver:
     def __init__(
         self, executor: IExecutor, parts: ReceiverParts, manifest: Manifest, publish: Publish, ended: Callable[[], None]
     ) -> None:
+        super().__init__(executor, publish, ended)
         self.manifest = manifest
         self.position = parts.start
         self.failed = False
         """Whether the storage failed, so that this receiver cannot continue."""
-        self._executor = executor
-        self._parts = parts
-        self._publish = publish
-        self._ended = ended
-        self._state = "open"
+        self._parts: ReceiverParts = parts
         self._busy = False
 
     @property
@@ -352,9 +359,6 @@ class Receiver:
         self._end()
         return manifest
 
-    def _discard(self) -> Deferred[None]:
-        return self._executor.run(self._parts.discard)
-
     def suspend(self) -> Deferred[None]:
         """Stop, and keep the received data for a later process. Does nothing after ``publish`` or ``abort``."""
         if self._state in ("ended", "aborted"):
@@ -365,21 +369,3 @@ class Receiver:
     async def _suspend(self) -> None:
         await self._executor.run(self._parts.suspend)
         self._end()
-
-    def abort(self) -> Deferred[None]:
-        """See :meth:`ISnapshotReceiver.abort`. After ``publish`` has succeeded it does nothing."""
-        if self._state == "ended":
-            return succeed(None)
-        self._state = "aborted"
-        return uncancelled(self._abort())
-
-    async def _abort(self) -> None:
-        try:
-            await self._discard()
-        finally:  # the next opening deletes any leftovers
-            self._end()
-
-    def _end(self) -> None:
-        if self._state != "ended":
-            self._state = "ended"
-            self._ended()
