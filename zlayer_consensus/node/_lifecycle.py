@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from threading import current_thread, get_ident
 from typing import Any, TypeVar
 
-from twisted.internet.defer import CancelledError, Deferred, maybeDeferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, fail, maybeDeferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -83,7 +83,7 @@ class Lifecycle:
 
     @property
     def leaving(self) -> bool:
-        """Whether an orderly stop has begun."""
+        """Whether an orderly stop has started."""
         return self._leaving is not None
 
     @property
@@ -180,9 +180,7 @@ class Lifecycle:
     def start(self) -> Deferred[None]:
         """Start the node, once; the Deferred of every call fires when it runs."""
         if self.over:
-            done: Deferred[None] = Deferred()
-            done.errback(self.cause or NodeStopped())
-            return done
+            return fail(self.cause or NodeStopped())
         if self.running:
             return succeed(None)
         waiter: Deferred[None] = Deferred()

@@ -1,4 +1,4 @@
-"""Requests from other nodes: checks the sender, and passes each request to the part that answers it.
+"""Requests from other nodes: checks the sender, and passes each request to the part that handles it.
 
 :class:`ForwardServer` executes what followers forward to the leader. Proposals go on to
 ``Proposals.submit``, like those of the leader's own clients, and administrative operations to ``Admin``.
@@ -87,7 +87,7 @@ from .state._space import Space
 
 _FROM_LEADER = (AppendRequest, HeartbeatRequest, SnapshotChunk)
 _MAX_INBOUND = 4096
-"""The most messages that may wait for the core's answer."""
+"""The most messages that may wait for the core's reply."""
 _MEMBERS_ONLY = 1024
 """Once this many are waiting, messages from non-members are refused."""
 _CLUSTER_ID_BYTES = 16
@@ -102,7 +102,7 @@ _WINDOW = 1024
 
 
 class PeerRequests(Part):
-    """Checks the envelope of each request, and passes the request to the part that answers it."""
+    """Checks the envelope of each request, and passes the request to the part that handles it."""
 
     def __init__(
         self,
@@ -130,7 +130,7 @@ class PeerRequests(Part):
         self._forwarded = forwarded
         self._bootstrap = bootstrap
         self._inbound: set[Deferred[Reply]] = set()
-        """Messages that the core has not answered yet."""
+        """Messages that the core has not replied to yet."""
         self._adopting: list[Deferred[None]] | None = None
 
     def answer(self, answer: Answer) -> None:
@@ -159,19 +159,15 @@ class PeerRequests(Part):
         try:
             self.admit(envelope, type(request))
             if isinstance(request, IdentifyRequest):
-                greeting = bool(envelope.target_incarnation)
-                return self._check_run_id(envelope, request) if greeting else succeed(self._identify())
-            if not self._me.identity.cluster_id:
+                if not envelope.target_incarnation:  # otherwise it is a member's greeting
+                    return succeed(self._identify())
+            elif not self._me.identity.cluster_id:
                 return self._first_contact(envelope, request)
-            return self._check_run_id(envelope, request)
+            if self._run_ids.check(envelope):
+                return self._dispatch(envelope, request)
+            return self._lifecycle.task(self._call_back(envelope, request))  # the sender is a member that has restarted
         except ConsensusError as error:
             return fail(error)
-
-    def _check_run_id(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
-        """Handle a request. If the sender is a member that has restarted, call it back first."""
-        if self._run_ids.check(envelope):
-            return self._dispatch(envelope, request)
-        return self._lifecycle.task(self._call_back(envelope, request))
 
     async def _call_back(self, envelope: Envelope, request: RpcRequest) -> RpcReply:
         """Handle a request if its sender is the process at the member's address, and does not run on a copy of its
@@ -320,7 +316,7 @@ class PeerRequests(Part):
         return turn  # type: ignore[return-value]
 
     def stop(self) -> None:
-        """Fail all messages that the core has not answered."""
+        """Fail all messages that the core has not replied to."""
         inbound, self._inbound = self._inbound, set()
         end_all(inbound, Failure(NodeStopped(self._lifecycle.cause)))
         self._forwarded.stop()
@@ -503,7 +499,7 @@ class ForwardServer(Part):
 def _encode_error(error: BaseException) -> tuple[str, bytes]:
     """Return an error's code and encoded attributes, for the node that forwarded the request."""
     if not isinstance(error, ConsensusError) or not error.travels:
-        # A node that stops does not know whether the operation had begun.
+        # A node that stops does not know whether the operation had started.
         error = OutcomeUnknown(
             str(error) if isinstance(error, NodeStopped) else f"the leader failed: {describe(error)}"
         )
