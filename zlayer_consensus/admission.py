@@ -26,7 +26,7 @@ class Kind(Enum):
     """What a request is for. Each kind has its own slots, so that none can lock out the others."""
 
     PROBE = "probe"
-    """Answered at once, from what the node knows: health, readiness, status."""
+    """Served at once, from what the node knows: health, readiness, status."""
     ADMINISTRATION = "administration"
     """Operators' requests, which must get through even when the node is overloaded."""
     DATA = "data"

@@ -93,7 +93,7 @@ def _received(remote: Remote, target: BinaryIO, out: Output, stale: bool) -> Bac
 def _follow(arriving: _Arriving, out: Output, timeout: float) -> BackupFile:
     """Verify a backup as it arrives, and show the progress of the snapshot and of the download."""
     with out.progress(round(timeout / _TICK), "waiting for the snapshot") as advance:
-        while not arriving.begun.wait(_TICK):
+        while not arriving.started.wait(_TICK):
             advance(1)
     return verified(io.BufferedReader(arriving, _CHUNK_BYTES), "the backup", out, "saving")
 
@@ -110,7 +110,7 @@ class _Arriving(io.RawIOBase):
         self._chunks: Queue[bytes] = Queue(_WAITING)
         self._rest = b""
         self._ended = self._stopped = False
-        self.begun = threading.Event()
+        self.started = threading.Event()
         """Set as soon as there is something to read."""
 
     def take(self, data: bytes) -> None:
@@ -124,7 +124,7 @@ class _Arriving(io.RawIOBase):
             raise _Damaged
 
     def _put(self, data: bytes) -> None:
-        self.begun.set()
+        self.started.set()
         while not self._stopped:
             try:
                 return self._chunks.put(data, timeout=0.1)

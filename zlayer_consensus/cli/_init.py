@@ -231,10 +231,10 @@ def init_command(
             raise click.UsageError(f"--join {address} {rule}")
     if compose:
         nodes = tuple(node if "=" in node else f"{node}={node}" for node in nodes)
-    begun = min(glob.glob(os.path.join(glob.escape(directory), "*", "node.toml")), default="node.toml")
-    ports = _ports(begun) if join else {}
+    existing = min(glob.glob(os.path.join(glob.escape(directory), "*", "node.toml")), default="node.toml")
+    ports = _ports(existing) if join else {}
     made = _nodes(nodes, first_id or 1, peer_port or ports.get("peer", 7001), client_port or ports.get("client", 8001))
-    config = begun if join else os.path.join(directory, made[0].name, "node.toml")
+    config = existing if join else os.path.join(directory, made[0].name, "node.toml")
     known = _known_clients(directory)
     for client in clients:
         if client.name in tomllib.loads(known).get("clients", {}):

@@ -210,9 +210,9 @@ class Countdown:
 @contextmanager
 def _step(title: str) -> Iterator[None]:
     print(title, "...", flush=True)
-    began = time.monotonic()
+    started = time.monotonic()
     yield
-    print(f"  done in {time.monotonic() - began:.1f} s")
+    print(f"  done in {time.monotonic() - started:.1f} s")
 
 
 def _content(path: str) -> bytes:
@@ -232,10 +232,10 @@ async def _all(coroutines: list[Any]) -> None:
 
 
 async def _run(cluster: LocalCluster, reactor: Any) -> None:
-    began = time.monotonic()
+    started = time.monotonic()
     await Demo(cluster).run()
     cluster.stop()
-    print(f"Stopped the nodes. Nothing was lost; it took {time.monotonic() - began:.0f} s.", flush=True)
+    print(f"Stopped the nodes. Nothing was lost; it took {time.monotonic() - started:.0f} s.", flush=True)
 
 
 def main() -> int:

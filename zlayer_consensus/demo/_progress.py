@@ -33,7 +33,7 @@ class Progress:
         self._stream = stream
         self._now = now
         self._bar = stream.isatty()
-        self._began = self._shown = now()
+        self._started = self._shown = now()
         self._done = self._bytes = 0
 
     def advance(self, size: int) -> None:
@@ -55,7 +55,7 @@ class Progress:
     def _show(self) -> None:
         now = self._now()
         self._shown = now
-        rate = self._bytes / 1e6 / max(now - self._began, 1e-9)
+        rate = self._bytes / 1e6 / max(now - self._started, 1e-9)
         text = f"{self._title} {self._done}/{self._total}, {self._bytes / 1e6:.1f} MB, {rate:.1f} MB/s"
         if self._bar:
             filled = self._WIDTH * self._done // max(self._total, 1)

@@ -87,8 +87,8 @@ class Deadlines:
 
     def _expire(self) -> None:
         self._timer = None
-        now = began = self._clock.seconds()
-        while now < began + TURN_SECONDS and (item := self._take_due(began)):
+        now = started = self._clock.seconds()
+        while now < started + TURN_SECONDS and (item := self._take_due(started)):
             if not item.called:
                 item.expire()
                 now = self._clock.seconds()

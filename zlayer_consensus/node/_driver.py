@@ -85,7 +85,7 @@ class Driver(Part):
     """Feeds the core, and executes its effects in the order of their fields.
 
     Each method under "Inputs" is one input. It takes effect now, or as soon as the current step has ended. A Deferred
-    among its arguments is a token: it fires with the core's answer. If the node stops before that, it fails with
+    among its arguments is a token: it fires with the core's result. If the node stops before that, it fails with
     :class:`~zlayer_consensus.errors.NodeStopped`.
     """
 
@@ -101,7 +101,7 @@ class Driver(Part):
         self._halted = False
         """Whether the driver has stopped running steps."""
         self._stopped = False
-        self._unanswered: list[Deferred[Any]] = []
+        self._dropped: list[Deferred[Any]] = []
         """The tokens of steps that were not run, or failed."""
         self._half_done: Effects | None = None
         self._timer: IDelayedCall | None = None
@@ -130,7 +130,7 @@ class Driver(Part):
             return None
 
     def replied(self, peer: int, message: Request, reply: Reply) -> None:
-        """A peer has answered a message."""
+        """A peer has replied to a message."""
         self._input(self._core.response, peer, message, reply)
 
     def unanswered(self, peer: int, message: Request) -> None:
@@ -248,12 +248,12 @@ class Driver(Part):
     def _input(self, step: Callable[..., Effects | None], *args: Any, token: Deferred[Any] | None = None) -> None:
         """Queue an input: ``step(*args, now)`` calls the core, and returns its effects, or None.
 
-        :param token: waits for the core's answer.
+        :param token: waits for the core's result.
         """
         if self._halted:
             self._drop(token)
             if self._stopped:
-                self._fail_unanswered()
+                self._fail_dropped()
             return
         self._queue.append((step, args, token))
         if not self._running:
@@ -418,15 +418,15 @@ class Driver(Part):
             for answer in effects.answers:
                 self._outlets.answer(answer)
             self._settle(effects)
-        self._fail_unanswered()
+        self._fail_dropped()
 
-    def _fail_unanswered(self) -> None:
-        unanswered, self._unanswered = self._unanswered, []
-        end_all(unanswered, Failure(NodeStopped(self._lifecycle.cause)))
+    def _fail_dropped(self) -> None:
+        dropped, self._dropped = self._dropped, []
+        end_all(dropped, Failure(NodeStopped(self._lifecycle.cause)))
 
     def _drop(self, token: Deferred[Any] | None) -> None:
         if token is not None:
-            self._unanswered.append(token)
+            self._dropped.append(token)
 
 
 def _waiting(token: object) -> Deferred[Any]:

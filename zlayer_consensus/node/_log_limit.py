@@ -11,7 +11,7 @@ _SOONER = 6
 class LogLimit:
     """Decides when to log a wait: after an initial delay, then at growing intervals, and sooner if its reason changes.
 
-    :param now: when the wait began, in seconds.
+    :param now: when the wait started, in seconds.
     :param limit: seconds before the first line.
     """
 

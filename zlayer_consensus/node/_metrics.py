@@ -212,7 +212,7 @@ class Metrics:
     def ready(self) -> bool:
         """Whether this node is up to date, so that another member may be stopped safely.
 
-        A ready node has completed a linearizable barrier that began within the last two longest election timeouts, and
-        its log is trusted. A node that is being made a voter is ready once it votes.
+        A ready node has completed a linearizable barrier that started within the last two longest election timeouts,
+        and its log is trusted. A node that is being made a voter is ready once it votes.
         """
         return not self.not_ready

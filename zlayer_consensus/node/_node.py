@@ -479,7 +479,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     async def _check_writes(self, parts: Parts, timeout: float | None) -> int:
         check_timeout(timeout)
         config, clock = self._node.config, self._node.clock
-        seconds, began = timeout or config.effective_proposal_timeout, clock.seconds()
+        seconds, started = timeout or config.effective_proposal_timeout, clock.seconds()
         padding = bytes(min(_CHECK_BYTES, config.max_proposal_bytes))
         proposal = parts.proposals.submit(NewEntry(padding, EntryKind.NOOP), seconds)
         index: int = await proposal
@@ -487,7 +487,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         def late(_result: object, _seconds: float) -> None:
             raise DeadlineExceeded(f"receiving the committed entry {index}", seconds)
 
-        await parts.applier.when_applied(index).addTimeout(max(0.0, began + seconds - clock.seconds()), clock, late)
+        await parts.applier.when_applied(index).addTimeout(max(0.0, started + seconds - clock.seconds()), clock, late)
         return index
 
     def register_session(

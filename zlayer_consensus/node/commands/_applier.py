@@ -120,8 +120,8 @@ class Applier(Part):
 
     def _slice(self) -> None:
         clock = self._clock
-        began = clock.seconds()
-        end = began + SLICE_SECONDS
+        started = clock.seconds()
+        end = started + SLICE_SECONDS
         in_time = True
         while in_time and self._state.index < self._may_apply and not self._paused:
             entries = self._next_entries()
@@ -130,7 +130,7 @@ class Applier(Part):
                 break
             in_time = self._apply_some(entries, end)
         self._progress()
-        if not self._paused and self._later is None and (not in_time or clock.seconds() > began + _MOMENT_SECONDS):
+        if not self._paused and self._later is None and (not in_time or clock.seconds() > started + _MOMENT_SECONDS):
             self._later = clock.callLater(0, self._next_slice)
 
     def _apply_some(self, entries: Iterable[Entry], end: float) -> bool:

@@ -44,7 +44,7 @@ class Read(Deferred[Any]):
 
 
 class Reads(Part):
-    """Gathers reads, asks the core for a read index, and answers them once that index is applied."""
+    """Gathers reads, asks the core for a read index, and executes them once that index is applied."""
 
     def __init__(
         self,
@@ -129,9 +129,9 @@ class Reads(Part):
             return
         batch = self._waiting.pop(token, None)
         if batch is not None:
-            self._answer(batch, index)
+            self._execute(batch, index)
 
-    def _answer(self, batch: list[Read], index: int) -> None:
+    def _execute(self, batch: list[Read], index: int) -> None:
         for done, read in enumerate(batch):
             if self._turns.over:
                 # Still linearizable: the state can only be newer when the rest is read.

@@ -22,8 +22,8 @@ _FASTER = 4
 class Readiness(Part):
     """Repeats a linearizable barrier, which shows whether this node has everything that the cluster has committed.
 
-    A barrier is complete when all entries that were committed before it began are applied and durable here. It uses the
-    leader's regular heartbeats, so it costs an idle follower one small message a second.
+    A barrier is complete when all entries that were committed before it started are applied and durable here. It uses
+    the leader's regular heartbeats, so it costs an idle follower one small message a second.
     """
 
     def __init__(
@@ -49,9 +49,9 @@ class Readiness(Part):
         self._call: IDelayedCall | None = None
         self._asking = False
         self._open: deque[tuple[float, int]] = deque()
-        """The barriers that are not complete: when each began, and its read index."""
+        """The barriers that are not complete: when each started, and its read index."""
         self._complete = float("-inf")
-        """When the newest complete barrier began."""
+        """When the newest complete barrier started."""
 
     def start(self) -> None:
         """Start a barrier, and repeat that regularly."""
@@ -73,12 +73,12 @@ class Readiness(Part):
     def _ask(self) -> None:
         self._asking = True
         token: Deferred[int] = Deferred()
-        began = self._clock.seconds()
-        _ = token.addCallbacks(self._asked, lambda _: None, callbackArgs=(began,)).addBoth(self._ask_ended)
+        started = self._clock.seconds()
+        _ = token.addCallbacks(self._asked, lambda _: None, callbackArgs=(started,)).addBoth(self._ask_ended)
         self._driver.read(token, patient=True)
 
-    def _asked(self, index: int, began: float) -> None:
-        self._open.append((began, index))
+    def _asked(self, index: int, started: float) -> None:
+        self._open.append((started, index))
         self._announcements.confirmed()
 
     def _ask_ended(self, _: None) -> None:
@@ -111,9 +111,9 @@ class Readiness(Part):
         """Return why no recent barrier is complete, or an empty string if one is."""
         now, reached = self._clock.seconds(), min(self._state.index, self._core.durable)
         while self._open and (self._open[0][1] <= reached or now - self._open[0][0] > self._valid):
-            began, index = self._open.popleft()
+            started, index = self._open.popleft()
             if index <= reached:
-                self._complete = began
+                self._complete = started
         if now - self._complete <= self._valid:
             return ""
         if not self._interval:

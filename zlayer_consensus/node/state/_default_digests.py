@@ -87,7 +87,7 @@ class DefaultDigests(Digests):
         return bool(self._clock.seconds() >= self._hashed_at + seconds)
 
     async def _hash(self, index: int) -> None:
-        tasks, began = self._lifecycle.background_tasks, self._clock.seconds()
+        tasks, started = self._lifecycle.background_tasks, self._clock.seconds()
         try:
             [digest], _ = await self._pauses.run("a digest", self._machine.digest_steps())
         except ConversionError as error:
@@ -99,7 +99,7 @@ class DefaultDigests(Digests):
             tasks.succeeded(_TASK)
         finally:
             self._hashed_at = self._clock.seconds()
-            self._cost = self._hashed_at - began
+            self._cost = self._hashed_at - started
         self._kept.append(DigestAt(index, digest))
 
     def _hashed(self, result: Failure | None) -> None:

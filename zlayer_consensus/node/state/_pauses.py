@@ -34,8 +34,8 @@ class Pauses(Part):
         :raises CancelledError: if a leader's snapshot has replaced the state meanwhile.
         """
         clock, index, delay = self._clock, self._applied.index, self._node.chunk_sizes.encode_step_seconds
-        began = clock.seconds()
-        end = began + SLICE_SECONDS
+        started = clock.seconds()
+        end = started + SLICE_SECONDS
         output = []
         waited = False
         self._applied.holds += 1
@@ -55,7 +55,7 @@ class Pauses(Part):
             self._applied.holds -= 1
             if waited:
                 self._resume()
-        seconds = clock.seconds() - began
+        seconds = clock.seconds() - started
         if seconds >= self._log_from:
             self._log_from = 2 * seconds
             self._log.warn(

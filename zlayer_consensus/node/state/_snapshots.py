@@ -75,7 +75,7 @@ class SnapshotBuilder(Part):
 
     def count_anew(self) -> None:
         """Count towards the next snapshot from the present applied index on."""
-        self._begun_at, self._begun_at_bytes = self._applied.index, self._applied.bytes
+        self._started_at, self._started_at_bytes = self._applied.index, self._applied.bytes
 
     def consider(self) -> None:
         """Start a snapshot if the policy says so."""
@@ -83,8 +83,8 @@ class SnapshotBuilder(Part):
         if config.snapshot_policy == "never" or self._task is not None or self._stopped:
             return
         # The limit in bytes always holds, because it protects the disk.
-        if applied.bytes - self._begun_at_bytes >= self._back_off * self._space.log_due or (
-            applied.index - self._begun_at >= self._back_off * config.snapshot_logs_since_last
+        if applied.bytes - self._started_at_bytes >= self._back_off * self._space.log_due or (
+            applied.index - self._started_at >= self._back_off * config.snapshot_logs_since_last
             and self._clock.seconds() >= self._rest_until
         ):
             self._back_off *= 2  # until one succeeds; requested snapshots do not count

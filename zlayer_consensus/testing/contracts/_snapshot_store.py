@@ -51,8 +51,8 @@ async def raw_parts(store: IStateMachineStore, step: int = 100_003) -> list[byte
 async def raw_part(reader: ISnapshotReader, part: int, step: int) -> bytes:
     """Read one part to its end."""
     data = b""
-    while piece := await reader.read(part, len(data), step):
-        data += piece
+    while chunk := await reader.read(part, len(data), step):
+        data += chunk
         if len(data) > reader.manifest.size:
             raise AssertionError(f"part {part} has no end")
     return data
@@ -308,7 +308,7 @@ class StateMachineStoreContract(Base):
         receiver = target.receiver(manifest)
         self.assertEqual((receiver.position, receiver.complete), ((0, 0), False))
         await receiver.write(0, 0, data[:100])
-        for part, offset, piece in (
+        for part, offset, chunk in (
             (0, 50, data[50:100]),
             (0, 0, data[:100]),
             (0, 150, data[150:200]),
@@ -316,7 +316,7 @@ class StateMachineStoreContract(Base):
             (-1, 100, data[:10]),
             (0, 100, data[100:] + b"more"),
         ):
-            await refused(self, ValueError, receiver.write(part, offset, piece))
+            await refused(self, ValueError, receiver.write(part, offset, chunk))
         await refused(self, ValueError, receiver.publish())
         self.assertEqual((receiver.position, target.newest()), ((0, 100), None))
         await receiver.write(0, 100, data[100:])
