@@ -102,6 +102,7 @@ END = request("GET", "/end", {"Connection": "close"})
 """Ends a connection. With TLS, a client cannot close its side alone."""
 
 
+@pytest.mark.slow
 class AbuseTests(SynchronousTestCase):
     cluster: ClassVar[ForkedCluster]
     ports: ClassVar[dict[str, int]]
@@ -672,7 +673,6 @@ class AbuseTests(SynchronousTestCase):
                     with self.connect(listener) as connection:
                         connection.sendall(data[:at] + bytes([data[at] ^ 0x11]) + data[at + 1 :])
 
-    @pytest.mark.slow
     def test_a14_slow_requests(self) -> None:
         """A-14: the deadline is absolute, for a head and for a body. The test waits for it."""
         for connection in self.slow:

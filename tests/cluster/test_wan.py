@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 from unittest import skipIf
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.processes import PATIENCE, ProcessesTestCase
@@ -40,6 +41,7 @@ class RouterTests(SynchronousTestCase):
         self.assertApproximates(len(router.arrived(3000)), 1800, 40)
 
 
+@pytest.mark.slow
 @skipIf(MISSING, MISSING)
 class WanTests(ProcessesTestCase):
     async def start(self, link: Link, congestion: str = "cubic") -> LocalCluster:

@@ -194,6 +194,7 @@ class GuestTests(Case):
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.addCleanup(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
         resource.setrlimit(resource.RLIMIT_NOFILE, (1000, limits[1]))
+        gc.unfreeze()  # else the count would fall whenever a frozen object of an earlier test is freed
         await deferLater(reactor, 0)  # the reactor installs its own signal handlers
         cluster, before = members(1), self.process()
         with mock.patch("os.umask") as umask:

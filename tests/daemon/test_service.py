@@ -353,7 +353,7 @@ class RecoveringTests(SynchronousTestCase):
         request: Any = DummyRequest([b"ui", b"page.js"])
         request.method = b"GET"
         request.setETag = lambda _: None
-        self.assertIn(b"The page: shows", Recovering(ErrorResponses(None)).render(request))
+        self.assertIn(b'from "./cluster.js"', Recovering(ErrorResponses(None)).render(request))
         root: Any = DummyRequest([b""])
         Recovering(ErrorResponses(None)).render(root)
         self.assertEqual(root.responseHeaders.getRawHeaders(b"location"), [b"ui/"])

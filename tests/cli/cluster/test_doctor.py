@@ -540,12 +540,14 @@ class NodeTests(CliTestCase):
             found, _ = examine_node(config, lambda _, answer=answer: [answer])  # type: ignore[misc]
             self.assertEqual(found[-1].problem, "is not running", "who says so may know too little")
 
+    @pytest.mark.slow
     def test_a_node_that_does_not_answer(self) -> None:
         (self.folder / "data").mkdir(mode=0o700)
         held = RealFileSystem().lock(str(self.folder / "data" / "LOCK"))
         self.addCleanup(held.release)
         self.doctor(f"Process {os.getpid()} is this node, and does not respond", ExitCode.UNAVAILABLE)
 
+    @pytest.mark.slow
     def test_a_suspended_process(self) -> None:
         process = subprocess.Popen(["sleep", "60"])
         self.addCleanup(process.wait)

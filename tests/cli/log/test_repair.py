@@ -139,6 +139,7 @@ class RepairCommandTests(CliTestCase):
         self.assertIn("a torn tail", self.run_repair("--yes", exit_code=1).stdout)
         self.verdict("verify", exit_code=1)
 
+    @pytest.mark.slow
     def test_a_running_node_is_left_alone(self) -> None:
         self.damage()
         copy = self.root / "copy"

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 from twisted.internet.error import ConnectionDone
@@ -210,6 +211,7 @@ def table() -> str:
     return TABLE + "".join(rows)
 
 
+@pytest.mark.slow
 class DocumentationTests(SynchronousTestCase):
     def test_list(self) -> None:
         text = PAGE.read_text(encoding="utf-8")

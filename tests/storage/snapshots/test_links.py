@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred, succeed
 from twisted.trial.unittest import SkipTest, SynchronousTestCase
 from zope.interface import implementer
@@ -199,6 +200,7 @@ class LinkTests(LinkCase):
         self.failureResultOf(self.store(files).open(), StorageFailed)
         self.opened(files)
 
+    @pytest.mark.slow
     def test_other_file_system(self) -> None:
         """The same on two real ones."""
         here, there = os.path.abspath(self.mktemp()), "/dev/shm"
