@@ -179,8 +179,8 @@ class ShareTests(Case):
     def test_select_cannot_watch_more(self) -> None:
         select: Any = object.__new__(SelectReactor)
         resource.setrlimit(FILES, (500, self.limits[1]))
-        self.assertEqual(raise_descriptor_limit(select), 500)
-        self.assertEqual(resource.getrlimit(FILES)[0], 500)
+        self.assertEqual(raise_descriptor_limit(select), 1024)
+        self.assertEqual(resource.getrlimit(FILES)[0], 1024)
         self.allow()
         self.assertLessEqual(raise_descriptor_limit(select), 1024)
 

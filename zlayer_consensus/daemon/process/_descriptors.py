@@ -34,18 +34,22 @@ class ConnectionLimits(NamedTuple):
 def descriptor_limit(reactor: Any) -> int:
     """Return the number of descriptors that the process can use."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return min(_finite(soft), _SELECT if isinstance(reactor, SelectReactor) else _MAX_DESCRIPTORS)
+    return min(_finite(soft), _most(reactor))
 
 
 def raise_descriptor_limit(reactor: Any) -> int:
     """Raise the soft limit of open files to the hard limit; return the number of usable descriptors."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = min(_finite(hard), _MAX_DESCRIPTORS)
-    if wanted > _finite(soft) and not isinstance(reactor, SelectReactor):
+    wanted = min(_finite(hard), _most(reactor))
+    if wanted > _finite(soft):
         # macOS has a second, lower limit, which getrlimit does not show.
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     return descriptor_limit(reactor)
+
+
+def _most(reactor: Any) -> int:
+    return _SELECT if isinstance(reactor, SelectReactor) else _MAX_DESCRIPTORS
 
 
 def _finite(limit: int) -> int:
