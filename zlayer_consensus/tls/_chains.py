@@ -8,6 +8,8 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID
 from OpenSSL import SSL, crypto
 
 from ..errors import ConfigError
@@ -83,6 +85,50 @@ def verified_path(
                 break
             path, moment = later, first_to_expire(later).not_valid_after_utc + timedelta(seconds=1)
     return path or _path(chain, authorities, None)
+
+
+def peer_path(
+    chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate], now: datetime, *, of_server: bool
+) -> list[x509.Certificate]:
+    """Verify the other side's chain outside of an OpenSSL handshake; return the path from its certificate to a CA.
+
+    :raises HandshakeFailed: if it is not valid now, or not for this side of a connection.
+    """
+    if not chain:
+        raise HandshakeFailed("it has sent no certificate")
+    try:
+        try:
+            path = _path(chain, authorities, now)
+        except crypto.X509StoreContextError as error:
+            raise refusal(error.certificate.to_cryptography(), error.errors[1], error.errors[0]) from None
+        # OpenSSL checks purpose and strength only in a handshake, and pyOpenSSL cannot ask for that here.
+        for depth, certificate in enumerate(path):
+            if not _has_purpose(certificate, depth, of_server):
+                raise refusal(certificate, depth, _CODES.ERR_INVALID_PURPOSE)
+            if _is_weak(certificate, is_trusted=depth == len(path) - 1):
+                raise refusal(certificate, depth, "has a key or a signature that is too weak")
+    except HandshakeFailed:
+        raise
+    except Exception:  # cryptography parses lazily, and has no common class for its errors
+        raise HandshakeFailed("it has sent a malformed certificate") from None
+    return path
+
+
+def _has_purpose(certificate: x509.Certificate, depth: int, of_server: bool) -> bool:
+    purpose = ExtendedKeyUsageOID.SERVER_AUTH if of_server else ExtendedKeyUsageOID.CLIENT_AUTH
+    for extension in certificate.extensions:
+        if isinstance(extension.value, x509.ExtendedKeyUsage) and purpose not in extension.value:
+            return False
+        if isinstance(extension.value, x509.KeyUsage) and depth == 0 and not extension.value.digital_signature:
+            return False
+    return True
+
+
+def _is_weak(certificate: x509.Certificate, *, is_trusted: bool) -> bool:
+    """Apply OpenSSL's security level 2, which is 112 bits. The signature of a trusted CA does not matter."""
+    key, digest = certificate.public_key(), None if is_trusted else certificate.signature_hash_algorithm
+    least = 224 if isinstance(key, ec.EllipticCurvePublicKey) else 2048
+    return getattr(key, "key_size", least) < least or (digest is not None and digest.digest_size < 28)
 
 
 def is_issued_by(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> bool:

@@ -42,7 +42,7 @@ def make_context(chain: Certificates = (), certificate_path: str = "", key_path:
     context.set_session_cache_mode(SSL.SESS_CACHE_OFF)
     context.set_mode(SSL.MODE_RELEASE_BUFFERS)
     if chain:
-        key = _private_key(key_path, chain[0], certificate_path)
+        key = read_private_key(key_path, chain[0], certificate_path)
         try:
             context.use_certificate(chain[0])
             for each in chain[1:]:
@@ -54,7 +54,11 @@ def make_context(chain: Certificates = (), certificate_path: str = "", key_path:
     return context
 
 
-def _private_key(path: str, certificate: x509.Certificate, certificate_path: str) -> Any:
+def read_private_key(path: str, certificate: x509.Certificate, certificate_path: str) -> Any:
+    """Return the private key of a certificate.
+
+    :raises ConfigError: if the file cannot be used, or has another key.
+    """
     data = read_secret("key", path)
     try:
         # Checking an RSA key would block the event loop for up to half a second. A handshake shows whether it works.

@@ -19,18 +19,20 @@ from ._chains import (
     first_to_expire,
     handshake_problem,
     is_issued_by,
+    peer_path,
     read_certificates,
+    refusal,
     relevant_authorities,
     trust,
     verified_path,
 )
 from ._client import ClientTls
 from ._connection import HandshakeFailed, TlsConnection, wrap_endpoint
-from ._context import Certificates, is_valid_for, make_context, verify_certificate
+from ._context import Certificates, is_valid_for, make_context, read_private_key, verify_certificate
 from ._files import WatchedFiles
 from ._identity import MEMBER_URI, describe, member_of, speaks_for
 from ._listener import TlsListener
-from ._revocation import Revocations
+from ._revocation import Connection, Revocations
 
 _log = Logger("zlayer_consensus.tls")
 
@@ -204,7 +206,8 @@ class ListenerTls:
         if self._with_key and (problem := self._handshake_problem(context, path)):
             raise ConfigError("certificate", self.certificate, f"fails in a handshake: {problem}")
         valid_from = max(each.not_valid_before_utc for each in path)
-        return _Loaded(chain, authorities, path, valid_from, first_to_expire([*path, *others]), context)
+        key = read_private_key(self.key, chain[0], self.certificate) if self._with_key else None
+        return _Loaded(chain, authorities, path, valid_from, first_to_expire([*path, *others]), context, key)
 
     def _dependencies(self, chain: Certificates, authorities: Certificates) -> tuple[Certificates, Certificates]:
         """Return the path by which callers verify the certificate, and the other certificates that they depend on."""
@@ -269,15 +272,33 @@ class PeerTls(ListenerTls):
         """
         return wrap_endpoint(lambda: TlsConnection(self._loaded.context, name), endpoint, reactor)
 
+    @property
+    def credentials(self) -> tuple[Certificates, Any]:
+        """The current certificate with its intermediate ones, and its private key, for a transport with its own TLS."""
+        return self._loaded.chain, self._loaded.key
+
+    def verify(self, connection: Connection, chain: Certificates, wanted: str, *, of_server: bool) -> str:
+        """Check the other side's certificates for a transport with its own TLS, and return the member's name.
+
+        The transport must have checked that the other side has the key of the first one.
+
+        :param connection: its ``abort()`` is called if one of the certificates is revoked later.
+        :param chain: the certificates that the other side has presented.
+        :param wanted: the member that must be at the other end; empty for any member.
+        :param of_server: whether the other side is the server.
+        :raises HandshakeFailed: if a connection over TCP would be refused.
+        """
+        path = peer_path(chain, self._loaded.authorities, self._time(), of_server=of_server)
+        for depth, certificate in enumerate(path):
+            if not self._revocations.admit(connection, certificate):
+                raise refusal(certificate, depth, "is revoked")
+        return _member(path[0], wanted)
+
     def _check(self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, ok: int) -> bool:
         found = verify_certificate(self._revocations, connection, certificate, error, depth, ok)
         if depth == 0:
             assert isinstance(connection, TlsConnection)
-            connection.certified = member_of(found)
-            if not connection.certified:
-                raise HandshakeFailed(f"the certificate of {describe(found)} is not a member's")
-            if not speaks_for(connection.certified, connection.wanted):
-                raise HandshakeFailed(f"{describe(found)} responds there, not {connection.wanted}")
+            connection.certified = _member(found, connection.wanted)
         return True
 
     def _dependencies(self, chain: Certificates, authorities: Certificates) -> tuple[Certificates, Certificates]:
@@ -309,6 +330,19 @@ class PeerTls(ListenerTls):
         )
 
 
+def _member(certificate: x509.Certificate, wanted: str) -> str:
+    """Return the member that a verified certificate belongs to.
+
+    :raises HandshakeFailed: if there is none, or not the wanted one.
+    """
+    name = member_of(certificate)
+    if not name:
+        raise HandshakeFailed(f"the certificate of {describe(certificate)} is not a member's")
+    if not speaks_for(name, wanted):
+        raise HandshakeFailed(f"{describe(certificate)} responds there, not {wanted}")
+    return name
+
+
 @attrs.frozen
 class _Loaded:
     """The content of a listener's files.
@@ -324,6 +358,7 @@ class _Loaded:
     valid_from: datetime
     first_to_expire: x509.Certificate
     context: SSL.Context
+    key: Any = attrs.field(repr=False)
 
     @property
     def expires(self) -> datetime:
