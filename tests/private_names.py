@@ -23,6 +23,8 @@ _CAMEL_CASE = re.compile(r"_[a-z]+[A-Z]\w*")
 _OF_NAMED_TUPLES = frozenset({"_asdict", "_fields", "_make", "_replace"})
 _LOOKS_INTO_THE_NODE = "zlayer_consensus.testing._inside"
 """It uses the node's private names, some of which Twisted has, too. It handles no object of Twisted."""
+_LOOKS_INTO_AIOQUIC = "zlayer_consensus.network.quic._aioquic"
+"""The same for aioquic's private names."""
 _DEFINITION = re.compile(r"(?:def |class |self\.|^ *)(_[A-Za-z]\w*) *[(:=]", re.MULTILINE)
 
 
@@ -107,7 +109,7 @@ def main() -> int:
     for path in sorted((ROOT / "zlayer_consensus").rglob("*.py")):
         relative = path.relative_to(ROOT)
         module = ".".join(relative.with_suffix("").parts).removesuffix(".__init__")
-        if module == _LOOKS_INTO_THE_NODE:
+        if module in (_LOOKS_INTO_THE_NODE, _LOOKS_INTO_AIOQUIC):
             continue
         namespace = {} if path.stem == "__main__" else vars(import_module(module))
         for line, name in private_names(path.read_text(encoding="utf-8"), namespace):

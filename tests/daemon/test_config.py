@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 import tempfile
 import tomllib
 from typing import Any
+from unittest import mock
 
 import attrs
 from hypothesis import given, settings
@@ -257,6 +259,17 @@ class RefusedTests(SynchronousTestCase):
         self.refused("raft.barrier_interval_ms", "0", "never be ready", raft__barrier_interval_ms=0)
         self.refused("raft.profile", '"moon"', "must be one of lan, wan", raft__profile="moon")
         self.refused("raft.rpc_timeout", "NaN", "must be between", raft__rpc_timeout=float("nan"))
+
+    def test_quic(self) -> None:
+        self.refused("node.transport", '"quic"', "needs certificates in [tls.peer]", node__transport="quic")
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        CertificateAuthority(folder).issue({"node-1": []})
+        files = {kind: f"{folder}/node-1/{kind}.pem" for kind in ("certificate", "key", "authority")}
+        quic: dict[str, Any] = {"node__transport": "quic", "tls__peer": files}
+        self.assertEqual(parse(BOOTSTRAP, **quic).transport, "quic")
+        self.refused("node.transport", '"quic"', "needs a tcp or tcp6 endpoint", listen__peer="unix:/run/p", **quic)
+        with mock.patch.dict(sys.modules, aioquic=None):
+            self.refused("node.transport", '"quic"', "install this package with its extra quic", **quic)
 
     def test_impossible_combination(self) -> None:
         self.refused("raft.heartbeat_interval_ms", "900", "at most half", raft__heartbeat_interval_ms=900)

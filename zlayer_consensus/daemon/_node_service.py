@@ -69,6 +69,7 @@ def node_service(
     tls: Mapping[str, Mapping[str, Any]] | None = None,
     clients: Mapping[str, Mapping[str, Any]] | None = None,
     backup: Mapping[str, Any] | None = None,
+    transport: str = "stream",
 ) -> NodeService[Request, Response, State]:
     """Return a Twisted service that runs one node of a cluster inside your program.
 
@@ -94,6 +95,7 @@ def node_service(
     :param clients: the clients and their rights, as in the tables ``[clients.NAME]``. Without any, everybody may do
         anything; a listener that other machines can reach then needs ``allow_anonymous`` in ``listen``.
     :param backup: the schedule of backups, as in the table ``[backup]`` (:doc:`/backup`).
+    :param transport: how the node calls its peers: ``stream``, ``http`` or ``quic`` (:doc:`/regions`).
     :raises TypeError: if ``application`` is not an :class:`~zlayer_consensus.Application`.
     :raises ConfigError: if a setting is wrong. Its text names the setting.
     :raises StorageError: if the data directory belongs to another node, or its identity cannot be read.
@@ -101,7 +103,9 @@ def node_service(
     if not isinstance(application, Application):
         raise TypeError(f"wrap it in an Application(...): {application!r}")
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
-    settings = config_from_arguments(node_id, members, directory, config, join, tables, embedded=True)
+    settings = config_from_arguments(
+        node_id, members, directory, config, join, tables, embedded=True, transport=transport
+    )
     return NodeService(settings, application, reactor)
 
 

@@ -25,6 +25,7 @@ def run(
     tls: Mapping[str, Mapping[str, Any]] | None = None,
     clients: Mapping[str, Mapping[str, Any]] | None = None,
     backup: Mapping[str, Any] | None = None,
+    transport: str = "stream",
     log_level: str | None = "info",
     log_format: str = "text",
 ) -> None:
@@ -58,7 +59,9 @@ def run(
     foreground = None if log_level is None else {"nodaemon": True}
     process = ProcessExit()
     with exit_on_error():
-        settings = config_from_arguments(node_id, members, directory, config, join, tables, embedded=False)
+        settings = config_from_arguments(
+            node_id, members, directory, config, join, tables, embedded=False, transport=transport
+        )
         install_monotonic_clock(reactor)
         service = ProcessService(settings, application, reactor, process, foreground)
     observer = observer_for(foreground, settings.log, reactor)

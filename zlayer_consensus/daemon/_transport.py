@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
+from twisted.internet.address import IPv4Address, IPv6Address
+from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IAddress
 
+from ..errors import AddressInUse
 from ..network import (
     HttpNetwork,
     INetwork,
@@ -41,14 +44,15 @@ def make_transport(config: NodeConfig, reactor: Any, connections: int) -> PeerTr
 
     :param connections: the maximum number of connections that peers may open.
     """
-    return _TcpTransport(config, reactor, connections)
+    if config.transport == "quic":
+        return _QuicTransport(config, reactor, connections)
+    return _TcpTransport(config, reactor, connections, {"stream": StreamNetwork, "http": HttpNetwork}[config.transport])
 
 
 class _TcpTransport:
     """Calls peers with streams or with HTTP requests. Its listener accepts both."""
 
-    def __init__(self, config: NodeConfig, reactor: Any, connections: int) -> None:
-        kind = {"stream": StreamNetwork, "http": HttpNetwork}[config.transport]
+    def __init__(self, config: NodeConfig, reactor: Any, connections: int, kind: type[HttpNetwork]) -> None:
         network = kind(
             reactor, connect_timeout=config.consensus.bulk_timeout, tls=config.peer_tls, wan=config.consensus.wan
         )
@@ -71,3 +75,31 @@ class _TcpTransport:
         if self._listener is not None:
             await self._listener.stop_listening()
             await self._listener.disconnect()
+
+
+class _QuicTransport(_TcpTransport):
+    """Calls peers over QUIC where it can. It also listens at the UDP port with the number of the TCP port."""
+
+    def __init__(self, config: NodeConfig, reactor: Any, connections: int) -> None:
+        from ..network import quic  # needs an extra
+
+        super().__init__(config, reactor, connections, quic.QuicNetwork)
+        self._listen_udp = quic.QuicListener
+        self._udp: quic.QuicListener | None = None
+
+    def listen(self, node: IRaftService) -> IAddress:
+        """See :meth:`PeerTransport.listen`."""
+        bound, tls = super().listen(node), self._config.peer_tls
+        assert isinstance(bound, IPv4Address | IPv6Address) and tls is not None  # the configuration ensures both
+        try:
+            self._udp = self._listen_udp(node, self._reactor, bound.port, bound.host, tls=tls, traffic=self.traffic)
+        except CannotListenError as error:
+            reason = f"{error.socketError.strerror} (the UDP port, for QUIC)"
+            raise AddressInUse("listen.peer", self._config.peer_endpoint, reason) from None
+        return bound
+
+    async def close(self) -> None:
+        """See :meth:`PeerTransport.close`."""
+        await super().close()
+        if self._udp is not None:
+            await self._udp.close()

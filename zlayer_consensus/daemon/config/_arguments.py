@@ -25,6 +25,7 @@ def config_from_arguments(
     tables: Mapping[str, Mapping[str, Any] | None],
     *,
     embedded: bool,
+    transport: str = "stream",
 ) -> NodeConfig:
     """Return the configuration for the arguments of ``node_service`` or ``run``.
 
@@ -53,7 +54,7 @@ def config_from_arguments(
         host, _, port = address.rpartition(":")
         listen.setdefault(name, f"tcp:{port}:interface={quoteStringArgument(host.strip('[]'))}")
     document["advertise"] = addresses
-    document["node"] = {"id": node_id, "data_dir": os.fspath(directory)}
+    document["node"] = {"id": node_id, "data_dir": os.fspath(directory), "transport": transport}
     document["cluster"] = {"members": [{"id": each.node_id, "name": each.name} | _addresses(each) for each in members]}
     if join:
         document["cluster"]["join"] = list(join)

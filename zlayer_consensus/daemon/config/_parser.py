@@ -11,6 +11,7 @@ import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import unquote_to_bytes
 
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
     from ...tls import ListenerTls, PeerTls
 
 SECTOR = 512
-TRANSPORTS = ("stream", "http")
+TRANSPORTS = ("stream", "http", "quic")
 VALUES = ("memory", "disk")
 LOG_LEVELS = ("debug", "info", "warn", "error", "critical")
 LOG_FORMATS = ("text", "json")
@@ -183,6 +184,8 @@ def parse_config(
     peer_tls, client_tls = tls.table("peer"), tls.table("client")
     tls.finish()
     secure_peer = _peer_tls(peer_tls, listen, endpoints["peer"], with_keys)
+    if transport == "quic":
+        _check_quic(node, endpoints["peer"], secure_peer is not None, with_keys)
     if client_tls.keys() and not client_endpoint:
         tls.refuse("client", MISSING, "needs a listener for clients: give this member a client address")
     secure_client = _client_tls(client_tls, with_keys)
@@ -338,6 +341,15 @@ def _allowed_hosts(listen: Table) -> tuple[str, ...]:
         if not isinstance(name, str) or address_rule(f"{name}:1") is not None:
             listen.refuse(f"allowed_hosts[{at}]", name, "must be a host name, without a scheme or port")
     return tuple(names)
+
+
+def _check_quic(node: Table, endpoint: str, has_tls: bool, runs_node: bool) -> None:
+    if not has_tls:
+        node.refuse("transport", "quic", "needs certificates in [tls.peer], because there is no QUIC without TLS")
+    if not endpoint.startswith(("tcp:", "tcp6:")):
+        node.refuse("transport", "quic", "needs a tcp or tcp6 endpoint in listen.peer, whose port it also uses for UDP")
+    if runs_node and find_spec("aioquic") is None:
+        node.refuse("transport", "quic", "needs aioquic: install this package with its extra quic")
 
 
 def _peer_tls(table: Table, listen: Table, endpoint: str, with_key: bool) -> PeerTls | None:

@@ -27,6 +27,7 @@ data_dir = "data"
 # "kv", or "package.module:attribute" for an application of your own.
 # application = "kv"
 # How this node calls the others: "stream", or "http" for one HTTP request per call, which takes more processor time.
+# "quic" is for links that lose packets. It needs [tls.peer], the extra quic, and the peer port open for UDP too.
 # transport = "stream"
 
 [listen]

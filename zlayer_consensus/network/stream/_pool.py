@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
@@ -25,6 +25,7 @@ __all__ = ["MakeStream", "StreamPool"]
 
 MakeStream = Callable[[int], ClientStream]
 """Returns an unconnected stream for a version of the protocol."""
+_Reply = TypeVar("_Reply")
 
 _SHORTEST_DELAY: Final = 1.0
 _LONGEST_DELAY: Final = 64.0
@@ -63,6 +64,7 @@ class StreamPool:
     :param traffic: counts the bytes.
     :param keep_open: whether each reply to a member's greeting opens the streams that elections and writes need, or
         keeps them open.
+    :param refusal: the log line for a peer at which several attempts have failed, with ``address`` and ``reason``.
     """
 
     def __init__(
@@ -76,7 +78,11 @@ class StreamPool:
         idle_timeout: float,
         traffic: Traffic | None = None,
         keep_open: bool = False,
+        refusal: str = "{address} accepts no stream, so requests to it take more processor time: {reason}",
     ) -> None:
+        self.on_end: Callable[[ClientStream], object] = lambda _stream: None
+        """Called with each stream that has ended."""
+        self._refusal = refusal
         self._clock = clock
         self._call_single = call_single
         self._connect = connect
@@ -127,6 +133,21 @@ class StreamPool:
             return reply  # a node serves this even before it joins the cluster, when it accepts no streams
         return reply.addCallback(self._reached, address, lane, envelope)
 
+    async def open(self, address: str, lane: str, envelope: Envelope) -> ClientStream:
+        """Return the stream of a lane. If there is none, wait for an attempt to open it.
+
+        :raises ConnectionError: if that fails, or the next attempt is not due yet.
+        """
+        self._reached(None, address, lane, envelope)
+        link = self._links.get((address, lane), _Link())
+        if link.attempt is not None:
+            finished: Deferred[None] = Deferred()  # cancelling this leaves the attempt to other callers
+            _ = link.attempt.addCallback(finished.callback)
+            await finished
+        if link.stream is None or not link.stream.serves(envelope):
+            raise ConnectionError("it accepts no stream")
+        return link.stream
+
     def has_stream(self, address: str) -> bool:
         """Return whether a stream to this peer is open."""
         return any(link.stream for (other, _), link in self._links.items() if other == address)
@@ -142,7 +163,7 @@ class StreamPool:
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
-    def _reached(self, reply: RpcReply, address: str, lane: str, envelope: Envelope) -> RpcReply:
+    def _reached(self, reply: _Reply, address: str, lane: str, envelope: Envelope) -> _Reply:
         """Try to open a stream, now that the peer has replied to a single request."""
         if not self._stopped:
             if len(self._links) >= _MAX_LINKS:
@@ -184,8 +205,7 @@ class StreamPool:
             return
         link.next_at = self._clock.seconds() + link.delay
         if link.delay == _LOG_AT_DELAY:
-            text = "{address} accepts no stream, so requests to it take more processor time: {reason}"
-            _log.info(text, address=address, reason=reason_of(failure))
+            _log.info(self._refusal, address=address, reason=reason_of(failure))
         link.delay = min(2 * link.delay, _LONGEST_DELAY)
 
     def _ended(self, link: _Link, address: str, stream: ClientStream) -> None:
@@ -196,6 +216,7 @@ class StreamPool:
                 link.delay = _SHORTEST_DELAY
             else:
                 self._refused(Failure(ConnectionError("it was closed before the first reply")), link, address)
+        self.on_end(stream)
 
     def suspect(self, address: str, silent_since: float) -> None:
         """Check the streams to a peer, because a connection to it has died; see :meth:`ClientStream.suspect`."""

@@ -1,0 +1,213 @@
+"""Who is accepted over QUIC. aioquic itself accepts everybody."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID
+
+from tests.kits import pki
+from zlayer_consensus.errors import ClusterMismatch, PeerUnreachable
+from zlayer_consensus.network.quic._aioquic import Quic
+from zlayer_consensus.testing.contracts._network import REQUESTS
+
+from .kit import SERVER, SimulatedCase
+
+ONLY_SERVER = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
+ONLY_CLIENT = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
+
+
+class Case(SimulatedCase):
+    def presenting(self, chain: Sequence[pki.Holder], key: Any = None) -> Any:
+        """Return TLS settings with a certificate that ``PeerTls`` would refuse to load."""
+        certificates: list[Any] = [each.certificate for each in chain]
+        credentials = certificates or [None], key or (chain[0].key if chain else None)
+        return SimpleNamespace(credentials=credentials, verify=self.server_tls.verify)
+
+
+class CallerTests(Case):
+    def refused(self, reason: str, *chain: pki.Holder, key: Any = None) -> None:
+        admitted: list[object] = []
+        self.patch(self.service, "admit", lambda *caller: admitted.append(caller))
+        caller = self.connect(Quic(self.presenting(chain, key)))
+        self.assertEqual((caller.accepted, admitted, self.service.arrived), (False, [], []))
+        self.assertIn("closed with", caller.reason)
+        self.assertRegex(self.log, f"The QUIC handshake with 10.0.0.1 failed: .*{reason}")
+        self.assertEqual(self.listener._port.connections, {})
+
+    def test_member(self) -> None:
+        """The node learns the name in the certificate, which it compares with the sender's id."""
+        self.timed(self.connect().call(REQUESTS["vote"]))
+        self.assertEqual(self.service.arrived[0][0].sender_name, "node-1")
+
+    def test_intermediate_authority_and_rsa(self) -> None:
+        middle = pki.issue("middle", self.authority)
+        own = pki.issue("node-1", middle, key=rsa.generate_private_key(65537, 2048))
+        self.assertTrue(self.connect(Quic(self.tls("node-1", [own, middle]))).accepted)
+
+    def test_large_certificates(self) -> None:
+        """They once overflowed a buffer of aioquic (its issue 89)."""
+        padding = x509.CertificatePolicies([x509.PolicyInformation(x509.ObjectIdentifier("1.2.3"), ["x" * 10_000])])
+        self.listen(self.presenting([pki.issue("node-2", self.authority, [padding])]))
+        self.assertTrue(self.connect(Quic(self.presenting([pki.issue("node-1", self.authority, [padding])]))).accepted)
+
+    def test_key_that_aioquic_cannot_use(self) -> None:
+        key = ec.generate_private_key(ec.SECP521R1())
+        self.refused("it has sent no certificate", pki.issue("node-1", self.authority, key=key))
+
+    def test_no_certificate(self) -> None:
+        self.refused("it has sent no certificate")
+
+    def test_other_authority(self) -> None:
+        other = pki.issue("authority", None)
+        self.refused("is none of those that are trusted|is not valid", pki.issue("node-1", other), other)
+
+    def test_self_signed(self) -> None:
+        self.refused("is signed by itself", pki.issue("node-1", None))
+
+    def test_issued_by_a_member(self) -> None:
+        member = pki.issue("node-3", self.authority)
+        self.refused("INVALID_CA", pki.issue("node-1", member), member)
+
+    def test_not_a_member(self) -> None:
+        self.refused("is not a member's", pki.issue("alice", self.authority))
+
+    def test_members_certificate_behind_ones_own(self) -> None:
+        """Only the first certificate is covered by the handshake's signature."""
+        self.refused("is signed by itself", pki.issue("node-1", None), pki.issue("node-1", self.authority))
+
+    def test_certificate_without_its_key(self) -> None:
+        self.refused("closed with", pki.issue("node-1", self.authority), key=ec.generate_private_key(ec.SECP256R1()))
+
+    def test_expired(self) -> None:
+        self.refused("has expired", pki.issue("node-1", self.authority, days=-1))
+
+    def test_only_for_servers(self) -> None:
+        self.refused("is not meant for this side", pki.issue("node-1", self.authority, [ONLY_SERVER]))
+
+    def test_authority_only_for_servers(self) -> None:
+        middle = pki.issue("middle", self.authority, [ONLY_SERVER])
+        self.refused("is not meant for this side", pki.issue("node-1", middle), middle)
+
+    def test_key_not_for_signatures(self) -> None:
+        usage = x509.KeyUsage(False, False, True, False, False, False, False, False, False)
+        self.refused("is not meant for this side", pki.issue("node-1", self.authority, [usage]))
+
+    def test_weak_key(self) -> None:
+        self.refused("too weak", pki.issue("node-1", self.authority, key=rsa.generate_private_key(65537, 1024)))
+
+    def test_revoked(self) -> None:
+        member = pki.issue("node-1", self.authority)
+        self.revoke(member)
+        self.server_tls.refresh()
+        self.refused('"node-1" is revoked', member)
+
+    def test_revoked_authority(self) -> None:
+        middle = pki.issue("middle", self.authority)
+        self.revoke(middle)
+        self.server_tls.refresh()
+        self.refused("its authority .* is revoked", pki.issue("node-1", middle), middle)
+
+    def test_request_together_with_a_refused_handshake(self) -> None:
+        """A caller need not wait to be accepted. The request arrives in the datagram that ends the handshake."""
+        caller = self.dial(Quic(self.presenting([])))
+        caller.connection.attach(caller.stream)
+        self.network.run(0.001)
+        caller.connection.certified = "anybody"
+        self.network.run(0.1)
+        call = caller.call(REQUESTS["vote"])
+        self.network.run(1)
+        self.failureResultOf(call, PeerUnreachable)
+        self.assertEqual(self.service.arrived, [])
+
+    def test_refused_by_the_node(self) -> None:
+        def admit(*_caller: object) -> None:
+            raise ClusterMismatch("aa", "bb")
+
+        self.patch(self.service, "admit", admit)
+        caller = self.connect()
+        self.assertFalse(caller.accepted)
+        self.assertIn("aa", caller.reason)
+
+    def test_unknown_version(self) -> None:
+        self.assertIn("protocol version 99 is not supported", self.connect(version=99).reason)
+
+    def test_replay(self) -> None:
+        """Recorded datagrams deliver nothing a second time, to the same listener or to a new one."""
+        caller = self.connect()
+        self.timed(caller.call(REQUESTS["heartbeat"]))
+        recorded = [each for each in self.network.sent if each[2] == SERVER]
+        for end in (lambda: None, caller.connection.abortConnection, self.listen):
+            end()
+            for each in recorded:
+                self.network.send(*each)
+                self.network.run(0.05)
+        self.assertEqual(len(self.service.arrived), 1)
+
+
+class ServerTests(Case):
+    def refused(self, reason: str, *chain: pki.Holder) -> None:
+        """The server learns neither the caller's certificate nor its greeting."""
+        seen: list[object] = []
+        tls = self.presenting(chain)
+        tls.verify = lambda *handshake, **_: seen.append(handshake)
+        self.listen(tls)
+        caller = self.connect()
+        self.assertIn(reason, caller.reason)
+        self.assertEqual((caller.accepted, seen), (False, []))
+
+    def test_other_member(self) -> None:
+        self.refused('"node-3" responds there, not node-2', pki.issue("node-3", self.authority))
+
+    def test_other_authority(self) -> None:
+        self.refused("not trusted here", pki.issue("node-2", pki.issue("other", None)))
+
+    def test_not_a_member(self) -> None:
+        self.refused("is not a member's", pki.issue("alice", self.authority))
+
+    def test_only_for_clients(self) -> None:
+        self.refused("is not meant for this side", pki.issue("node-2", self.authority, [ONLY_CLIENT]))
+
+    def test_revoked(self) -> None:
+        member = pki.issue("node-2", self.authority)
+        self.revoke(member)
+        self.client_tls.refresh()
+        self.refused("is revoked", member)
+
+
+class ReloadTests(Case):
+    def test_revoking_a_caller_ends_its_connection(self) -> None:
+        member = pki.issue("node-3", self.authority)
+        caller, other = self.connect(Quic(self.presenting([member]))), self.connect()
+        self.revoke(member)
+        self.server_tls.refresh()
+        call = caller.call(REQUESTS["vote"])
+        self.network.run(1)
+        self.failureResultOf(call, PeerUnreachable)
+        self.assertIn("revoked", caller.reason)
+        self.assertEqual((self.service.arrived, other.reason), ([], ""))
+
+    def test_revoking_a_server_ends_the_connection(self) -> None:
+        member = pki.issue("node-2", self.authority)
+        self.listen(self.presenting([member]))
+        caller = self.connect()
+        self.revoke(member)
+        self.client_tls.refresh()
+        self.assertIn("revoked", caller.reason)
+
+    def test_new_connections_use_new_files(self) -> None:
+        """Both sides move to another CA, and the open connection goes on."""
+        before = self.connect()
+        self.authority = pki.issue("next", None)
+        self.revoke()
+        self.tls("node-2")
+        self.server_tls.refresh()
+        self.assertIn("not trusted here", self.connect().reason)
+        self.tls("node-1")
+        self.client_tls.refresh()
+        self.assertTrue(self.connect().accepted)
+        self.timed(before.call(REQUESTS["vote"]))

@@ -1,0 +1,123 @@
+"""Whole nodes with ``transport = "quic"``."""
+
+from __future__ import annotations
+
+import socket
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import skipIf
+
+import pytest
+from twisted.internet import reactor
+from twisted.internet.defer import gatherResults
+from twisted.internet.task import deferLater
+from twisted.trial.unittest import TestCase
+
+import zlayer_consensus as zc
+from tests.kits import pki
+from tests.kits.processes import PATIENCE, ProcessesTestCase
+from tests.kits.wan import MISSING, Link, Wan, WanCluster
+from zlayer_consensus.demo._local_cluster import free_ports
+from zlayer_consensus.errors import AddressInUse
+
+from .kit import Members
+
+
+def append(state: list[str], command: str) -> int:
+    state.append(command)
+    return len(state)
+
+
+class EmbeddedTests(Members, TestCase):
+    timeout = 300
+
+    def services(self, count: int) -> list[Any]:
+        self.ports = free_ports(count)
+        members = [zc.InitialMember(number, f"127.0.0.1:{port}") for number, port in enumerate(self.ports, 1)]
+        services = []
+        for number in range(1, count + 1):
+            folder = self.folder / str(number)
+            paths = pki.write(folder, [pki.issue(f"node-{number}", self.authority)], [self.authority])
+            service: Any = zc.node_service(
+                number,
+                members,
+                folder / "data",
+                zc.Application([], append),
+                reactor=reactor,
+                config=zc.ConsensusConfig(election_timeout_min_ms=1000, election_timeout_max_ms=2000),
+                tls={"peer": dict(zip(("certificate", "key", "authority"), paths, strict=True))},
+                transport="quic",
+            )
+            self.addCleanup(service.stopService)
+            services.append(service)
+        return services
+
+    async def test_cluster(self) -> None:
+        """The leader reaches its follower over QUIC, and the ports are free after the stop."""
+        services = self.services(2)
+        for service in services:
+            service.startService()
+        nodes = [service.node for service in services]
+        await gatherResults([node.wait.ready() for node in nodes])
+        clock: Any = reactor
+        while [peer.transport for node in nodes for peer in node.metrics().replication.values()] != ["quic"]:
+            await deferLater(clock, 0.02)
+        await gatherResults([service.stopService() for service in services])
+        with socket.socket(type=socket.SOCK_DGRAM) as free:
+            free.bind(("127.0.0.1", self.ports[0]))
+
+    async def test_udp_port_in_use(self) -> None:
+        [service] = self.services(1)
+        with socket.socket(type=socket.SOCK_DGRAM) as other:
+            other.bind(("127.0.0.1", self.ports[0]))
+            service.startService()
+            error = await service.when_stopped()
+        self.assertIsInstance(error, AddressInUse)
+        self.assertIn("the UDP port, for QUIC", str(error))
+
+
+@pytest.mark.slow
+@skipIf(MISSING, MISSING)
+class ProcessTests(ProcessesTestCase):
+    async def links_are(self, expected: dict[int, str]) -> None:
+        """Write until the leader's status shows these transports."""
+        found = None
+        for _ in range(int(PATIENCE * 5)):
+            await self.cluster.client().put(b"key", b"value")
+            status = await self.cluster.status(await self.cluster.leader(PATIENCE))
+            found = {each["id"]: each["transport"] for each in status["replication"]}
+            if found == expected:
+                return
+            await self.cluster.sleep(0.2)
+        self.fail(f"the transports are {found}, not {expected}")
+
+    async def test_mixed_cluster_firewall_and_failover(self) -> None:
+        link = Link(round_trip=0.01)
+        wan = Wan(link)
+        self.addCleanup(wan.close)
+        self.patch(self, "cluster_type", partial(WanCluster, wan=wan, transport="quic"))
+        cluster: Any = self.new_cluster({"election_timeout_min_ms": 500, "election_timeout_max_ms": 750})
+        self.cluster = cluster
+        cluster.start(3)
+        await cluster.wait_ready(timeout=PATIENCE)
+        leader = await cluster.leader(PATIENCE)
+        one, other = {1, 2, 3} - {leader}
+
+        for transport in ("stream", "quic"):
+            cluster.transport = transport
+            cluster.kill(one)
+            cluster.restart(one)
+            await cluster.wait_ready(timeout=PATIENCE)
+            await self.links_are({one: transport, other: "quic"})
+
+        wan.change(link._replace(block_udp=True))
+        await self.links_are({one: "stream", other: "stream"})
+        wan.change(link)
+        await self.links_are({one: "quic", other: "quic"})
+
+        cluster.kill(leader)
+        await cluster.leader(PATIENCE, leader)
+        logs = "".join(Path(node.log_path).read_text("utf-8") for node in cluster.nodes.values())
+        self.assertIn(f"has lost its leader, node {leader}", logs)
+        self.assertNotIn("Traceback", logs)

@@ -1,0 +1,281 @@
+"""A connection on a simulated path: loss, silence, and limits."""
+
+from __future__ import annotations
+
+import gc
+import select
+import socket
+from random import Random
+from typing import Any
+from unittest import mock
+
+from twisted.internet import reactor
+from twisted.internet.task import Clock
+from twisted.trial.unittest import TestCase
+
+from zlayer_consensus.errors import PeerUnreachable
+from zlayer_consensus.network.quic import _connection, _server
+from zlayer_consensus.network.quic._aioquic import Quic
+from zlayer_consensus.network.quic._port import Address, Port
+from zlayer_consensus.raft import NO_LOG, AppendRequest, Entry, EntryKind, ReadIndexRequest
+from zlayer_consensus.testing.contracts._network import REQUESTS
+
+from . import kit
+from .kit import ROUND_TRIP, SERVER, SimulatedCase
+
+
+def append(size: int) -> AppendRequest:
+    return AppendRequest(5, 1, 0, NO_LOG, (Entry.make(1, 5, EntryKind.COMMAND, Random(size).randbytes(size)),), 0)
+
+
+class LossTests(SimulatedCase):
+    def test_one_lost_packet_costs_no_round_trip(self) -> None:
+        """Whichever packet of an exchange is lost, the request is handled once and the reply comes in time."""
+        caller = self.connect()
+        for lost in range(8):
+            number = len(self.network.sent) + lost + 1
+            self.network.drop = lambda _, number=number: len(self.network.sent) == number  # type: ignore[misc]
+            self.assertLess(self.timed(caller.call(REQUESTS["append"])), 1.1)
+            self.network.run(0.5)
+        self.assertEqual(len(self.service.arrived), 8)
+
+    def test_steady_load(self) -> None:
+        """At 200 calls a second and 3 % loss, nine in ten take one round trip."""
+        caller, network = self.connect(), self.network
+        network.lose(0.03)
+        self.timed(caller.call(append(50_000)))  # what follows a large message is sent twice again
+        times: list[float] = []
+        for _ in range(400):
+            call = caller.call(REQUESTS["append"])
+            _ = call.addCallback(lambda _, started: times.append(network.seconds() - started), network.seconds())
+            network.run(0.005)
+        network.run(1)
+        self.assertEqual(len(times), 400)
+        self.assertLess(sorted(times)[360], 1.1 * ROUND_TRIP)
+
+    def test_order_under_heavy_loss(self) -> None:
+        """Small and large requests arrive in order and once each, also if the handshake loses packets."""
+        self.network.lose(0.15)
+        caller = self.connect()
+        requests = [append(20_000) if number % 10 == 0 else ReadIndexRequest(5, number) for number in range(100)]
+        calls = []
+        for request in requests:
+            calls.append(caller.call(request))
+            self.network.run(0.01)
+        for call in calls:
+            self.timed(call)
+        self.assertTrue([request for _, request in self.service.arrived] == requests)
+
+    def test_bulk_under_loss(self) -> None:
+        """CUBIC would take about 120 round trips for this."""
+        caller = self.connect()
+        self.network.lose(0.03)
+        self.assertLess(self.timed(caller.call(append(1 << 20))), 15)
+
+    def test_very_long_link(self) -> None:
+        """The timeouts for silence leave room for a satellite."""
+        self.patch(kit, "ROUND_TRIP", 0.7)
+        self.network.lose(0.03)
+        caller = self.connect()
+        self.network.run(30)
+        self.timed(caller.call(REQUESTS["vote"]))
+        self.assertEqual(caller.reason, "")
+
+    def test_keys_are_updated(self) -> None:
+        self.patch(_connection, "_KEY_DATAGRAMS", 100)
+        caller = self.connect()
+        self.network.lose(0.03)
+        update = mock.Mock(wraps=caller.quic.request_key_update)
+        self.patch(caller.quic, "request_key_update", update)
+        for _ in range(60):
+            self.timed(caller.call(REQUESTS["vote"]))
+        self.assertGreater(update.call_count, 2)
+
+    def test_caller_gets_another_address(self) -> None:
+        """A NAT forgets its mapping."""
+        caller = self.connect()
+        moved = self.network.sockets.pop(caller.port._socket.address)
+        moved.address = "10.0.0.9", 9
+        self.network.sockets[moved.address] = moved
+        self.assertLess(self.timed(caller.call(REQUESTS["vote"])), 3)
+
+
+class SilenceTests(SimulatedCase):
+    def test_idle_connection_stays_open(self) -> None:
+        caller = self.connect()
+        self.network.lose(0.05)
+        self.network.run(60)
+        self.assertEqual(caller.reason, "")
+        self.assertLess(len(self.network.sent), 400)
+
+    def test_restart_is_noticed_within_three_seconds(self) -> None:
+        """Both sides notice silence, whenever the last packet arrived."""
+        for idle in (0.0, 0.3, 0.6):
+            caller = self.connect()
+            self.network.run(idle)
+            before, self.listener = self.listener, self.listen()
+            self.network.run(3)
+            self.assertEqual((caller.reason, before._port.connections), ("no UDP packets arrive from it", {}))
+        self.assertEqual(self.network.getDelayedCalls(), [])
+
+    def test_memory_for_a_silent_peer(self) -> None:
+        """Requests beyond the limit wait in the stream, which has its own limit, and fail as not sent."""
+        caller = self.connect()
+        self.network.drop = lambda _sender: True
+        calls = []
+        for _ in range(8):
+            calls.append(caller.call(append(1 << 20)))
+            self.network.run(0.01)
+        self.network.run(3)
+        sent = [self.failureResultOf(call, PeerUnreachable).value.sent for call in calls]
+        self.assertEqual(sent, [True] * 4 + [False] * 4)
+
+    def test_small_messages_for_a_silent_peer(self) -> None:
+        caller = self.connect()
+        self.network.drop = lambda _sender: True
+        for _ in range(400):
+            _ = caller.call(REQUESTS["vote"]).addErrback(lambda _: None)
+            self.network.run(0.001)
+        self.assertLessEqual(caller.quic.open_streams, 257)
+
+    def test_paused_sender_resumes(self) -> None:
+        self.patch(_connection, "_MAX_UNACKNOWLEDGED", 10_000)
+        caller = self.connect()
+        first = caller.call(append(100_000))
+        self.network.run(0.01)
+        self.assertTrue(caller.stream._paused)
+        self.timed(caller.call(REQUESTS["append"]))
+        self.successResultOf(first)
+
+    def test_memory_behind_a_missing_segment(self) -> None:
+        self.patch(_connection, "_MAX_HELD", 50_000)
+        caller = self.connect()
+        caller.connection._sent += 1
+        call = caller.call(append(100_000))
+        self.network.run(2)
+        self.assertIn("too much data", str(self.failureResultOf(call, PeerUnreachable).value))
+
+    def test_finished_streams_leave_nothing(self) -> None:
+        """Each message has streams of its own, and aioquic used to remember all of them (its pull request 590)."""
+        caller = self.connect()
+
+        def size() -> int:
+            for _ in range(70):
+                self.timed(caller.call(REQUESTS["vote"]))
+            self.network.run(0.3)
+            ends = [caller.quic, *(each._quic for each in self.listener._port.connections.values())]  # type: ignore[attr-defined]
+            return sum(len(gc.get_referents(value)) for end in set(ends) for value in vars(end).values())
+
+        self.assertApproximates(size(), size(), 20)
+
+
+class AbuseTests(SimulatedCase):
+    def first_datagram(self) -> bytes:
+        quic = Quic(self.client_tls)
+        quic.connect(SERVER, 0)
+        return quic.datagrams_to_send(0)[0][0]
+
+    def datagram_with_token(self) -> tuple[bytes, Address]:
+        """Return a caller's response to the listener's Retry packet, which has not arrived yet."""
+        self.dial()
+        self.network.run(1.25 * ROUND_TRIP)
+        return self.network.sent[-1][:2]
+
+    def test_forged_first_datagrams(self) -> None:
+        """They cause no handshake and no state, get few and small responses, and do not disturb a member."""
+        caller, datagram = self.connect(), self.first_datagram()
+        before = dict(self.listener._port.connections)
+        self.network.run(1)
+        for number in range(3000):
+            self.network.send(datagram, (f"10.1.{number >> 8}.{number & 255}", 9), SERVER)
+        self.assertLess(self.timed(caller.call(REQUESTS["heartbeat"])), 1.1)
+        responses = [len(data) for data, _, target in self.network.sent if target[1] == 9]
+        self.assertEqual((len(responses), self.listener._port.connections), (1000, before))
+        self.assertLess(max(responses), 150)
+        self.assertEqual(self.log.count("too many first datagrams"), 1)
+
+    def test_token_of_another_address(self) -> None:
+        datagram, sender = self.datagram_with_token()
+        self.listener._port.datagramReceived(datagram, ("10.0.0.9", sender[1]))
+        self.assertEqual(self.listener._port.connections, {})
+        self.listener._port.datagramReceived(datagram, sender)
+        self.assertNotEqual(self.listener._port.connections, {})
+
+    def test_handshakes_of_one_host(self) -> None:
+        """They are limited, and leave room for a member."""
+        flood = [self.dial(host="10.0.0.9") for _ in range(24)]
+        member = self.dial()
+        self.network.run(0.5)
+        self.assertEqual((sum(each.accepted for each in flood), member.accepted), (16, True))
+
+    def test_handshakes_of_many_hosts(self) -> None:
+        """Both their rate and the number of unfinished ones are limited."""
+        self.patch(_server, "_HANDSHAKES", 4)
+        hosts: set[str] = set()
+        for second in range(2):
+            for number in range(6):
+                self.dial(host=f"10.1.{second}.{number}")
+            self.network.drop = lambda _sender: False
+            self.network.run(1.25 * ROUND_TRIP)
+            self.network.drop = lambda _sender: True
+            self.network.run(1.1)
+            hosts.update(self.listener._unfinished.values())
+            self.assertEqual((len(self.listener._unfinished), len(hosts)), (4, 4 * (second + 1)))
+
+    def test_endless_handshake(self) -> None:
+        datagram, sender = self.datagram_with_token()
+        for _ in range(101):
+            self.assertNotIn("does not finish", self.log)
+            self.listener._port.datagramReceived(datagram, sender)
+        self.assertEqual(self.listener._unfinished, {})
+
+    def test_damaged_datagrams(self) -> None:
+        caller, random = self.connect(), Random(1)
+        for datagram, sender, target in list(self.network.sent) * 50:
+            damaged = bytearray(datagram[: random.choice([0, 1, 9, 20, 30, 2000, 2000])])
+            if damaged:
+                damaged[random.randrange(min(len(damaged), 40))] ^= 1 << random.randrange(8)
+            self.network.send(bytes(damaged), sender, target)
+        self.timed(caller.call(REQUESTS["vote"]))
+
+    def test_exception_in_aioquic(self) -> None:
+        """It ends that connection alone. A peer has caused several, as in aioquic's issues 549 and 597."""
+        for method in ("receive_datagram", "datagrams_to_send"):
+            caller, other = self.connect(), self.connect()
+            self.patch(caller.quic, method, lambda *_: 1 / 0)
+            call = caller.call(REQUESTS["vote"])
+            self.timed(other.call(REQUESTS["vote"]))
+            self.network.run(0.1)
+            self.failureResultOf(call, PeerUnreachable)
+            self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
+    def test_reset_stream(self) -> None:
+        """A segment may be lost with it, so the connection ends instead of hanging."""
+        caller = self.connect()
+        caller.quic.reset_stream(caller.quic.get_next_available_stream_id(is_unidirectional=True), 0)
+        self.network.run(1)
+        self.assertIn("does not follow the protocol", caller.reason)
+
+
+class FloodTests(TestCase):
+    def test_flood_yields_to_timers(self) -> None:
+        """Reading stops for the rest of a turn when its time is used up, even if the datagrams are empty."""
+        clock, read = Clock(), []
+
+        class SlowPort(Port):
+            def datagramReceived(self, datagram: bytes, addr: Any) -> None:
+                read.append(datagram)
+                super().datagramReceived(datagram, addr)
+                clock.rightNow += 0.002
+
+        port = SlowPort(reactor, clock, ("127.0.0.1", 0))
+        self.addCleanup(port.close, "done")
+        with socket.socket(type=socket.SOCK_DGRAM) as flood:
+            for _ in range(50):
+                flood.sendto(b"", port._socket.getHandle().getsockname())
+        select.select([port._socket], [], [], 60)
+        port._socket.doRead()
+        self.assertEqual(len(read), 4)
+        clock.advance(0)
+        port._socket.doRead()
+        self.assertEqual(len(read), 8)

@@ -1,0 +1,181 @@
+"""``QuicNetwork`` on real sockets: the contract, and how it uses TCP."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from twisted.internet import reactor as _reactor
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.error import CannotListenError
+from twisted.internet.task import Clock, deferLater
+from twisted.trial.unittest import SkipTest, TestCase
+
+from tests.kits.processes import PATIENCE
+from zlayer_consensus.errors import ConfigError, PeerUnreachable
+from zlayer_consensus.network import Envelope, INetwork, IRaftService, RpcReply, RpcRequest, raft_site
+from zlayer_consensus.network._schema import ENDPOINT_OF
+from zlayer_consensus.network.quic import QuicListener, QuicNetwork, _aioquic
+from zlayer_consensus.testing import NetworkContract
+from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
+
+from .kit import Members
+
+reactor: Any = _reactor
+
+
+class Sockets(Members, TestCase):
+    timeout = 300
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.patch(_aioquic, "_SILENCE_TIMEOUT", PATIENCE)  # the machine may be busy
+        self.member = self.tls("node-1")
+        self.servers: dict[str, tuple[Any, Any, QuicListener]] = {}
+
+    async def serve(self, service: IRaftService, address: str = "") -> str:
+        site = raft_site(service, reactor)
+        while True:
+            number = int(address.partition(":")[2] or 0)
+            port = reactor.listenTCP(number, self.member.listen(site, reactor), interface="127.0.0.1")
+            number = port.getHost().port
+            try:
+                udp = QuicListener(service, reactor, number, "127.0.0.1", tls=self.member)
+            except CannotListenError:  # the number is free for TCP only
+                await port.stopListening()
+            else:
+                self.servers[f"127.0.0.1:{number}"] = port, site, udp
+                return f"127.0.0.1:{number}"
+
+    async def stop_serving(self, address: str) -> None:
+        """Like a process that is killed, it sends nothing over UDP."""
+        port, site, udp = self.servers.pop(address)
+        self.patch(udp._port, "send", lambda *_: None)
+        await udp.close()
+        await maybeDeferred(port.stopListening)
+        site.abort_connections(site.connections)
+        await deferLater(reactor, 0)
+
+
+class _OnlyQuic(QuicNetwork):
+    """Makes each call wait until there is a QUIC connection, or certainly none."""
+
+    def call(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Any = None
+    ) -> Deferred[RpcReply]:
+        call, lane = super().call, ENDPOINT_OF[type(request)].lane
+        link = self._quic._links.get((address, lane))
+        if (link and link.stream) or lane in ("snapshot", "probe") or not envelope.cluster_id:
+            return call(address, envelope, request, timeout, progress)
+        opened = Deferred.fromCoroutine(self._quic.open(address, lane, envelope))
+        return opened.addBoth(lambda _: call(address, envelope, request, timeout, progress))
+
+
+class QuicContractTests(NetworkContract, Sockets):
+    """Every call that can use QUIC does."""
+
+    def make_network(self) -> INetwork:
+        return _OnlyQuic(reactor, tls=self.member, connect_timeout=PATIENCE)
+
+    serve, stop_serving = Sockets.serve, Sockets.stop_serving
+
+    @pytest.mark.slow
+    def test_largest_messages(self) -> Any:
+        return super().test_largest_messages()
+
+    def test_cluster(self) -> None:
+        raise SkipTest("each node needs a certificate; see test_cluster.py")
+
+
+class FallbackTests(Sockets):
+    """The network's timers run on a simulated clock, which only moves when a test says so."""
+
+    async def start(self, **settings: Any) -> None:
+        self.service = RecordingService()
+        self.address = await self.serve(self.service)
+        self.addCleanup(lambda: Deferred.fromCoroutine(self.stop_serving(self.address)))
+        self.clock = Clock()
+        self.network = QuicNetwork(reactor, clock=self.clock, tls=self.member, connect_timeout=1e6, **settings)
+        self.addCleanup(self.network.stop)
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        while not condition():
+            self.clock.advance(0.002)
+            await deferLater(reactor, 0.002)
+
+    async def call(self, name: str) -> Any:
+        done: list[Any] = []
+        _ = self.network.call(self.address, ENVELOPE, REQUESTS[name], 1e6).addBoth(done.append)
+        await self.until(lambda: done)
+        return done[0]
+
+    async def reaches(self, transport: str) -> None:
+        await self.until(lambda: self.network.transport(self.address) == transport)
+
+    def test_needs_tls(self) -> None:
+        self.assertRaises(ConfigError, QuicNetwork, reactor, tls=None)
+
+    async def test_blocked_udp(self) -> None:
+        """Calls go over TCP meanwhile, the log says so, and QUIC is used when it works."""
+        await self.start()
+        port = self.servers[self.address][2]._port
+        blocked = self.patch(port, "datagramReceived", lambda *_: None)
+        quick = self.patch(_aioquic, "_SILENCE_TIMEOUT", 2.0)
+        while "not reached over QUIC" not in self.log:
+            self.assertEqual(await self.call("vote"), REPLIES["vote"])
+            self.clock.advance(1)
+        self.assertIn("no UDP packets arrive from it", self.log)
+        quick.restore()
+        blocked.restore()
+        self.clock.advance(10)
+        await self.call("vote")
+        await self.reaches("quic")
+
+    async def test_quic_ends(self) -> None:
+        await self.start()
+        await self.call("vote")
+        await self.reaches("quic")
+        await self.servers[self.address][2].close()
+        await self.reaches("stream")
+        self.assertEqual(await self.call("vote"), REPLIES["vote"])
+
+    async def test_killed_peer(self) -> None:
+        """The end of the TCP connection fails the calls over QUIC, and the new process is reached over QUIC again."""
+        await self.start()
+        await self.call("append")
+        await self.reaches("quic")
+        self.service.hold()
+        call = Deferred.fromCoroutine(self.call("append"))
+        await self.service.holds(1)
+        await self.stop_serving(self.address)
+        error = await self.assertFailure(call, PeerUnreachable)
+        self.assertIn("the TCP connection beside it has ended", str(error))
+        await self.serve(RecordingService(), self.address)
+        while self.network.transport(self.address) != "quic":
+            await self.call("append")
+            self.clock.advance(0.1)
+
+    async def test_one_tcp_connection_stays_open(self) -> None:
+        """It outlasts its idle timeout, so that the peer notices when this process dies."""
+        await self.start(idle_timeout=3.0)
+        await self.call("heartbeat")
+        await self.reaches("quic")
+        [tcp] = self.network._connections.values()
+        for _ in range(20):
+            self.clock.advance(0.5)
+            await self.call("heartbeat")
+        self.assertEqual(list(self.network._connections.values()), [tcp])
+
+    async def test_unused_connections_end(self) -> None:
+        await self.start(idle_timeout=3.0)
+        await self.call("heartbeat")
+        await self.reaches("quic")
+        self.clock.pump([1] * 15)
+        self.assertEqual(self.network.transport(self.address), "http")
+
+    async def test_snapshots_stay_on_tcp(self) -> None:
+        await self.start()
+        await self.call("snapshot")
+        await self.reaches("stream")
+        self.assertEqual(self.network._quic._links, {})

@@ -1,0 +1,146 @@
+"""The client side of the QUIC transport: streams over QUIC, with those over TCP as the fallback."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred, gatherResults, succeed
+from twisted.internet.interfaces import IDelayedCall
+from zope.interface import implementer
+
+from ...errors import ConfigError
+from .._schema import ENDPOINT_OF
+from ..http._headers import identity_headers
+from ..http._stream_network import StreamNetwork
+from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
+from ..stream._client import ClientStream
+from ..stream._pool import MakeStream, StreamPool
+from ._aioquic import Quic
+from ._connection import Connection
+from ._port import Port
+
+if TYPE_CHECKING:
+    from ...tls import PeerTls
+
+__all__ = ["QuicNetwork"]
+
+_LANES: Final = ("control", "append", "forward")
+"""Snapshots stay on TCP, which takes far less CPU time for them. A probe asks whether the TCP port is closed."""
+
+
+@implementer(INetwork)
+class QuicNetwork(StreamNetwork):
+    """Calls peers over QUIC, and over TCP whenever that is not possible. See :doc:`/regions`.
+
+    A peer is first called as by a :class:`~zlayer_consensus.StreamNetwork`. Once it has replied, a QUIC connection for
+    that kind of traffic is opened to its :class:`QuicListener`, at the same IP address and port number. Calls never
+    wait for that. A failed attempt is repeated at increasing intervals of up to a minute. Snapshots stay on TCP.
+
+    One TCP connection to the peer stays open, because only its end shows at once that a process has died.
+
+    The parameters are those of :class:`~zlayer_consensus.HttpNetwork`, but ``tls`` is required.
+
+    :raises ConfigError: if ``tls`` is None.
+    """
+
+    def __init__(self, reactor: Any, *, tls: PeerTls | None, **settings: Any) -> None:
+        if tls is None:
+            raise ConfigError("tls", tls, "is required, because there is no QUIC without TLS")
+        super().__init__(reactor, tls=tls, **settings)
+        self._peer_tls = tls
+        self._quic = StreamPool(
+            self._clock,
+            call_single=super().call,
+            connect=self._connect_quic,
+            died=lambda _address, _since: None,  # this says nothing about TCP, and QUIC notices silence by itself
+            connect_timeout=self._connect_timeout,
+            idle_timeout=self._idle_timeout,
+            traffic=self.traffic,
+            keep_open=self._wan,
+            refusal="{address} is not reached over QUIC, so TCP is used until it is: {reason}",
+        )
+        self._pool.on_end = self._tcp_ended
+        self._connections: dict[Connection, ClientStream] = {}
+        """For each QUIC connection, the TCP stream that stays open beside it."""
+        self._keep_alive: IDelayedCall | None = None
+        self._ports: dict[str, Port] = {}
+        """Keyed by the local address."""
+        self._ports_closed: Deferred[Any] = succeed(None)
+
+    def call(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
+        """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
+        pool = self._quic if ENDPOINT_OF[type(request)].lane in _LANES else self._pool
+        return pool.call(address, envelope, request, timeout, progress)
+
+    def transport(self, address: str) -> str:
+        """Return ``quic`` if the peer has accepted a QUIC connection, or else ``stream`` or ``http``."""
+        return "quic" if self._quic.has_stream(address) else super().transport(address)
+
+    def stop(self) -> Deferred[None]:
+        """End all calls and close the connections; see :class:`~zlayer_consensus.network.INetwork`."""
+        self._stopped = True
+        self._quic.stop()
+        stopped = super().stop()
+        if self._keep_alive is not None:
+            self._keep_alive.cancel()
+        ports, self._ports, self._keep_alive = self._ports.values(), {}, None
+        closed: Deferred[None] = Deferred()
+        closing = gatherResults([self._ports_closed, *(port.close("this network was stopped") for port in ports)])
+        self._ports_closed = closing.addCallback(lambda _: closed.callback(None))
+        return stopped.addCallback(lambda _: closed)
+
+    async def _connect_quic(self, address: str, envelope: Envelope, make_stream: MakeStream) -> ClientStream:
+        tcp = await self._pool.open(address, "control", envelope)
+        transport: Any = tcp.transport
+        peer, version = transport.getPeer(), self._peer(address).version  # so a name needs no second lookup
+        stream = make_stream(version)
+        accepted: Deferred[None] = Deferred()
+
+        def greeted(connection: Connection, _greeting: bytes) -> None:
+            connection.attach(stream)
+            accepted.callback(None)
+
+        def ended(connection: Connection, reason: str) -> None:
+            del self._connections[connection]
+            if not accepted.called:
+                accepted.errback(ConnectionError(reason))
+
+        tls, port = self._peer_tls, self._port_for(peer.host)
+        connection = Connection(Quic(tls), port, self._clock, tls, envelope.target_name, greeted=greeted, ended=ended)
+        self._connections[connection] = tcp
+        self._keep_tcp_open()
+        greeting = b" ".join([b"%d" % version, *(value for _, value in identity_headers(envelope))])
+        connection.connect((peer.host, peer.port), greeting)
+        try:
+            await accepted
+        except CancelledError:
+            connection.abort("the handshake was abandoned")
+            raise
+        return stream
+
+    def _port_for(self, host: str) -> Port:
+        """Return the socket for connections to an IP address. Other machines cannot reach the one for local peers."""
+        target = ip_address(host)
+        anywhere, loopback = ("", "127.0.0.1") if target.version == 4 else ("::", "::1")
+        interface = loopback if target.is_loopback else anywhere
+        if interface not in self._ports:
+            self._ports[interface] = Port(self._reactor, self._clock, (interface, 0))
+        return self._ports[interface]
+
+    def _keep_tcp_open(self) -> None:
+        """Keep the TCP streams beside the QUIC connections from their idle timeout."""
+        if self._keep_alive is not None and self._keep_alive.active():
+            self._keep_alive.cancel()
+        self._keep_alive = None
+        if self._connections:
+            for tcp in dict.fromkeys(self._connections.values()):
+                tcp.keep_open()
+            self._keep_alive = self._clock.callLater(self._idle_timeout / 3, self._keep_tcp_open)
+
+    def _tcp_ended(self, stream: ClientStream) -> None:
+        """Close the QUIC connections beside a TCP stream: a process that has died sends nothing over UDP."""
+        for connection in [connection for connection, tcp in self._connections.items() if tcp is stream]:
+            connection.abort("the TCP connection beside it has ended")
