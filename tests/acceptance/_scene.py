@@ -212,6 +212,7 @@ def tell(
     seed: int = 1,
     storage: Mapping[str, Any] = STORAGE,
     application: str = "kv",
+    make_cluster: Callable[..., LocalCluster] = LocalCluster,
 ) -> int:
     """Run a story as a program of its own, and return the exit code; after a failure the directories are kept.
 
@@ -235,4 +236,6 @@ def tell(
         say("all of it held")
 
     print(f"{name}: seed {seed}", flush=True)
-    return run_with_cluster(name, run, raft=raft, storage=storage, application=application, deadline=deadline)
+    return run_with_cluster(
+        name, run, raft=raft, storage=storage, application=application, deadline=deadline, make_cluster=make_cluster
+    )

@@ -7,18 +7,24 @@ in transactions, and must be equal in every range. All statuses together must sh
 per index.
 
 ``python -m tests.acceptance.torture --seconds 120 --seed 1``
+
+With ``--transport quic --loss 0.03``, the nodes are 80 ms apart, and their links lose packets. That needs root.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 import time
 from base64 import b64decode, b64encode
 from collections import Counter
 from collections.abc import Coroutine
+from functools import partial
 from typing import Any
 
+from tests.kits.wan import MISSING, Link, Wan, WanCluster
+from zlayer_consensus.daemon.config._parser import TRANSPORTS
 from zlayer_consensus.demo._local_cluster import ClusterFailed
 
 from ._clients import AGAIN, Client, Register, content, number_in
@@ -31,6 +37,8 @@ __all__ = ["RAFT", "Torture", "main"]
 
 # Snapshots, purges and catching up by snapshot are part of it.
 RAFT = {**QUICK, "snapshot_logs_since_last": 300, "max_in_snapshot_log_to_keep": 30, "snapshot_chunk_bytes": 65536}
+# The profile for long links makes these four times as long.
+_FAR = {"election_timeout_min_ms": 250, "election_timeout_max_ms": 500, "heartbeat_interval_ms": 50}
 _QUERIES = ("", "", "?forward=no", "?timeout=2", "?consistency=stale")
 
 
@@ -307,13 +315,28 @@ def main() -> int:
     parser.add_argument("--churn", action="store_true", help="members come and go, too")
     parser.add_argument("--values", choices=("memory", "disk"), default="memory", help="where the values are")
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--transport", choices=TRANSPORTS, default="stream", help="how the nodes call each other")
+    parser.add_argument("--loss", type=float, help="put the nodes behind long links that lose this fraction of packets")
     options = parser.parse_args()
+    if options.loss is not None and (MISSING or options.churn):
+        parser.error(MISSING or "long links have a fixed number of hosts, so --loss excludes --churn")
 
     def story(scene: Scene) -> Coroutine[Any, Any, None]:
         return Torture(scene, options.seconds, nodes=options.nodes, churn=options.churn).run()
 
     storage, deadline = {**STORAGE, "values": options.values}, 900 + 3 * options.seconds
-    return tell("torture", story, raft=RAFT, storage=storage, seed=options.seed, deadline=deadline)
+    run = partial(tell, "torture", story, storage=storage, seed=options.seed, deadline=deadline)
+    if options.loss is None:
+        os.environ["ZCONSENSUS_NODE__TRANSPORT"] = options.transport
+        return run(raft=RAFT)
+    with Wan(Link(loss=options.loss), options.nodes) as wan:
+        code = run(raft={**RAFT, **_FAR}, make_cluster=partial(WanCluster, wan=wan, transport=options.transport))
+        sent = wan.counters()
+    print(f"the links: {dict(sent)}")
+    if options.transport == "quic" and sent["udp_bytes"] < sent["tcp_bytes"] / 2:
+        print("FAILED: the nodes have hardly used QUIC", file=sys.stderr)
+        return 1
+    return code
 
 
 if __name__ == "__main__":

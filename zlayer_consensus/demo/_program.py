@@ -27,6 +27,7 @@ def run_with_cluster(
     application: str = "kv",
     deadline: float | None = None,
     until_interrupted: bool = False,
+    make_cluster: Callable[..., LocalCluster] = LocalCluster,
 ) -> int:
     """Run a coroutine with a local cluster, stop the nodes at its end, and return the exit code.
 
@@ -39,13 +40,14 @@ def run_with_cluster(
     :param application: the application, as in the configuration file.
     :param deadline: seconds after which the coroutine fails.
     :param until_interrupted: whether the program runs until Ctrl-C, which is then no failure.
+    :param make_cluster: takes the arguments of ``LocalCluster``.
     """
     directory = tempfile.mkdtemp(prefix=f"zconsensus-{name}-")
     outcome: list[str] = []
 
     async def run(reactor: Any) -> None:
         token = os.environ.get("ZCONSENSUS_TOKEN", "")
-        cluster = LocalCluster(directory, reactor, raft=raft, storage=storage, application=application, token=token)
+        cluster = make_cluster(directory, reactor, raft=raft, storage=storage, application=application, token=token)
         # The nodes must stop however the program ends.
         atexit.register(cluster.stop)
         reactor.addSystemEventTrigger("before", "shutdown", cluster.stop)
