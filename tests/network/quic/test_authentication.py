@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
 
+from aioquic import tls
+from aioquic.buffer import Buffer  # type: ignore[attr-defined]  # public, but not in an __all__
+from aioquic.quic.packet import pull_quic_header
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tests.kits import pki
 from zlayer_consensus.errors import ClusterMismatch, PeerUnreachable
-from zlayer_consensus.network.quic._aioquic import Quic
+from zlayer_consensus.network.quic._aioquic import ID_BYTES, Quic
 from zlayer_consensus.testing.contracts._network import REQUESTS
 
-from .kit import SERVER, SimulatedCase
+from .kit import ROUND_TRIP, SERVER, SimulatedCase
 
 ONLY_SERVER = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
 ONLY_CLIENT = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
+
+
+def packets_of(datagram: bytes) -> Iterator[bytes]:
+    while datagram.strip(b"\0"):
+        size = pull_quic_header(Buffer(data=datagram), host_cid_length=ID_BYTES).packet_length
+        yield datagram[:size]
+        datagram = datagram[size:]
 
 
 class Case(SimulatedCase):
@@ -123,6 +134,41 @@ class CallerTests(Case):
         self.network.run(1)
         self.failureResultOf(call, PeerUnreachable)
         self.assertEqual(self.service.arrived, [])
+
+    def test_handshake_goes_on_after_an_error(self) -> None:
+        """aioquic keeps the first certificate of a message that it refuses, and then accepts a message without any."""
+        stolen = pki.issue("node-1", self.authority).certificate.public_bytes(Encoding.DER)
+        push_certificate, sizes = tls.push_certificate, []
+
+        def push_twice(buffer: Buffer, message: tls.Certificate) -> None:
+            if not message.certificates:
+                push_certificate(buffer, tls.Certificate(b"", [(stolen, b""), (b"damaged", b"")]))
+                sizes.append(buffer.tell())
+            push_certificate(buffer, message)
+
+        self.patch(tls, "push_certificate", push_twice)
+        quic = Quic(self.presenting([]))
+        caller = self.dial(quic)
+        caller.connection.attach(caller.stream)
+        call = caller.call(REQUESTS["vote"])
+        greeting, *request = caller.connection._written
+        self.network.run(1.75 * ROUND_TRIP)
+        self.patch(caller.connection, "_send", lambda _now: None)
+        self.network.run(ROUND_TRIP, lambda: caller.connection.certified)
+
+        # The refused message, the rest of the handshake and the request are separate datagrams of the same turn.
+        now, sender = self.network.seconds(), quic._crypto_streams[tls.Epoch.HANDSHAKE].sender
+        get_frame = sender.get_frame
+        self.patch(sender, "get_frame", lambda size: get_frame(min(size, *sizes)))
+        for segment in (greeting, b"".join(request)):
+            caller.connection._send_segment(segment, False, now)
+        packets = [packet for datagram, _ in quic.datagrams_to_send(now) for packet in packets_of(datagram)]
+        for packet in packets:
+            self.listener._port.datagramReceived(packet, caller.port._socket.address)
+        self.network.run(1)
+        self.failureResultOf(call, PeerUnreachable)
+        self.assertEqual(self.service.arrived, [])
+        self.assertIn("Certificate could not be parsed", self.log)
 
     def test_refused_by_the_node(self) -> None:
         def admit(*_caller: object) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.congestion.base import register_congestion_control
-from aioquic.quic.connection import QuicConnection
+from aioquic.quic.connection import NetworkAddress, QuicConnection
 from aioquic.quic.packet import QuicProtocolVersion
 
 from ._congestion import ACK_DELAY, QueueAwareCubic
@@ -70,6 +70,15 @@ class Quic(QuicConnection):
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
         self.tls._request_client_certificate = True
+
+    def receive_datagram(self, data: bytes, addr: NetworkAddress, now: float) -> None:
+        """Process a datagram, unless an earlier one has caused an error.
+
+        aioquic would go on until it has sent that error, in whatever state it has left the handshake. A caller could
+        then finish the handshake with a certificate whose key it does not have.
+        """
+        if not self.is_closing():
+            super().receive_datagram(data, addr, now)
 
     @property
     def open_streams(self) -> int:
