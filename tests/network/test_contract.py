@@ -133,6 +133,12 @@ class MemoryNetworkTests(NetworkContract, TestCase):
         self.memory.detach(address)
 
 
+class MemoryStreamTests(MemoryNetworkTests):
+    def setUp(self) -> None:
+        super().setUp()
+        self.memory = MemoryNetwork(reactor, Random(1), streams=True)
+
+
 class ExampleTests(SynchronousTestCase):
     def test_there_is_an_example_of_every_message(self) -> None:
         for examples, schemas in (

@@ -162,7 +162,7 @@ class OperatorsWorldTests(SynchronousTestCase):
 
     def test_names_addresses_and_crowds(self) -> None:
         plan = Plan.draw(7)
-        kinds = ("hanging name", "taken address", "overload", "streams")
+        kinds = ("hanging name", "taken address", "overload", "reset connections")
         faults = tuple(Fault(plan.knobs.duration * (0.2 + at / 7), kind, 1) for at, kind in enumerate(kinds))
         outcome = run_plan(plan.evolve(faults=faults))
         self.assertEqual(outcome.verdict, "passed", str(outcome))

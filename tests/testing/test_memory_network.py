@@ -15,7 +15,16 @@ from zlayer_consensus.errors import (
     PeerUnreachable,
 )
 from zlayer_consensus.network import Envelope, IRaftService, RpcReply, RpcRequest
-from zlayer_consensus.raft import HeartbeatReply, HeartbeatRequest, RunId
+from zlayer_consensus.raft import (
+    NO_LOG,
+    AppendReply,
+    AppendRequest,
+    Entry,
+    EntryKind,
+    HeartbeatReply,
+    HeartbeatRequest,
+    RunId,
+)
 from zlayer_consensus.testing import MemoryNetwork
 
 LIFE = RunId(1, b"l" * 8)
@@ -30,15 +39,18 @@ class Recorder:
         self.node_id = node_id
         self.rounds: list[int] = []
         self.envelopes: list[Envelope] = []
+        self.disconnections = 0
         self._answer = answer
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
         """Admit everybody."""
 
     def disconnected(self, envelope: Envelope) -> None:
-        """Do nothing."""
+        self.disconnections += 1
 
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
+        if isinstance(request, AppendRequest):
+            return succeed(AppendReply(request.term, request.stream, request.seq, True, 1, NO_LOG, 1))
         assert isinstance(request, HeartbeatRequest)
         self.envelopes.append(envelope)
         self.rounds.append(request.round)
@@ -107,50 +119,6 @@ class DeliveryTests(Case):
         self.assertEqual(
             [self.successResultOf(call) for call in calls], [HeartbeatReply(3, n, 9, 9) for n in range(20)]
         )
-
-    def test_messages_of_a_stream_keep_their_order(self) -> None:
-        """Each waits for those before it."""
-        self.network.default.delay = (0.0, 0.5)
-        self.network.default.streams = True
-        calls = [self.beat(n) for n in range(20)]
-        self.clock.pump([0.01] * 200)
-        self.assertEqual(self.service.rounds, list(range(20)))
-        for call in calls:
-            self.successResultOf(call)
-
-    def test_stream_that_breaks(self) -> None:
-        """All its calls fail at once; what was on its way is lost, and the next call has a new connection."""
-        self.network.default.streams = True
-        self.network.link("one", "two").delay = (0.5, 0.5)
-        calls = [self.beat(n) for n in range(3)]
-        self.network.sever("one", "two")
-        for call in calls:
-            self.assert_lost(call)
-        self.network.link("one", "two").delay = (0.0, 0.0)
-        call = self.beat(7)
-        self.clock.pump([0.6] * 2)
-        self.successResultOf(call)
-        self.assertEqual(self.service.rounds, [7])
-
-    def test_stream_after_a_lost_message(self) -> None:
-        """Nothing arrives any more, until a call has waited in vain."""
-        self.network.default.streams = True
-        self.network.cut("one", "two")
-        first = self.beat(1, timeout=1.0)
-        self.clock.advance(0.1)
-        self.network.heal()
-        second = self.beat(2, timeout=5.0)
-        self.clock.advance(0.8)
-        self.assertEqual(self.service.rounds, [])
-        self.clock.advance(0.1)
-        self.assert_lost(first)
-        self.assert_lost(second)
-        self.successResultOf(self.beat_now(3))
-
-    def beat_now(self, round: int) -> Deferred[RpcReply]:
-        call = self.beat(round)
-        self.clock.pump([0.0] * 3)
-        return call
 
     def test_seed_decides_everything(self) -> None:
         def run(seed: int) -> list[object]:
@@ -245,3 +213,109 @@ class FaultTests(Case):
         waiting.callback(HeartbeatReply(3, 1, 7, 7))
         self.clock.pump([0, 0])
         self.assert_lost(call)
+
+    def test_firewall_that_rejects(self) -> None:
+        self.network.link("one", "two").rejects = True
+        call = self.beat()
+        self.clock.advance(0)
+        self.assertTrue(self.assert_lost(call, sent=False).refused)
+        self.assertEqual(self.service.rounds, [])
+
+
+class StreamTests(Case):
+    """The real streams, over simulated connections."""
+
+    def make(self, seed: int) -> MemoryNetwork:
+        return MemoryNetwork(self.clock, Random(seed), streams=True)
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.network.attach("one", Recorder(1))
+        calls = [self.beat(0), self.append(0)]  # their replies open the streams
+        self.wait(0.01)
+        for call in calls:
+            self.successResultOf(call)
+        self.service.rounds.clear()
+
+    def append(self, size: int, progress: Callable[[int], object] | None = None) -> Deferred[RpcReply]:
+        entry = Entry.make(1, 3, EntryKind.NOOP, bytes(size), 0, 0)
+        return self.one.call("two", ONE_TO_TWO, AppendRequest(3, 1, 0, NO_LOG, (entry,), 0), 1.0, progress)
+
+    def wait(self, seconds: float) -> None:
+        """Let each delayed call happen at its own time."""
+        end = self.clock.seconds() + seconds
+        while (due := min((call.getTime() for call in self.clock.getDelayedCalls()), default=end)) < end:
+            self.clock.advance(due - self.clock.seconds())
+        self.clock.advance(end - self.clock.seconds())
+
+    def test_messages_keep_their_order_despite_delays_and_losses(self) -> None:
+        self.network.default.delay, self.network.default.loss = (0.0, 0.5), 0.2
+        calls = [self.beat(n, timeout=30.0) for n in range(40)]
+        self.wait(30.0)
+        self.assertEqual(self.service.rounds, list(range(40)))
+        for call in calls:
+            self.successResultOf(call)
+
+    def test_large_request_on_a_narrow_link_reports_progress_and_lets_heartbeats_pass(self) -> None:
+        self.network.link("one", "two").bandwidth = 10_000
+        arrived: list[int] = []
+        append, beat = self.append(30_000, arrived.append), self.beat()
+        self.wait(0.1)
+        self.successResultOf(beat)
+        self.wait(2.8)
+        self.assertNoResult(append)
+        self.assertGreater(arrived[-1], 25_000)
+        self.wait(0.2)
+        self.successResultOf(append)
+
+    def test_large_frame_that_is_lost_holds_up_its_stream_only(self) -> None:
+        self.network.link("one", "two").max_bytes = 1400
+        large, small, beat = self.append(1500), self.append(0), self.beat()
+        self.wait(1.1)
+        self.successResultOf(beat)
+        self.assert_lost(large)
+        self.assert_lost(small)
+
+    def test_requests_behind_a_full_buffer_are_not_sent(self) -> None:
+        self.network.cut("one", "two")
+        first, second = self.append(100_000), self.append(0)
+        self.wait(1.1)
+        self.assert_lost(first)
+        self.assert_lost(second, sent=False)
+
+    def test_reset_fails_the_calls_and_notifies_the_service_once_no_connection_is_left(self) -> None:
+        self.network.default.delay = (0.1, 0.1)
+        call = self.beat()
+        self.network.sever("one", "two")
+        self.wait(0.01)
+        self.assert_lost(call)
+        self.assertGreater(self.service.disconnections, 0)
+        call = self.beat(7)
+        self.wait(0.5)
+        self.successResultOf(call)
+        self.assertEqual(self.service.rounds, [7])
+
+    def test_silent_death_is_found_by_a_ping(self) -> None:
+        self.network.sever("one", "two", silent=True)
+        first, second = self.beat(1, timeout=1.0), self.beat(2, timeout=30.0)
+        self.wait(1.1)
+        self.assert_lost(first)
+        self.assertEqual(self.assert_lost(second).reason, "it has stopped responding")
+        third = self.beat(3)
+        self.wait(0.01)
+        self.successResultOf(third)
+        self.assertEqual((self.service.rounds, self.service.disconnections), ([3], 0))
+
+    def test_killed_caller_closes_its_connections_after_the_data_in_transit(self) -> None:
+        self.network.default.delay = (0.1, 0.1)
+        call = self.beat()
+        self.network.kill("one")
+        self.wait(2.0)
+        self.assertNoResult(call)
+        self.assertEqual(self.service.rounds, [1])
+        self.assertGreater(self.service.disconnections, 0)
+
+    def test_caller_that_loses_its_power_closes_nothing(self) -> None:
+        self.network.kill("one", silent=True)
+        self.wait(2.0)
+        self.assertEqual(self.service.disconnections, 0)

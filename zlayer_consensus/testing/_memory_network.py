@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred, fail, maybeDeferred, succeed
+from twisted.internet.error import ConnectionRefusedError as ConnectionRefused
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from ..admission import Turns
 from ..errors import ConsensusError, InvalidMessage, PeerUnreachable
 from ..network import (
     Envelope,
@@ -28,7 +30,18 @@ from ..network import (
     encode_reply,
     encode_request,
 )
-from ..network._schema import ENDPOINT_OF
+from ..network._codec import PROTOCOL_VERSION
+from ..network._schema import request_limits
+from ..network.stream._client import ClientStream
+from ..network.stream._frames import request_frame_limits
+from ..network.stream._pool import MakeStream, StreamPool
+from ..network.stream._server import ServerStream
+from ..raft import VoteRequest
+from ._connections import Enter, Handshake, Medium, Socket
+
+_FRAME_LIMITS = request_frame_limits(request_limits())
+_IDLE_TIMEOUT = 50.0
+"""The default of :class:`~zlayer_consensus.StreamNetwork`."""
 
 _log = Logger()
 
@@ -36,6 +49,9 @@ _log = Logger()
 @dataclass
 class Link:
     """The settings of the link from one address to another, for requests and replies. They can be changed at any time.
+
+    On a stream, messages keep their order, and what is lost or held back is sent again, as in TCP. ``duplicate`` and
+    ``reply_loss`` only affect single requests.
 
     :param delay: the shortest and the longest delay in seconds. It is drawn for each message, so messages may overtake
         each other.
@@ -46,9 +62,12 @@ class Link:
     :param straggle: the probability that a message is delayed further, by up to ``straggle_delay`` seconds.
     :param clogged: whether messages are held back until :meth:`MemoryNetwork.unclog`.
     :param hangs: whether name resolution for the target hangs: calls time out without sending anything.
-    :param max_bytes: larger requests are lost, as on a link with a wrong MTU; 0 for no limit.
-    :param streams: whether each kind of traffic shares one ordered connection for its requests and replies. After a
-        lost message nothing more arrives until a call times out, which fails all calls on the connection.
+    :param rejects: whether a firewall refuses single requests and new streams. Open streams keep working.
+    :param max_bytes: larger requests, and larger frames of a stream, are lost, as on a link with a wrong MTU; 0 for no
+        limit.
+    :param bandwidth: the bytes per second that all streams on this link share; 0 for no limit.
+    :param retransmit_delay: seconds after which a stream sends a lost packet again. It doubles after each loss, up to
+        16 times this value.
     """
 
     delay: tuple[float, float] = (0.0, 0.0)
@@ -60,58 +79,18 @@ class Link:
     straggle_delay: float = 0.0
     clogged: bool = False
     hangs: bool = False
+    rejects: bool = False
     max_bytes: int = 0
-    streams: bool = False
+    bandwidth: float = 0.0
+    retransmit_delay: float = 0.2
 
 
 _ITSELF = Link()
 """The link from a machine to itself, which never loses or delays a message."""
 
-Enter = Callable[..., object]
-"""``enter(call, *args)`` runs a call inside a process: now, later, or never if the process is dead."""
-
 
 def _at_once(call: Callable[..., object], *args: Any) -> None:
     call(*args)
-
-
-class _Stream:
-    """The connection for one kind of traffic from one address to another."""
-
-    def __init__(self) -> None:
-        self.calls: dict[_Call, None] = {}
-        """The calls in flight."""
-        self.stuck = False
-        """Whether a message was lost, so that nothing arrives any more."""
-        self._ways: dict[str, deque[_Message]] = {}
-        """The messages in transit, by source address."""
-
-    def send(self, source: str, arrive: Callable[[], object]) -> Callable[[], None]:
-        """Queue a message; return a function to call after its delay, which delivers it in order."""
-        way = self._ways.setdefault(source, deque())
-        message = _Message(arrive)
-        way.append(message)
-
-        def here() -> None:
-            message.here = True
-            while way and way[0].here:
-                way.popleft().arrive()
-
-        return here
-
-    def close(self) -> list[_Call]:
-        """Drop all messages; return the calls in flight, which the caller must fail."""
-        for way in self._ways.values():
-            way.clear()
-        return list(self.calls)
-
-
-@dataclass
-class _Message:
-    """A message in transit on a stream."""
-
-    arrive: Callable[[], object]
-    here: bool = False
 
 
 class MemoryNetwork:
@@ -124,9 +103,14 @@ class MemoryNetwork:
 
     :param clock: drives all deliveries and timeouts.
     :param random: draws delays, losses and duplicates.
+    :param streams: whether calls use the streams of :class:`~zlayer_consensus.StreamNetwork`, over simulated
+        connections. Otherwise, and until a stream is open, each call is a single request.
+    :param connect_timeout: as for :class:`~zlayer_consensus.StreamNetwork`.
     """
 
-    def __init__(self, clock: IReactorTime, random: Random) -> None:
+    def __init__(
+        self, clock: IReactorTime, random: Random, *, streams: bool = False, connect_timeout: float = 5.0
+    ) -> None:
         self.clock = clock
         self.default = Link()
         """The settings of all links that have none of their own."""
@@ -155,10 +139,16 @@ class MemoryNetwork:
         """Addresses that are redirected to other addresses, like a DNS name that points to a new machine."""
         self._services: dict[str, tuple[IRaftService, Enter]] = {}
         self._callers: dict[tuple[str, str], Envelope] = {}
-        """By source and target: the envelope of the last request that has arrived."""
+        """By source and target: the envelope of the last single request, whose connection stays open."""
         self._endpoints: dict[str, _Endpoint] = {}
         self._calls: dict[_Call, None] = {}
-        self._streams: dict[tuple[str, str, str], _Stream] = {}
+        self._streams = streams
+        self._connect_timeout = connect_timeout
+        self._medium = Medium(clock, self._occupy, self._delay, self._carries, self._travel, self._sent)
+        self._sockets = self._medium.sockets
+        self._busy_until: dict[tuple[str, str], float] = {}
+        """When each link with limited bandwidth has sent the packets in its queue."""
+        self._turns = Turns(clock)
 
     def endpoint(self, address: str, clock: IReactorTime | None = None, enter: Enter = _at_once) -> INetwork:
         """Return the network as seen from ``address``, always the same object until it is stopped.
@@ -190,37 +180,53 @@ class MemoryNetwork:
             as after a power loss, when nothing resets the connections.
         """
         for call in self._close(address, silent):
-            call.enter(call.fail, "the connection was lost")
+            call.enter(call.reset)
 
     def _close(self, address: str, silent: bool) -> list[_Call]:
         if self._services.pop(address, None) is None:
             return []
-        streams = [key for key in self._streams if key[1] == address]
-        for source, target in [pair for pair in self._callers if pair[0] == address]:
+        for source, target in [pair for pair in self._callers if address in pair]:
             envelope = self._callers.pop((source, target))
-            if not silent:  # after the messages that are on their way
+            if source == address and not silent:  # after the messages that are on their way
                 delay = self._settings(source, target).delay[1]
-                self.clock.callLater(delay, self._disconnected, source, target, envelope)
-        if silent:
-            for key in streams:
-                self._streams[key].stuck = True
-            return []
-        lost = [call for key in streams for call in self._streams.pop(key).close()]
-        return lost + [each for each in self._calls if each.target == address and each.delivered and not each.stream]
+                self.clock.callLater(delay, self._caller_left, source, target, envelope)
+        self._close_sockets(address, silent, is_server=True)
+        return [] if silent else [each for each in self._calls if each.target == address and each.delivered]
 
-    def _disconnected(self, source: str, target: str, envelope: Envelope) -> None:
-        if (attached := self._services.get(target)) is not None and self._passes(source, target):
+    def _close_sockets(self, address: str, silent: bool, *, is_server: bool) -> None:
+        for socket in [each for each in self._sockets if (each.address, each.is_server) == (address, is_server)]:
+            if silent:
+                socket.reset()
+            else:
+                socket.loseConnection()
+
+    def _caller_left(self, source: str, target: str, envelope: Envelope) -> None:
+        if self._passes(source, target):
+            self._connection_closed(source, target, envelope)
+
+    def _connection_closed(self, source: str, target: str, envelope: Envelope) -> None:
+        """Notify the service at ``target`` if that was its last connection from ``source``."""
+        attached, pair = self._services.get(target), (source, target)
+        has_stream = any(each.is_server and each.ends == pair for each in self._sockets)
+        if attached is not None and not has_stream and pair not in self._callers:
             attached[1](attached[0].disconnected, envelope)
 
-    def sever(self, source: str, target: str) -> None:
-        """Break the streams from ``source`` to ``target``: all calls over them fail, and their messages are lost."""
-        for key in [key for key in self._streams if key[:2] == (source, target)]:
-            for call in self._streams.pop(key).close():
-                call.enter(call.fail, "the connection was lost")
+    def sever(self, source: str, target: str, *, silent: bool = False) -> None:
+        """Reset the connections that ``source`` has made to ``target``. Both ends notice at once.
 
-    def _forget_streams(self, source: str) -> None:
-        for key in [key for key in self._streams if key[0] == source]:
-            self._streams.pop(key).close()
+        :param silent: let the streams lose all data from now on instead, as when a NAT has forgotten them. New
+            connections work.
+        """
+        for socket in [each for each in self._sockets if each.ends == (source, target)]:
+            socket.forgotten = socket.peer.forgotten = True
+            if not silent:
+                socket.reset()
+        if not silent:
+            for call in self._calls:
+                if (call.source, call.target) == (source, target) and call.delivered:
+                    self.clock.callLater(0, call.enter, call.reset)
+            if (envelope := self._callers.pop((source, target), None)) is not None:
+                self.clock.callLater(0, self._connection_closed, source, target, envelope)
 
     def kill(self, address: str, *, silent: bool = False) -> None:
         """Kill the process at an address: its service is removed, and its own calls never fire.
@@ -230,13 +236,14 @@ class MemoryNetwork:
         :param silent: see :meth:`detach`.
         """
         for call in self._close(address, silent):
-            self.clock.callLater(0, call.enter, call.fail, "the connection was lost")
+            self.clock.callLater(0, call.enter, call.reset)
         endpoint = self._endpoints.pop(address, None)
         if endpoint is not None:
-            endpoint.stopped = True
+            endpoint.killed = True
             for call in [each for each in self._calls if each.source == address]:
                 call.forget()
-            self._forget_streams(address)
+            self._close_sockets(address, silent, is_server=False)
+            _ = endpoint.stop()
 
     def link(self, source: str, target: str) -> Link:
         """Return the mutable settings of one direction of a link. They start as a copy of the defaults."""
@@ -297,10 +304,8 @@ class MemoryNetwork:
         for arrive in self._held.pop((source, target), []):
             self._deliver(source, target, arrive)
 
-    def _travel(self, source: str, target: str, arrive: Callable[[], object], stream: _Stream | None) -> None:
+    def _travel(self, source: str, target: str, arrive: Callable[[], object]) -> None:
         """Deliver a message, unless it is lost."""
-        if stream is not None:
-            arrive = stream.send(source, arrive)
 
         def here() -> None:
             link = self._settings(source, target)
@@ -309,15 +314,33 @@ class MemoryNetwork:
                 self._held.setdefault((source, target), []).append(here)
             elif self._passes(source, target):
                 arrive()
-            elif stream is not None:
-                stream.stuck = True
 
         self._deliver(source, target, here)
 
     def _deliver(self, source: str, target: str, arrive: Callable[[], object]) -> None:
-        delay = self._delay(source, target)
-        self.latest = max(self.latest, self.clock.seconds() + delay)
-        self.clock.callLater(delay, arrive)
+        self.clock.callLater(self._delay(source, target), arrive)
+
+    def _sent(self, address: str) -> None:
+        self.sent(address)
+
+    def _occupy(self, source: str, target: str, size: int) -> float:
+        """Queue a packet of a stream on a link; return the seconds until it has left."""
+        link = self._settings(source, target)
+        if not link.bandwidth:
+            return 0.0
+        now = self.clock.seconds()
+        left_at = max(now, self._busy_until.get((source, target), now)) + size / link.bandwidth
+        self._busy_until[source, target] = left_at
+        self.latest = max(self.latest, left_at + link.delay[1])
+        return left_at - now
+
+    def _carries(self, source: str, target: str, size: int) -> bool:
+        """Decide whether a packet of a stream arrives, which is a part of a frame of ``size`` bytes."""
+        link = self._settings(source, target)
+        if link.clogged or 0 < link.max_bytes < size:
+            self.disturbed += 1
+            return False
+        return self._passes(source, target)
 
     def _passes(self, source: str, target: str) -> bool:
         """Decide whether a message arrives. Called on arrival, so that a cut also affects messages in transit."""
@@ -332,53 +355,112 @@ class MemoryNetwork:
         self.disturbed += happens
         return happens
 
-    def _delay(self, source: str, target: str) -> float:
+    def _delay(self, source: str, target: str, retransmission: int = 0) -> float:
+        """Draw the seconds until a message arrives.
+
+        :param retransmission: it is sent only after this multiple of the link's ``retransmit_delay``.
+        """
         link = self._settings(source, target)
         low, high = link.delay
         delay = low if low == high else self._random.uniform(low, high)
         if self._happens(link.straggle):
             delay += self._random.uniform(0.0, link.straggle_delay)
+        delay += retransmission * link.retransmit_delay
+        self.latest = max(self.latest, self.clock.seconds() + delay)
         return delay
 
-    def _execute(self, source: str, target: str, frame: tuple[Envelope, Any], done: _Call) -> None:
-        """Execute a request that has arrived, and send the response back."""
+    def _listener(self, source: str, target: str) -> tuple[IRaftService, Enter] | None:
+        """Return the service that a new connection reaches, and its process; None if the connection is refused."""
         attached = self._services.get(target)
-        if attached is None:
+        if attached is None or self._settings(source, target).rejects:
+            return None
+        return _WatchedService(self, source, target, attached[0]), attached[1]
+
+    def _execute(self, source: str, target: str, frame: tuple[Envelope, Any], done: _Call) -> None:
+        """Execute a single request that has arrived, and send the response back."""
+        listener = self._listener(source, target)
+        if listener is None:
             # The refusal can be lost like any other message. Another copy of the request may still be executed.
             refused = PeerUnreachable(target, "the connection was refused", sent=done.copies > 1, refused=True)
             self._return(source, target, done, Failure(refused))
             return
-        done.delivered = True
-        self._callers[source, target] = frame[0]
-        attached[1](self._serve, source, target, frame, done, attached[0])
-
-    def _serve(self, source: str, target: str, frame: tuple[Envelope, Any], done: _Call, service: IRaftService) -> None:
-        envelope, request = frame
-        if self.watch is not None:
-            self.watch("execute", source, target, request)
-        if self.tap is not None:
-            self.tap(target, envelope, request)
-        reply = maybeDeferred(_handle, service, envelope, request)
 
         def respond(result: Any) -> None:
-            if self._services.get(target, (None,))[0] is service:
-                if self.watch is not None:
-                    self.request, self.addressee = request, envelope.target_id
-                    self.watch("error" if isinstance(result, Failure) else "reply", source, target, result)
-                    if target not in self._services:  # `watch` has killed this process
-                        return
-                self._return(source, target, done, _as_received(result, envelope, target))
-                self.sent(target)
+            self._return(source, target, done, _as_received(result, frame[0], target))
+            self.sent(target)
 
-        _ = reply.addBoth(respond)
+        done.delivered = True
+        if not done.endpoint.killed:
+            self._callers[source, target] = frame[0]
+        service, enter = listener
+        enter(lambda: maybeDeferred(_handle, service, *frame).addBoth(respond))
 
     def _return(self, source: str, target: str, done: _Call, result: Any) -> None:
         """Send a response from ``target`` back to ``source``."""
-        lost = self._happens(self._settings(source, target).reply_loss)
-        if not lost:
-            self._travel(target, source, lambda: done.enter(done.finish, result), done.stream)
-        elif done.stream is not None:
-            done.stream.stuck = True
+        if not self._happens(self._settings(source, target).reply_loss):
+            self._travel(target, source, lambda: done.enter(done.finish, result))
+
+    def _accept(self, client: Socket, target: str, envelope: Envelope) -> None:
+        """Create the server's end of a connection. It starts a stream if the service admits the caller."""
+        listener = self._listener(client.address, target)
+        if listener is None:
+            client.reset()
+            raise ConnectionRefused
+        service, enter = listener
+        server = client.peer = Socket(self._medium, target, enter, is_server=True)
+        server.peer = client
+
+        def upgrade(_: None) -> None:
+            try:
+                service.admit(envelope, VoteRequest)
+            except ConsensusError:
+                server.loseConnection()
+                return
+            refuse = partial(_refuse, target)
+            stream = ServerStream(service, envelope, PROTOCOL_VERSION, _FRAME_LIMITS, refuse, self.clock, self._turns)
+            server.on_close = partial(self._connection_closed, client.address, target, envelope)
+            server.write(b"101")
+            server.switch_to(stream)
+
+        _ = Handshake(server).received.addCallbacks(upgrade, lambda _: None)
+
+
+@implementer(IRaftService)
+class _WatchedService:
+    """Shows the requests of one caller, and their responses, to the observers of the network."""
+
+    def __init__(self, network: MemoryNetwork, source: str, target: str, service: IRaftService) -> None:
+        self._network = network
+        self._source = source
+        self._target = target
+        self._service = service
+
+    def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
+        """See :class:`~zlayer_consensus.network.IRaftService`."""
+        self._service.admit(envelope, kind)
+
+    def disconnected(self, envelope: Envelope) -> None:
+        """See :class:`~zlayer_consensus.network.IRaftService`."""
+        self._service.disconnected(envelope)
+
+    def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
+        """Handle a request. The result never fires if the service is detached meanwhile."""
+        network = self._network
+        if network.watch is not None:
+            network.watch("execute", self._source, self._target, request)
+        if network.tap is not None:
+            network.tap(self._target, envelope, request)
+        return maybeDeferred(self._service.handle, envelope, request).addBoth(self._respond, envelope, request)
+
+    def _respond(self, result: Any, envelope: Envelope, request: RpcRequest) -> Any:
+        network = self._network
+        if self._is_attached() and network.watch is not None:
+            network.request, network.addressee = request, envelope.target_id
+            network.watch("error" if isinstance(result, Failure) else "reply", self._source, self._target, result)
+        return result if self._is_attached() else Deferred()  # `watch` may have killed the process
+
+    def _is_attached(self) -> bool:
+        return self._network._services.get(self._target, (None,))[0] is self._service
 
 
 def _handle(service: IRaftService, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
@@ -391,14 +473,22 @@ def _handle(service: IRaftService, envelope: Envelope, request: RpcRequest) -> D
     return service.handle(frame.envelope, frame.message)
 
 
+def _refuse(target: str, failure: Failure, _name: str = "", body: bytes | None = None) -> tuple[int, bytes]:
+    """Encode an error of a service, and log it if it is a bug.
+
+    :param body: the request, if it was invalid.
+    """
+    error = failure.value
+    assert error is not None
+    if body is not None or not isinstance(error, ConsensusError):
+        _log.failure("The service at {address} failed; its caller gets an unknown outcome", failure, address=target)
+    return encode_error(error)
+
+
 def _as_received(result: Any, envelope: Envelope, target: str) -> Any:
     """Return a reply or an error after a round trip through the wire codec."""
     if isinstance(result, Failure):
-        error = result.value
-        assert error is not None
-        if not isinstance(error, ConsensusError):
-            _log.failure("The service at {address} failed; its caller gets an unknown outcome", result, address=target)
-        name, (status, body) = "", encode_error(error)
+        name, (status, body) = "", _refuse(target, result)
     else:
         status, (name, body) = 200, encode_reply(envelope, result)
     try:
@@ -408,9 +498,10 @@ def _as_received(result: Any, envelope: Envelope, target: str) -> Any:
 
 
 class _Call:
-    """One call. Its Deferred fires once: with the reply, or with an error after a timeout, a crash or a stop."""
+    """A single request. Its Deferred fires once: with the reply, or an error after a timeout, a crash or a stop."""
 
     def __init__(self, network: MemoryNetwork, endpoint: _Endpoint, target: str, timeout: float) -> None:
+        self.endpoint = endpoint
         self.source = endpoint.address
         self.target = target
         self.enter = endpoint.enter
@@ -419,17 +510,19 @@ class _Call:
         """Whether the request may have arrived."""
         self.copies = 1
         """How many copies of the request were sent."""
-        self.stream: _Stream | None = None
         self.result: Deferred[RpcReply] = Deferred(self._cancelled)
-        self._network = network
         self._calls = network._calls
         self._calls[self] = None
-        self._timeout: IDelayedCall = endpoint.clock.callLater(timeout, self._late, f"no reply within {timeout:g} s")
+        self._timeout: IDelayedCall = endpoint.clock.callLater(timeout, self._late, timeout)
 
-    def _late(self, reason: str) -> None:
-        self.fail(reason)
-        if self.stream is not None and self.stream.stuck:
-            self._network.sever(self.source, self.target)
+    def _late(self, timeout: float) -> None:
+        if self.sent:
+            self.endpoint.suspect(self.target, self.endpoint.clock.seconds() - timeout)
+        self.fail(f"no reply within {timeout:g} s")
+
+    def reset(self) -> None:
+        """Fail because the peer's machine has closed the connection."""
+        self.finish(Failure(PeerUnreachable(self.target, "the connection was lost", sent=True, refused=True)))
 
     def fail(self, reason: str) -> None:
         """Fail with ``PeerUnreachable``."""
@@ -445,8 +538,6 @@ class _Call:
     def forget(self) -> None:
         """Drop the call without firing its Deferred."""
         self._calls.pop(self, None)
-        if self.stream is not None:
-            self.stream.calls.pop(self, None)
         if self._timeout.active():
             self._timeout.cancel()
 
@@ -461,15 +552,24 @@ class _Endpoint:
 
     def __init__(self, network: MemoryNetwork, address: str, clock: IReactorTime, enter: Enter) -> None:
         self.stopped = False
+        self.killed = False
         self.address = address
         self.clock = clock
         self.enter = enter
         self._network = network
+        self._pool = StreamPool(
+            clock,
+            call_single=self._call_single,
+            connect=self._connect,
+            died=self.suspect,
+            connect_timeout=network._connect_timeout,
+            idle_timeout=_IDLE_TIMEOUT,
+        )
 
     def call(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
     ) -> Deferred[RpcReply]:
-        """Send one RPC. It arrives all at once."""
+        """Send one RPC."""
         network, source = self._network, self.address
         address = network.aliases.get(address, address)
         if self.stopped:
@@ -478,28 +578,45 @@ class _Endpoint:
             network.watch("request", source, address, request)
             if self.stopped:  # `watch` has killed this process
                 return fail(PeerUnreachable(address, "this network was stopped", sent=False))
+        if not network._streams:
+            return self._call_single(address, envelope, request, timeout, progress)
+        reply = self._pool.call(address, envelope, request, timeout, progress)
+        return reply.addBoth(lambda result: Deferred() if self.killed else result)
+
+    def _call_single(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, _progress: Progress | None
+    ) -> Deferred[RpcReply]:
+        """Send a request that arrives all at once."""
+        network, source = self._network, self.address
         done = _Call(network, self, address, timeout)
         link = network._settings(source, address)
         if link.hangs:
             done.sent = False
             network.disturbed += 1
             return done.result
-        if link.streams:
-            done.stream = network._streams.setdefault((source, address, ENDPOINT_OF[type(request)].lane), _Stream())
-            done.stream.calls[done] = None
-        elif network._happens(link.duplicate):
+        if network._happens(link.duplicate):
             done.copies = 2
         if link.max_bytes and len(encode_request(envelope, request)[1]) > link.max_bytes:
             network.disturbed += 1
-            if done.stream is not None:
-                done.stream.stuck = True
             return done.result
         for _ in range(done.copies):
-            network._travel(
-                source, address, lambda: network._execute(source, address, (envelope, request), done), done.stream
-            )
+            network._travel(source, address, lambda: network._execute(source, address, (envelope, request), done))
         network.sent(source)
         return done.result
+
+    async def _connect(self, address: str, envelope: Envelope, make_stream: MakeStream) -> ClientStream:
+        socket = Socket(self._network._medium, self.address, self.enter, is_server=False)
+        self._network._accept(socket, address, envelope)
+        handshake = Handshake(socket)
+        socket.write(b"GET")
+        await handshake.received
+        stream = make_stream(PROTOCOL_VERSION)
+        socket.switch_to(stream)
+        return stream
+
+    def suspect(self, address: str, silent_since: float) -> None:
+        """Check the streams to a peer, because a connection to it has died."""
+        self._pool.suspect(address, silent_since)
 
     def transport(self, address: str) -> str:
         """Return ``memory``."""
@@ -511,5 +628,5 @@ class _Endpoint:
             self.stopped = True
             for call in [each for each in self._network._calls if each.source == self.address]:
                 call.fail("this network was stopped")
-            self._network._forget_streams(self.address)
+            self._pool.stop()
         return succeed(None)

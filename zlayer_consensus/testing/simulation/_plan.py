@@ -77,6 +77,8 @@ class Knobs:
     session_bytes: int = _CHUNKS.session_bytes
     block_items: int = BLOCK_ITEMS
     """How many keys or changes of the key-value store make one block of a snapshot."""
+    streams: bool = False
+    """Whether nodes call each other over streams; otherwise with single requests, which may overtake each other."""
 
     def clock_rate(self, random: Random) -> float:
         """Draw the speed of a machine's clock, in its seconds per simulated second."""
@@ -149,6 +151,10 @@ class Knobs:
         config = attrs.evolve(self.config, max_payload_entries=300, log_cache_bytes=8 << 20)
         quick = attrs.evolve(self, delay=(0.0, 0.0001), disk_latency=0.00002, think_time=0.001)
         return attrs.evolve(quick, config=config, loss=0.0, reply_loss=0.0, straggle=0.0)
+
+    def connected(self, random: Random) -> Knobs:
+        """Draw whether the nodes use streams. A late message then holds up all later ones, so fewer are late."""
+        return attrs.evolve(self, streams=True, straggle=self.straggle / 10) if random.random() < 0.4 else self
 
     @classmethod
     def draw(cls, random: Random) -> Knobs:
@@ -296,7 +302,11 @@ SEPARATE_KINDS = {
     "overload": 0.1,
     "hanging name": 0.1,
     "taken address": 0.1,
-    "streams": 0.1,
+    "reset connections": 0.2,
+    "dead connections": 0.2,
+    "rejecting firewall": 0.15,
+    "narrow links": 0.2,
+    "wrong MTU": 0.15,
     "lost disk": 0.06,
     "idle": 0.2,
 }
@@ -327,6 +337,7 @@ class Plan:
         knobs = Knobs.draw(Random(f"{seed} knobs")).watched(Random(f"{seed} watch"))
         knobs = knobs.buffered(Random(f"{seed} buffer")).valued(Random(f"{seed} values"))
         knobs = knobs.cut(Random(f"{seed} pieces")).quickened(Random(f"{seed} quick"))
+        knobs = knobs.connected(Random(f"{seed} connections"))
         if upgrade:
             knobs = attrs.evolve(knobs, duration=2 * knobs.duration)
         random = Random(f"{seed} faults")

@@ -19,6 +19,7 @@ _CALMER: tuple[tuple[str, Any], ...] = (
     ("duplicate", 0.0),
     ("reply_loss", 0.0),
     ("straggle", 0.0),
+    ("streams", False),
     ("drift", 0.0),
     ("wall_clock_jumps", (0.0,)),
     ("inline_disk", True),

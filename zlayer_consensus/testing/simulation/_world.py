@@ -60,7 +60,12 @@ class World:
         quorums = Quorums(timeline, checker)
         working = WorkingTime(context, checker)
         ledger = Ledger(scenario, checker)
-        network = MemoryNetwork(ProcessClock(timeline), Random(f"{plan.seed} network"))
+        network = MemoryNetwork(
+            ProcessClock(timeline),
+            Random(f"{plan.seed} network"),
+            streams=plan.knobs.streams,
+            connect_timeout=context.config.bulk_timeout,
+        )
 
         hosts: dict[int, Host] = {}
         launch = partial(
@@ -144,6 +149,7 @@ class World:
             knobs.reply_loss,
         )
         link.straggle, link.straggle_delay = knobs.straggle, knobs.straggle_delay
+        link.retransmit_delay = context.config.election_timeout_min / 7.5  # 200 ms with the default timeouts
         for _ in range(knobs.voters):
             self._cluster.add_host(founder=True)
         for host in self._cluster.hosts.values():

@@ -95,7 +95,11 @@ class Faults:
             "idle": application.idle,
             "hanging name": links.hanging_name,
             "taken address": links.taken_address,
-            "streams": links.streams,
+            "reset connections": links.reset_connections,
+            "dead connections": links.dead_connections,
+            "rejecting firewall": links.rejecting_firewall,
+            "narrow links": links.narrow_links,
+            "wrong MTU": links.wrong_mtu,
         }
 
     def happen(self, fault: Fault) -> None:

@@ -1,10 +1,11 @@
-"""Faults of the network: cuts, partitions, and links that are slow, lossy or clogged."""
+"""Faults of the network: cuts, partitions, broken connections, and links that are slow, lossy or clogged."""
 
 from __future__ import annotations
 
 import functools
 from random import Random
 
+from ..._connections import PACKET_BYTES
 from ..._memory_network import MemoryNetwork
 from .._cluster import Cluster
 from .._context import Context
@@ -138,25 +139,55 @@ class NetworkFaults:
             self._network.link(source, addresses[0]).hangs = True
             self._context.later(span, self._network.reset_link, source, addresses[0])
 
-    def streams(self, random: Random) -> None:
-        """Let all messages travel over streams for a while, which break now and then.
+    def _some_links(self, random: Random, what: str) -> list[Pair]:
+        """Choose both directions of some links, or of all links, of one host. That is often the leader."""
+        host = self._cluster.victim(random)
+        if host is None:
+            return []
+        others = [address for address in self._addresses(random) if address != host.address]
+        others = others[: random.choice((1, 2, len(others), len(others)))]
+        if others:
+            self._context.harm(what)
+            self._context.trace(what, f"between {host.address} and {', '.join(others)}")
+        return [pair for other in others for pair in ((host.address, other), (other, host.address))]
 
-        Appends arrive in order then, one late message holds up those behind it, and a leader loses all of its calls to
-        a follower at once.
-        """
-        addresses = self._addresses(random)
-        pairs = [(a, b) for a in addresses for b in addresses if a != b]
-        if not pairs:
-            return
-        self._context.harm("streams")
+    def reset_connections(self, random: Random) -> None:
+        """Reset the connections of a running host several times. Followers then suspect a leader that is alive."""
+        pairs, span = self._some_links(random, "reset connections"), self._context.long_span(random)
+        for _ in range(random.randint(1, 6)):
+            at = span * random.random()
+            for pair in pairs:  # not quite at once, so that the next reset may hit a follower's probe
+                self._context.later(at + self._context.knobs.delay[1] * random.random(), self._network.sever, *pair)
+
+    def dead_connections(self, random: Random) -> None:
+        """Let streams lose all further data, without notifying either end."""
+        if self._context.knobs.streams:
+            for pair in self._some_links(random, "dead connections"):
+                self._network.sever(*pair, silent=True)
+
+    def rejecting_firewall(self, random: Random) -> None:
+        """Reset connections, and refuse new ones for a while, in one direction or both. It looks like a crash."""
         span = self._context.long_span(random)
-        breaks = sorted((span * random.random(), random.choice(pairs)) for _ in range(random.randint(1, 12)))
-        self._context.trace("streams", f"which break {len(breaks)} times")
-        for pair in pairs:
-            self._network.link(*pair).streams = True
+        for pair in self._some_links(random, "rejecting firewall"):
+            self._network.link(*pair).rejects = random.random() < 0.7
+            self._network.sever(*pair)
             self._context.later(span, self._network.reset_link, *pair)
-        for at, pair in breaks:
-            self._context.later(at, self._network.sever, *pair)
+
+    def narrow_links(self, random: Random) -> None:
+        """Limit the bandwidth of some links for a while, so that frames arrive in parts and writers have to wait."""
+        if self._context.knobs.streams:
+            span = 2 * self._context.long_span(random)
+            bandwidth = random.choice((5, 20, 100)) * PACKET_BYTES / self._context.config.election_timeout_min
+            for pair in self._some_links(random, "narrow links"):
+                self._network.link(*pair).bandwidth = bandwidth
+                self._context.later(span, self._network.reset_link, *pair)
+
+    def wrong_mtu(self, random: Random) -> None:
+        """Let some links lose large messages for a while. Heartbeats and votes still pass."""
+        span, max_bytes = 2 * self._context.long_span(random), random.choice((250, 500, 1400))
+        for pair in self._some_links(random, "wrong MTU"):
+            self._network.link(*pair).max_bytes = max_bytes
+            self._context.later(span, self._network.reset_link, *pair)
 
     def taken_address(self, random: Random) -> None:
         """Let another node respond at the address of one that is down. It must refuse requests meant for that one."""
