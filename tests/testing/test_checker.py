@@ -8,6 +8,7 @@ import attrs
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from zlayer_consensus.config import ConsensusConfig
 from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
 from zlayer_consensus.node._upgrades import Release
 from zlayer_consensus.raft import (
@@ -23,7 +24,7 @@ from zlayer_consensus.raft import (
 )
 from zlayer_consensus.testing.simulation._checker import Checker, Violation
 from zlayer_consensus.testing.simulation._mirror import Mirror
-from zlayer_consensus.testing.simulation._plan import Fault, Plan
+from zlayer_consensus.testing.simulation._plan import TRIALS, Fault, Plan
 from zlayer_consensus.testing.simulation._run import Outcome, run_plan
 
 
@@ -159,6 +160,18 @@ class OperatorsWorldTests(SynchronousTestCase):
         outcome = run_plan(plan.evolve(knobs=attrs.evolve(plan.knobs, config=config)))
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertEqual((outcome.counts["lost disk"], outcome.counts["lost disk replaced"]), (1, 1))
+
+    def test_each_trial_takes_place_and_passes(self) -> None:
+        plan = Plan.draw(7)
+        config = ConsensusConfig(loop_probe_interval_ms=0, scrub_bytes_per_second=0)
+        for trial in TRIALS:
+            knobs = attrs.evolve(
+                plan.knobs, config=config, voters=3, clients=0, duration=0.1, streams=True, trial=trial
+            )
+            outcome = run_plan(plan.evolve(knobs=knobs, faults=()))
+            self.assertFalse(outcome.failed, str(outcome))
+            for event in ("false alarms", "fast failover") if trial == "failover" else (trial,):
+                self.assertEqual(outcome.counts.get(f"trial: {event}"), 1, event)
 
     def test_names_addresses_and_crowds(self) -> None:
         plan = Plan.draw(7)

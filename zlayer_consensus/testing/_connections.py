@@ -13,8 +13,6 @@ from twisted.internet.interfaces import IPushProducer, IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 
-__all__ = ["PACKET_BYTES", "Enter", "Handshake", "Medium", "Socket"]
-
 PACKET_BYTES = 256
 """The size of the packets on a link with limited bandwidth."""
 _WINDOW_BYTES = 2048

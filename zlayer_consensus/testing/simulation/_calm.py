@@ -16,6 +16,8 @@ to take over, for a leadership transfer that was aborted long ago.
 
 A cluster with repeating timers would never converge. Leaders therefore append no timer entries in this phase, except
 during the check that the next timer fires.
+
+The phase ends either with administrative operations, or with the plan's trial, for which all intact machines return.
 """
 
 from __future__ import annotations
@@ -40,6 +42,7 @@ from ._evidence import quorum
 from ._host import LATENESS, Host, Process
 from ._quorums import Quorums
 from ._traffic import Traffic
+from ._trials import Trials
 from ._working_time import WorkingTime
 from ._workload import Workload
 
@@ -72,6 +75,7 @@ class Calm:
         checker: Checker,
         workload: Workload,
         working: WorkingTime,
+        trials: Trials,
     ) -> None:
         self._context = context
         self._timeline = context.timeline
@@ -83,6 +87,7 @@ class Calm:
         self._checker = checker
         self._workload = workload
         self._working = working
+        self._trials = trials
         self._random = Random(f"{context.plan.seed} calm")
         self._slow = 1.0 / (1.0 - max(0.05, context.knobs.drift))
         self._latest = 0.0
@@ -102,12 +107,13 @@ class Calm:
 
     # Choosing the quorum
 
+    def _intact(self) -> list[Host]:
+        lost = self._quorums.lost
+        return [h for h in self._cluster.hosts.values() if not h.gone and h.own_disk is None and h.node_id not in lost]
+
     def _choose(self) -> bool:
         """Choose the quorum; return whether there is one."""
-        random, lost = self._random, self._quorums.lost
-        intact = [
-            h for h in self._cluster.hosts.values() if not h.gone and h.own_disk is None and h.node_id not in lost
-        ]
+        random, intact = self._random, self._intact()
         committed = self._quorums.committed()
         if not committed.members:
             core = {host.node_id for host in intact if host.founder}
@@ -216,8 +222,8 @@ class Calm:
         hosts = self._cluster.hosts
         return [process for i in sorted(self._core) if (process := hosts[i].process) is not None]
 
-    def _check(self) -> None:
-        """Wait until the quorum has converged; then check that it serves proposals and reads, and keeps its leader.
+    def _await_rest(self) -> tuple[float, float] | None:
+        """Wait until the quorum has converged; return the start and the end of the time limit, or None if it cannot.
 
         :raises Violation: ``liveness``.
         """
@@ -240,8 +246,18 @@ class Calm:
             end = begun + self._limit()
             if not timeline.run(end, self._at_rest, every):
                 self._failed(begun)
-                return
+                return None
         self._context.trace("at rest", f"after {timeline.now - begun:.3f} of {end - begun:.3f} s")
+        return begun, end
+
+    def _check(self) -> None:
+        """Wait until the quorum has converged; then check that it serves proposals and reads, and keeps its leader.
+
+        :raises Violation: ``liveness``.
+        """
+        if (span := self._await_rest()) is None:
+            return
+        timeline, (begun, end), every = self._timeline, span, self._config.election_timeout_max / 4
         self._context.count("calm permille", round(1000 * (timeline.now - begun) / (end - begun)))
         leader = self._leader()
         timeline.run(timeline.now + 3 * self._slow * self._config.election_timeout_max)
@@ -253,7 +269,26 @@ class Calm:
             raise self._checker.violated("liveness", text)
         else:
             self._await_timer()
-            self._operate(end)
+            if self._context.knobs.trial:
+                self._trial()
+            else:
+                self._operate(end)
+
+    def _trial(self) -> None:
+        """Heal all intact members, so that the cluster has some to spare, and run the trial."""
+        members, intact = self._quorums.committed().members, self._intact()
+        broken = [host for host in self._cluster.hosts.values() if host.node_id not in self._core]
+        for host in broken:
+            host.kill()
+        self._network.restore()
+        self._latest, self._rest_since = self._network.latest, None
+        for host in broken:
+            if host in intact and host.node_id in members:
+                host.abandoned = False
+                self._core.add(host.node_id)
+                self._heal(host)
+        if self._await_rest() is not None:
+            self._trials.run(self._limit())
 
     def _await_timer(self) -> None:
         """Check that the application's next timer fires at every node, although nobody proposes anything.

@@ -11,7 +11,7 @@ from ...config import ConsensusConfig
 from ...kv._snapshot import BLOCK_ITEMS
 from ...node import ChunkSizes
 
-__all__ = ["BUFFER_BYTES", "DEFAULT_CHUNK_SIZES", "KINDS", "SEPARATE_KINDS", "Fault", "Knobs", "Plan"]
+__all__ = ["BUFFER_BYTES", "DEFAULT_CHUNK_SIZES", "KINDS", "SEPARATE_KINDS", "TRIALS", "Fault", "Knobs", "Plan"]
 
 BUFFER_BYTES = 256 << 10
 """The default of :class:`~zlayer_consensus.storage.FileStateMachine`."""
@@ -79,6 +79,8 @@ class Knobs:
     """How many keys or changes of the key-value store make one block of a snapshot."""
     streams: bool = False
     """Whether nodes call each other over streams; otherwise with single requests, which may overtake each other."""
+    trial: str = ""
+    """The name from :data:`TRIALS` of the trial that ends the run; empty for none."""
 
     def clock_rate(self, random: Random) -> float:
         """Draw the speed of a machine's clock, in its seconds per simulated second."""
@@ -155,6 +157,11 @@ class Knobs:
     def connected(self, random: Random) -> Knobs:
         """Draw whether the nodes use streams. A late message then holds up all later ones, so fewer are late."""
         return attrs.evolve(self, streams=True, straggle=self.straggle / 10) if random.random() < 0.4 else self
+
+    def with_trial(self, random: Random) -> Knobs:
+        """Draw the trial. Bandwidth only affects streams, so other runs have no trial instead."""
+        trial = random.choices((*TRIALS, ""), (*TRIALS.values(), 1 - sum(TRIALS.values())))[0]
+        return self if trial == "narrow links" and not self.streams else attrs.evolve(self, trial=trial)
 
     @classmethod
     def draw(cls, random: Random) -> Knobs:
@@ -314,6 +321,8 @@ SEPARATE_KINDS = {
 
 Add new kinds here: adding one to :data:`KINDS` would change the plan of every seed.
 """
+TRIALS = {"failover": 0.25, "narrow links": 0.2, "lossy links": 0.05, "partial partition": 0.1, "wrong MTU": 0.07}
+"""The trials of ``_trials.py``, each with the share of runs that draw it."""
 
 
 @attrs.frozen
@@ -337,7 +346,7 @@ class Plan:
         knobs = Knobs.draw(Random(f"{seed} knobs")).watched(Random(f"{seed} watch"))
         knobs = knobs.buffered(Random(f"{seed} buffer")).valued(Random(f"{seed} values"))
         knobs = knobs.cut(Random(f"{seed} pieces")).quickened(Random(f"{seed} quick"))
-        knobs = knobs.connected(Random(f"{seed} connections"))
+        knobs = knobs.connected(Random(f"{seed} connections")).with_trial(Random(f"{seed} kind of trial"))
         if upgrade:
             knobs = attrs.evolve(knobs, duration=2 * knobs.duration)
         random = Random(f"{seed} faults")

@@ -22,7 +22,13 @@ _AS_BEFORE = {
     "scrub_bytes_per_second": 0,
 }
 """The values of settings that a saved plan predates. Their current defaults would change its run."""
-_KNOBS_BEFORE = {"buffer_bytes": BUFFER_BYTES, "value_bytes": 0, "reserve": False, "streams": False} | DEFAULT_CHUNK_SIZES
+_KNOBS_BEFORE = {
+    "buffer_bytes": BUFFER_BYTES,
+    "value_bytes": 0,
+    "reserve": False,
+    "streams": False,
+    "trial": "",
+} | DEFAULT_CHUNK_SIZES
 
 
 class PlanFileError(ValueError):

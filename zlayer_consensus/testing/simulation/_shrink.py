@@ -20,6 +20,7 @@ _CALMER: tuple[tuple[str, Any], ...] = (
     ("reply_loss", 0.0),
     ("straggle", 0.0),
     ("streams", False),
+    ("trial", ""),
     ("drift", 0.0),
     ("wall_clock_jumps", (0.0,)),
     ("inline_disk", True),

@@ -19,6 +19,7 @@ from ._scenario import Scenario
 from ._time import ProcessClock, Timeline
 from ._trace import Line, Recorder
 from ._traffic import Traffic
+from ._trials import Trials
 from ._working_time import WorkingTime
 from ._workload import Workload
 from .faults._application import ApplicationFaults
@@ -93,7 +94,8 @@ class World:
         non_members = NonMemberFaults(context, cluster, network, checker)
         around = ApplicationFaults(context, cluster, scenario, workload, working)
         self.faults = Faults(processes, links, disks, copies, members, changes, non_members, around)
-        self._calm = Calm(context, cluster, network, traffic, quorums, checker, workload, working)
+        trials = Trials(context, cluster, network, quorums, checker)
+        self._calm = Calm(context, cluster, network, traffic, quorums, checker, workload, working, trials)
 
         timeline.after = self._after
         checker.on_configuration = changes.configured
