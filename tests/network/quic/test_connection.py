@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import select
 import socket
+import weakref
 from random import Random
 from typing import Any
 from unittest import mock
@@ -228,6 +229,21 @@ class AbuseTests(SimulatedCase):
             self.assertNotIn("does not finish", self.log)
             self.listener._port.datagramReceived(datagram, sender)
         self.assertEqual(self.listener._unfinished, {})
+
+    def test_ended_connection_needs_no_garbage_collection(self) -> None:
+        """A node freezes what survives a long collection, so a flood of handshakes would leak its cycles for ever."""
+        gc.disable()
+        self.addCleanup(gc.enable)
+        for seconds in (1.75 * ROUND_TRIP, 1):  # in the handshake, and after it
+            self.network.drop = lambda _sender: False
+            self.dial()
+            self.network.run(seconds)
+            quic = next(iter(self.listener._port.connections.values()))._quic  # type: ignore[attr-defined]
+            parts = [weakref.ref(each) for each in (quic.tls, *quic._crypto_streams.values(), *quic._spaces.values())]
+            del quic
+            self.network.drop = lambda _sender: True
+            self.network.run(11)
+            self.assertEqual([part() for part in parts], [None] * len(parts))
 
     def test_damaged_datagrams(self) -> None:
         caller, random = self.connect(), Random(1)

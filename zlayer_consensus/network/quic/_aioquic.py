@@ -80,6 +80,15 @@ class Quic(QuicConnection):
         if not self.is_closing():
             super().receive_datagram(data, addr, now)
 
+    def release(self) -> None:
+        """Free the memory at once. The object cannot be used afterwards.
+
+        Its parts form reference cycles, and those are never collected if they were alive at a :func:`gc.freeze`.
+        """
+        for space in self._spaces.values():
+            space.sent_packets.clear()
+        vars(self).clear()
+
     @property
     def open_streams(self) -> int:
         """The number of streams, of either side, that are not completely delivered."""

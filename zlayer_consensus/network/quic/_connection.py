@@ -163,6 +163,7 @@ class Connection:
         with suppress(Exception):  # aioquic may have failed before; the peer then notices the silence
             self._quic.close(reason_phrase=for_peer[:200])
             self._transmit(self._clock.seconds())
+        self._quic.release()
         self._written, self._held, self._partial = [], {}, {}
         self._ended(self, reason)
         if self._protocol is not None:
@@ -295,7 +296,8 @@ class Connection:
                 quic.handle_timer(math.inf)  # aioquic reports the end only after a waiting period, which we skip
             self._handle_events()
             self._update_producer()
-            self._wake(min(quic.get_timer() or math.inf, self._ping_at, self._copies_at))
+            if self._open:
+                self._wake(min(quic.get_timer() or math.inf, self._ping_at, self._copies_at))
         except Exception:  # a connection without a timer would hang
             self._crashed()
 
