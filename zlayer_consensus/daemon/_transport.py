@@ -10,6 +10,7 @@ from twisted.internet.interfaces import IAddress
 
 from ..errors import AddressInUse
 from ..network import (
+    Envelope,
     HttpNetwork,
     INetwork,
     IRaftService,
@@ -66,9 +67,19 @@ class _TcpTransport:
     def listen(self, node: IRaftService) -> IAddress:
         """See :meth:`PeerTransport.listen`."""
         config, reactor = self._config, self._reactor
-        site = raft_site(node, reactor, connections=self._connections, traffic=self.traffic, wan=config.consensus.wan)
+        site = raft_site(
+            node,
+            reactor,
+            connections=self._connections,
+            traffic=self.traffic,
+            wan=config.consensus.wan,
+            on_disconnect=self._disconnected,
+        )
         self._listener = SiteListener(reactor, "listen.peer", config.peer_endpoint, site, config.peer_tls)
         return self._listener.listen()
+
+    def _disconnected(self, caller: Envelope) -> None:
+        """Do nothing: the caller has no other connections than those over TCP."""
 
     async def close(self) -> None:
         """See :meth:`PeerTransport.close`."""
@@ -97,6 +108,10 @@ class _QuicTransport(_TcpTransport):
             reason = f"{error.socketError.strerror} (the UDP port, for QUIC)"
             raise AddressInUse("listen.peer", self._config.peer_endpoint, reason) from None
         return bound
+
+    def _disconnected(self, caller: Envelope) -> None:
+        if self._udp is not None:
+            self._udp.disconnect(caller)
 
     async def close(self) -> None:
         """See :meth:`PeerTransport.close`."""

@@ -10,7 +10,7 @@ from unittest import skipIf
 
 import pytest
 from twisted.internet import reactor
-from twisted.internet.defer import gatherResults
+from twisted.internet.defer import DeferredQueue, gatherResults
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import TestCase
 
@@ -20,6 +20,8 @@ from tests.kits.processes import PATIENCE, ProcessesTestCase
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
 from zlayer_consensus.demo._local_cluster import free_ports
 from zlayer_consensus.errors import AddressInUse
+from zlayer_consensus.network import Envelope
+from zlayer_consensus.network.quic import QuicNetwork
 
 from .kit import Members
 
@@ -53,8 +55,8 @@ class EmbeddedTests(Members, TestCase):
             services.append(service)
         return services
 
-    async def test_cluster(self) -> None:
-        """The leader reaches its follower over QUIC, and the ports are free after the stop."""
+    async def connected(self) -> list[Any]:
+        """Return two services, once the leader reaches its follower over QUIC."""
         services = self.services(2)
         for service in services:
             service.startService()
@@ -63,9 +65,29 @@ class EmbeddedTests(Members, TestCase):
         clock: Any = reactor
         while [peer.transport for node in nodes for peer in node.metrics().replication.values()] != ["quic"]:
             await deferLater(clock, 0.02)
-        await gatherResults([service.stopService() for service in services])
+        return services
+
+    async def test_cluster(self) -> None:
+        """The ports are free after the stop."""
+        await gatherResults([service.stopService() for service in await self.connected()])
         with socket.socket(type=socket.SOCK_DGRAM) as free:
             free.bind(("127.0.0.1", self.ports[0]))
+
+    async def test_nothing_arrives_after_a_disconnection(self) -> None:
+        """A dead leader's last datagram may come after the end of its TCP connections, and prevent a fast failover."""
+        self.patch(QuicNetwork, "_tcp_ended", lambda *_: None)  # a dead process closes nothing over UDP
+        [follower] = [service for service in await self.connected() if not service.node.metrics().replication]
+        port, site = follower._transport._udp._port, follower._transport._listener.site
+        still_open: DeferredQueue[int] = DeferredQueue()
+
+        def disconnected(caller: Envelope) -> None:
+            if caller.sender_id == leader_id:  # a node also calls itself
+                still_open.put(len(port.connections))
+
+        leader_id = follower.node.metrics().leader_id
+        self.patch(follower.node, "disconnected", disconnected)
+        site.abort_connections(site.connections)
+        self.assertEqual(await still_open.get(), 0)
 
     async def test_udp_port_in_use(self) -> None:
         [service] = self.services(1)

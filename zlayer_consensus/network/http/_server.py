@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -74,6 +74,7 @@ class RpcServer:
     :param clock: limits the rate of log lines.
     :param turns: divides the time of the event loop among all streams.
     :param traffic: counts the bytes of requests and replies.
+    :param on_disconnect: called with a caller whose last connection has closed, before the node is told.
     """
 
     def __init__(
@@ -82,7 +83,9 @@ class RpcServer:
         clock: IReactorTime,
         turns: Turns,
         traffic: Traffic | None = None,
+        on_disconnect: Callable[[Envelope], object] | None = None,
     ) -> None:
+        self._on_disconnect = on_disconnect
         self._traffic = traffic or Traffic()
         self._service = service
         self._clock = clock
@@ -169,6 +172,8 @@ class RpcServer:
             self._connections[key] -= 1
             if not self._connections[key]:
                 del self._connections[key]
+                if self._on_disconnect is not None:
+                    self._on_disconnect(caller)
                 self._service.disconnected(caller)
 
         if channel.connection.on_close is None:

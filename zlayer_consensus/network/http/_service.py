@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from twisted.internet.interfaces import IReactorTime
@@ -9,7 +10,7 @@ from twisted.web.resource import Resource
 
 from ...admission import Turns
 from ...web import LimitedSite, SiteLimits, limited_site
-from ..interfaces import IRaftService
+from ..interfaces import Envelope, IRaftService
 from ..stream._frames import Traffic
 from ._server import RpcServer
 
@@ -25,6 +26,7 @@ def raft_service_resource(
     clock: IReactorTime | None = None,
     turns: Turns | None = None,
     traffic: Traffic | None = None,
+    on_disconnect: Callable[[Envelope], object] | None = None,
 ) -> RpcResource:
     """Return a resource that serves the peers' requests to a node. It can be mounted in any twisted.web site.
 
@@ -42,6 +44,7 @@ def raft_service_resource(
     :param clock: limits the rate of log lines; the default is the reactor.
     :param turns: divides the time of the event loop among all streams; by default they have their own share.
     :param traffic: counts the bytes of requests and replies.
+    :param on_disconnect: called with a caller whose last connection has closed, before the node is told.
     """
     # Not imported above: Klein installs the default reactor, and the application may want to choose another one.
     from ._resource import RpcResource
@@ -50,11 +53,17 @@ def raft_service_resource(
         from twisted.internet import reactor
 
         clock = IReactorTime(reactor)
-    return RpcResource(RpcServer(service, clock, turns or Turns(clock), traffic))
+    return RpcResource(RpcServer(service, clock, turns or Turns(clock), traffic, on_disconnect))
 
 
 def raft_site(
-    service: IRaftService, reactor: Any, *, connections: int = 1000, traffic: Traffic | None = None, wan: bool = False
+    service: IRaftService,
+    reactor: Any,
+    *,
+    connections: int = 1000,
+    traffic: Traffic | None = None,
+    wan: bool = False,
+    on_disconnect: Callable[[Envelope], object] | None = None,
 ) -> LimitedSite:
     """Return a site that serves the peers' requests to a node and nothing else. It does not log requests.
 
@@ -62,11 +71,13 @@ def raft_site(
     :param connections: the maximum number of connections that peers may open.
     :param traffic: counts the bytes of requests and replies.
     :param wan: whether replies are sent with BBR as TCP's congestion control, if the system allows it.
+    :param on_disconnect: called with a caller whose last connection has closed, before the node is told.
     """
     root = Resource()
     site = limited_site(root, limits=SiteLimits(body_rate=0, connections=connections, clients="peers"), reactor=reactor)
     site.bbr = wan
-    raft = raft_service_resource(service, clock=reactor, turns=site.admission.turns, traffic=traffic)
+    turns = site.admission.turns
+    raft = raft_service_resource(service, clock=reactor, turns=turns, traffic=traffic, on_disconnect=on_disconnect)
     root.putChild(b"raft", raft)
     site.serve(root, raft.route)
     return site

@@ -25,7 +25,7 @@ from .._codec import SUPPORTED_VERSIONS
 from .._errors import encode_error
 from .._schema import request_limits
 from ..http._headers import parse_identities
-from ..interfaces import IRaftService
+from ..interfaces import Envelope, IRaftService
 from ..stream._frames import Traffic, request_frame_limits
 from ..stream._server import ServerStream
 from ._aioquic import ID_BYTES, VERSION, Quic
@@ -50,7 +50,8 @@ class QuicListener:
     """Serves the QUIC connections of peers that use :class:`QuicNetwork`. Creating one binds its UDP port.
 
     The node must also serve :func:`~zlayer_consensus.network.raft_site` with the same ``tls``, at the TCP port of the
-    same number. Callers need a member's certificate, as they do there.
+    same number. Callers need a member's certificate, as they do there. Pass :meth:`disconnect` to that site as
+    ``on_disconnect``.
 
     :param service: the node.
     :param reactor: for the socket and the timers.
@@ -80,6 +81,8 @@ class QuicListener:
         self._tokens = QuicRetryTokenHandler()
         self._unfinished: dict[Connection, str] = {}
         """The hosts of the callers that are not accepted yet, oldest first."""
+        self._callers: dict[Connection, Envelope] = {}
+        """The accepted connections."""
         self._second_ends = -math.inf
         self._retries = 0
         self._handshakes: Counter[str] = Counter()
@@ -93,6 +96,15 @@ class QuicListener:
         self._closed = True
         self._unfinished.clear()
         return self._port.close("the node has stopped")
+
+    def disconnect(self, caller: Envelope) -> None:
+        """Close the QUIC connections of a caller whose last TCP connection has closed.
+
+        Otherwise a late datagram can make a dead leader look alive, and the next election waits for its timeout.
+        """
+        for connection, other in list(self._callers.items()):
+            if (other.sender_id, other.sender_incarnation) == (caller.sender_id, caller.sender_incarnation):
+                connection.abort("the TCP connection beside it has ended")
 
     def _first_datagram(self, header: QuicHeader, datagram: bytes, address: Address) -> None:
         """Start a handshake, but only after the sender has shown that it receives what is sent to its address."""
@@ -149,10 +161,12 @@ class QuicListener:
             connection.abort(str(error)[:200])
             return
         host = self._unfinished.pop(connection)
+        self._callers[connection] = caller
         ends = self._service, caller, version, self._limits, partial(self._failed, host)
         connection.attach(ServerStream(*ends, self._clock, self._turns, host, self._traffic))
 
     def _ended(self, connection: Connection, reason: str) -> None:
+        self._callers.pop(connection, None)
         host = self._unfinished.pop(connection, None)
         if host is not None:
             self._log_refusal(host, reason)
