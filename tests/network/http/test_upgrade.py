@@ -196,6 +196,23 @@ class ClientTests(LoopbackCase):
         await self.call(REQUESTS["vote"])
         self.assertEqual(self.made, 3)
 
+    async def test_peer_without_streams_is_logged_once(self) -> None:
+        """Each kind of traffic tries to open a stream of its own, but one line says it all."""
+        name = ""
+
+        def reply(body: bytes) -> bytes:
+            if not body:
+                return answer(b"", b"404 Not Found")
+            return answer(encode_reply(ENVELOPE, REPLIES[name], decode_request(name, body).rpc)[1])
+
+        address = self.listen(Peer(reply))
+        with capturedLogs() as events:
+            for name in ("vote", "append") * 5:
+                await self.call(REQUESTS[name], address)
+                await self.attempt()
+                self.clock.advance(5)
+        self.assertEqual(sum("accepts no stream" in event["log_format"] for event in events), 1)
+
     async def test_peer_without_streams(self) -> None:
         """It is asked again, but not with every call. Calls go on as single requests."""
 

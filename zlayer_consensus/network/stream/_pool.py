@@ -94,6 +94,8 @@ class StreamPool:
         self._stopped = False
         self._links: dict[tuple[str, str], _Link] = {}
         """Keyed by address and lane. Contains only peers that have responded."""
+        self._logged: set[str] = set()
+        """The addresses whose refusal has been logged, for any lane, since they last accepted a stream."""
         self._streams: set[ClientStream] = set()
         self._next_check = math.inf
         self._timer: IDelayedCall | None = None
@@ -168,6 +170,7 @@ class StreamPool:
         if not self._stopped:
             if len(self._links) >= _MAX_LINKS:
                 self._links = {key: link for key, link in self._links.items() if link.stream or link.attempt}
+                self._logged.clear()
             link = self._links.setdefault((address, lane), _Link())
             if link.stream is not None and link.stream.serves(envelope):
                 return reply  # the stream was opened while this request was in flight
@@ -196,6 +199,7 @@ class StreamPool:
         stream = await self._connect(address, envelope, make_stream)
         link.stream, link.attempt = stream, None
         self._streams.add(stream)
+        self._logged.discard(address)
         self._schedule_check(self._clock.seconds() + self._idle_timeout)
 
     def _refused(self, failure: Failure, link: _Link, address: str) -> None:
@@ -204,7 +208,8 @@ class StreamPool:
         if failure.check(CancelledError) and self._stopped:
             return
         link.next_at = self._clock.seconds() + link.delay
-        if link.delay == _LOG_AT_DELAY:
+        if link.delay == _LOG_AT_DELAY and address not in self._logged:
+            self._logged.add(address)
             _log.info(self._refusal, address=address, reason=reason_of(failure))
         link.delay = min(2 * link.delay, _LONGEST_DELAY)
 
