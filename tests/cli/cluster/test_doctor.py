@@ -454,6 +454,18 @@ class NodeTests(CliTestCase):
         with socket.create_server(("127.0.0.1", self.ports["client"])):
             self.doctor("cannot be used: Address already in use", ExitCode.ADDRESS_IN_USE)
 
+    def test_a_udp_port_in_use(self) -> None:
+        """It only matters with QUIC. The other program allows sharing the port, which a node does not ask for."""
+        with socket.socket(type=socket.SOCK_DGRAM) as other:
+            other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            other.bind(("127.0.0.1", self.ports["peer"]))
+            self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
+            self.replace("[node]\n", '[node]\ntransport = "quic"\n')
+            shown = self.run_program("doctor", "--config", self.config, exit_code=ExitCode.ADDRESS_IN_USE).stdout
+        self.assertIn("Address already in use (the UDP port, for QUIC)", shown)
+        self.assertIn(f"ss -lunp 'sport = :{self.ports['peer']}'", shown)
+        self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
+
     def test_damaged_data(self) -> None:
         make_log(self.folder / "data")
         flip(segments(self.folder / "data")[0], 600)

@@ -351,25 +351,27 @@ def _congestion_control(config: NodeConfig) -> Iterator[Finding]:
 
 
 def _ports(config: NodeConfig) -> Iterator[Finding]:
-    for kind in ("peer", "client"):
+    quic = [("peer", True)] if config.transport == "quic" else []
+    for kind, udp in [("peer", False), ("client", False), *quic]:
         endpoint = getattr(config, f"{kind}_endpoint")
         place = bound_to(endpoint)
         if place is None:
             continue
         interface, port = place
-        with socket.socket(socket.AF_INET6 if interface.version == 6 else socket.AF_INET) as listener:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        family = socket.AF_INET6 if interface.version == 6 else socket.AF_INET
+        with socket.socket(family, socket.SOCK_DGRAM if udp else socket.SOCK_STREAM) as listener:
+            if not udp:  # with UDP, the option would share a port that is taken
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 listener.bind((str(interface), port))
             except OSError as error:
                 taken = error.errno == errno.EADDRINUSE
-                remedy = (
-                    f"find out who listens there: ss -ltnp 'sport = :{port}'" if taken else "ip address shows which"
-                )
+                command = f"ss {'-lunp' if udp else '-ltnp'} 'sport = :{port}'"
+                remedy = f"find out who listens there: {command}" if taken else "ip address shows which"
                 yield Finding(
                     ExitCode.ADDRESS_IN_USE,
                     f"listen.{kind} = {endpoint}",
-                    f"cannot be used: {error.strerror}",
+                    f"cannot be used: {error.strerror}" + (" (the UDP port, for QUIC)" if udp else ""),
                     _NO_START,
                     remedy,
                 )
