@@ -130,8 +130,8 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
             snapshot=self.snapshot,
             membership=self.membership,
             replication={
-                2: PeerMetrics(self.applied, self.applied + 1, "replicate", 0, 0.25),
-                3: PeerMetrics(0, 1, "probe", self.applied, float("inf")),
+                2: PeerMetrics(self.applied, self.applied + 1, "replicate", 0, 0.25, transport="quic"),
+                3: PeerMetrics(0, 1, "probe", self.applied, float("inf"), transport="http"),
             }
             if self.is_leader
             else {},

@@ -147,6 +147,19 @@ class ClusterCommandTests(RemoteTestCase):
         rows = [row for row in self.run_json("status") if row["kind"] == "member"]
         self.assertEqual([(row["id"], "term" in row) for row in rows], [(1, True), (2, False), (3, True)])
 
+    def test_status_shows_how_the_leader_reaches_each_member(self) -> None:
+        """Member 3 has never responded to the leader, so its link says nothing about the transport."""
+        self.cluster.down = {TWO, THREE}
+        self.members_report(leader=1)
+        self.assertEqual(self.links(), ["-", "quic", "?"])
+        self.members_report(leader=2)  # which this machine does not reach
+        self.assertEqual(self.links(), ["?", "-", "?"])
+
+    def links(self) -> list[str]:
+        """Return the column LINK of the status."""
+        _, head, *rows = self.run_program("status").stdout.splitlines()
+        return [row[head.index("LINK") :].split()[0] for row in rows[:3]]
+
     def test_status_of_an_empty_log(self) -> None:
         self.assertRegex(self.run_program("status").stdout, r"(?m)^1 .* leader +3 +0 +empty +none ")
 

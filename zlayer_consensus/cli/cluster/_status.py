@@ -19,7 +19,7 @@ from ._survey import Response, best_informed, peer_reports, query_members
 _POLL_INTERVAL: Final = 1.0
 """Seconds between two polls, with ``--watch`` and ``--wait``."""
 _CLEAR: Final = "\x1b[H\x1b[J"
-_HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", "APP", "VERSION")
+_HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", "LINK", "APP", "VERSION")
 
 
 @click.command("status")
@@ -31,8 +31,8 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
     """Show all members of the cluster: who leads, who lags, what is wrong.
 
     LAG is the number of committed entries that a member has not applied yet. LOG shows its first and last entry, and
-    SNAPSHOT the entry up to which it has saved its state. If this machine cannot reach a member, its row shows the
-    status that it reported to its peers, without its version.
+    SNAPSHOT the entry up to which it has saved its state. LINK is the transport by which the leader reaches it. If this
+    machine cannot reach a member, its row shows the status that it reported to its peers, without its version.
 
     Below are the problems that zconsensus doctor finds in the cluster.
 
@@ -124,13 +124,15 @@ def _show(responses: Sequence[Response], best: Mapping[str, Any], out: Output) -
     """Print a table of the members that ``best`` lists."""
     statuses = {node_id: _as_own(status) for node_id, status in peer_reports(responses).items()}
     statuses |= {each.status["id"]: each.status for each in responses if each.status is not None}
+    links = {each["id"]: each["transport"] for each in best["replication"] if each["last_contact"] is not None}
     rows = []
     for member in best["members"]:
         status = statuses.get(member["id"])
         if status is not None and status.get("incarnation", member["incarnation"]) != member["incarnation"]:
             status = {**status, "role": "no data"}  # like any non-member, it reports the role "learner"
         out.put("member", {"id": member["id"], "name": member["name"], **(status or {})})
-        rows.append([str(member["id"]), printable(member["name"]), *_cells(status, best["commit_index"], out)])
+        cells = _cells(status, best["commit_index"], links.get(member["id"], "?"), out)
+        rows.append([str(member["id"]), printable(member["name"]), *cells])
     widths = [max(len(click.unstyle(row[at])) for row in [_HEAD, *rows]) for at in range(len(_HEAD))]
 
     def line(cells: Sequence[str]) -> str:
@@ -157,10 +159,10 @@ def _as_own(status: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _cells(status: Mapping[str, Any] | None, commit: int, out: Output) -> list[str]:
+def _cells(status: Mapping[str, Any] | None, commit: int, link: str, out: Output) -> list[str]:
     """Return a member's cells after its name."""
     if status is None:
-        return [out.bad("?"), *[""] * 7]
+        return [out.bad("?"), *[""] * 8]
     role, lag, snapshot = status["role"], max(0, commit - status["last_applied"]), status["snapshot"]
     first, last = status["purged"] + 1, status["last"]["index"]
     free = "?" if status["free_bytes"] is None else size(status["free_bytes"])
@@ -171,6 +173,7 @@ def _cells(status: Mapping[str, Any] | None, commit: int, out: Output) -> list[s
         f"{first:,} to {last:,}" if first <= last else "empty",
         f"{snapshot['index']:,}" if snapshot else "none",
         out.bad(free) if status["full"] else free,
+        "-" if role == "leader" else printable(link),
         str(status["application_version"]),
         status["version"],
     ]
