@@ -1,0 +1,177 @@
+"""Every kind of quorum needs a majority of each half of a joint configuration (§6, J-64).
+
+Node 1 changes the voters from {1, 2, 3} to {1, 4, 5}. Each test tries every set of the other four nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import combinations
+from unittest import TestCase
+
+from tests.kits.core_cluster import Cluster, Envelope
+from tests.kits.core_scripts import led, voters
+from zlayer_consensus.raft import AppendReply, Role
+
+OLD, NEW = frozenset({2, 3}), frozenset({4, 5})
+OTHERS = OLD | NEW
+GROUPS = [frozenset(group) for size in range(5) for group in combinations(sorted(OTHERS), size)]
+
+
+def with_node_1(group: frozenset[int]) -> bool:
+    """Return whether these nodes and node 1 are a majority of both halves."""
+    return bool(group & OLD and group & NEW)
+
+
+def without_node_1(group: frozenset[int]) -> bool:
+    """Return whether these nodes alone are a majority of both halves."""
+    return group == OTHERS
+
+
+def is_append_reply(envelope: Envelope) -> bool:
+    return isinstance(envelope.message, AppendReply)
+
+
+def joint(*, enable_prevote: bool = True) -> Cluster:
+    """Return a cluster in which every log has the joint configuration. Node 1 leads, and gets no acknowledgements."""
+    c, leader = led(3, 4, 5, enable_prevote=enable_prevote)
+    c.loses = is_append_reply
+    leader.change("change", voters(1, 4, 5))
+    c.settle()
+    assert all(node.core.membership.joint for node in c.nodes.values())
+    return c
+
+
+class JointQuorumTests(TestCase):
+    def check(
+        self, decides: Callable[[frozenset[int]], bool], expected: Callable[[frozenset[int]], bool] = with_node_1
+    ) -> None:
+        self.assertEqual([group for group in GROUPS if decides(group)], [group for group in GROUPS if expected(group)])
+
+    def test_commit(self) -> None:
+        def commits(group: frozenset[int]) -> bool:
+            c, leader = led(3, 4, 5)
+            before = leader.core.commit_index
+            c.cut({1, *group})
+            leader.change("change", voters(1, 4, 5))
+            c.settle()
+            return leader.core.commit_index > before
+
+        self.check(commits)
+
+    def test_pre_vote(self) -> None:
+        def raises_its_term(group: frozenset[int]) -> bool:
+            c = joint()
+            c.restart()
+            c.cut({1, *group})
+            term = c[1].core.term
+            c[1].input("campaign")
+            c.settle()
+            return c[1].core.term > term
+
+        self.check(raises_its_term)
+
+    def test_vote(self) -> None:
+        def is_elected(group: frozenset[int]) -> bool:
+            c = joint(enable_prevote=False)
+            c.restart()
+            c.cut({1, *group})
+            c[1].input("campaign")
+            c.settle()
+            return c[1].role is Role.LEADER
+
+        self.check(is_elected)
+
+    def test_refusals_from_either_half_end_a_campaign(self) -> None:
+        def gives_up(group: frozenset[int]) -> bool:
+            c = joint()
+            c[1].restart()  # the others have just heard from a leader, so they refuse
+            c.cut({1, *group})
+            c[1].input("campaign")
+            c.settle()
+            return c[1].role is Role.FOLLOWER
+
+        self.check(gives_up, lambda group: not with_node_1(OTHERS - group))
+
+    def test_read_at_the_leader(self) -> None:
+        def reads(group: frozenset[int]) -> bool:
+            c = joint()
+            c.cut({1, *group})
+            c[1].input("read", "r")
+            c.settle()
+            return "r" in c[1].reads
+
+        self.check(reads)
+
+    def test_read_at_a_follower(self) -> None:
+        """Its request counts as an acknowledgement, but leader and follower are a majority of one half only."""
+
+        def reads(group: frozenset[int]) -> bool:
+            c = joint()
+            c.cut({1, *group})
+            for node_id in group:
+                c[node_id].input("read", "r")
+            c.settle()
+            return any("r" in c[node_id].reads for node_id in group)
+
+        self.check(reads)
+
+    def test_quorum_check(self) -> None:
+        def keeps_leading(group: frozenset[int]) -> bool:
+            c = joint()
+            c.cut({1, *group})
+            c.advance(1.5 * c.config.election_timeout_max)
+            return not c[1].stepped_down
+
+        self.check(keeps_leading)
+
+    def test_cluster_time(self) -> None:
+        """The leader gets no tick here, so it is not the quorum check that stops the time."""
+
+        def advances(group: frozenset[int]) -> bool:
+            c, leader = led(3, 4, 5)
+            c.cut({1, *group})
+            leader.change("change", voters(1, 4, 5))
+            before, timeout = leader.core.advance_time(c.now), c.config.election_timeout_max
+            for _ in range(6):
+                leader.input("heartbeat")
+                c.settle()
+                c.sleep(timeout / 2)
+                leader.core.advance_time(c.now)
+            return leader.core.advance_time(c.now) - before > 1500 * timeout
+
+        self.check(advances)
+
+    def test_disk_space(self) -> None:
+        def accepts_proposals(group: frozenset[int]) -> bool:
+            c = joint()
+            for node_id in OTHERS - group:
+                c[node_id].input("space", True)
+            c.advance(2 * c.config.heartbeat_interval)
+            return c[1].propose(b"x") is not None
+
+        self.check(accepts_proposals)
+
+    def test_stepping_down_for_lack_of_progress(self) -> None:
+        """The leader steps down only if the others can elect a successor."""
+
+        def steps_down(group: frozenset[int]) -> bool:
+            c = joint()
+            c.cut({1, *group})
+            c.advance(3.3 * c.config.election_timeout_max)
+            return "no_progress" in [each.reason for each in c[1].stepped_down]
+
+        self.check(steps_down, without_node_1)
+
+    def test_stepping_down_for_a_stalled_disk(self) -> None:
+        def steps_down(group: frozenset[int]) -> bool:
+            c, leader = led(3, 4, 5)
+            leader.hold_disk = True
+            # All of them get the entry, but only the group has it on disk when the leader decides.
+            for node_id in OTHERS - group:
+                c[node_id].hold_disk = True
+            leader.change("change", voters(1, 4, 5))
+            c.advance(1.5 * c.config.election_timeout_max)
+            return "disk_stalled" in [each.reason for each in leader.stepped_down]
+
+        self.check(steps_down, without_node_1)
