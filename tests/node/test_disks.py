@@ -23,7 +23,7 @@ from zlayer_consensus.errors import (
     WrongIdentity,
 )
 from zlayer_consensus.raft import LogId, SnapshotPoint, VoteRequest
-from zlayer_consensus.storage import FileStateMachine, IExecutor, Manifest, MemLogStore, MemStateMachine
+from zlayer_consensus.storage import FileLogStore, FileStateMachine, IExecutor, Manifest, MemLogStore, MemStateMachine
 from zlayer_consensus.testing import SimulatedFileSystem
 
 IDS = (1, 2, 3)
@@ -286,6 +286,15 @@ class SnapshotPositionTests(SynchronousTestCase):
         cluster.leader()
         cluster.settle()
         self.assertEqual([again.machine.state[key] for key in keys], [6] * len(keys))
+
+
+class SlowDiskTests(SynchronousTestCase):
+    def test_bootstrap_ends_when_the_first_configuration_is_durable(self) -> None:
+        cluster = DiskCluster(self)
+        files = SimulatedFileSystem()
+        log = FileLogStore("/log", 1, executor=SlowExecutor(cluster), file_system=files, reactor=cluster.clock)
+        node = cluster.make(1, log)
+        self.assertGreater(cluster.result(node.bootstrap().addCallback(lambda _: node.metrics().durable)), 0)
 
 
 class RestartTests(SynchronousTestCase):

@@ -198,6 +198,16 @@ class OrderTests(TestCase):
         reply = c.sent(AppendReply, target=2)[0].message
         self.assertEqual((reply.success, reply.term, reply.seq), (False, 2, 2))
 
+    def test_a_campaign_ends_the_wait(self) -> None:
+        """Otherwise the node could take the old leader's entries into its log when it is the leader itself."""
+        c = Cluster(3, enable_prevote=False)
+        c.ask(1, 2, append(1, (0, 1), 1, seq=1))
+        c[1].input("campaign")
+        c[1].sync()
+        self.assertEqual(c[1].waiting, {})
+        c.advance(1.0)
+        self.assertEqual(c[1].log, [])
+
     def test_held_appends_are_bounded(self) -> None:
         """A sender that never sends the first one does not fill the memory."""
         c = Cluster(3, max_inflight_appends=4)

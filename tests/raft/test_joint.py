@@ -120,17 +120,18 @@ class JointTests(TestCase):
         c.advance(10.0)
         self.assertEqual(c.leader().core.committed_membership.voters, {1, 4, 5})
 
-    def test_a_read_in_a_joint_configuration_needs_both_majorities(self) -> None:
-        """§6, §8: reads are confirmed by the configuration in effect."""
-        c, leader = led(3, 4, 5)
-        c.cut({1, 2, 3}, {4}, {5})
-        leader.change("change", voters(1, 4, 5))
-        leader.input("read", "r")
-        c.advance(1.0)
-        self.assertEqual(leader.reads, {})
-        c.heal()
-        c.advance(1.0)
-        self.assertIn("r", leader.reads)
+    def test_a_leaving_voter_campaigns_until_its_removal_is_committed(self) -> None:
+        """Dissertation §4.2.2: node 2 needs the vote of node 1, whose log is longer, so only node 1 can be elected."""
+        c, leader = led(2)
+        leader.change("change", voters(2))
+        final = leader.core.last.index + 1
+        c.loses = lambda e: isinstance(e.message, AppendRequest) and e.message.prev.index + 1 >= final
+        c.settle()
+        self.assertEqual((leader.core.membership.all_voters, c[2].core.membership.all_voters), ({2}, {1, 2}))
+        leader.restart()
+        c.loses = lambda _: False
+        c.advance(15.0)
+        self.assertEqual((c.leader().id, c[2].core.committed_membership.all_voters), (2, {2}))
 
 
 class CampaignWithOldConfigurationTests(TestCase):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from unittest import TestCase
 
 from tests.kits.core_cluster import Cluster, Node
@@ -14,6 +15,7 @@ from zlayer_consensus.raft import (
     HeartbeatReply,
     HeartbeatRequest,
     LogId,
+    RaftCore,
     Role,
     SnapshotPoint,
 )
@@ -377,10 +379,13 @@ class InstallTests(TestCase):
 
     def test_h68_what_was_applied_is_committed(self) -> None:
         """H-68: a state machine that is ahead of the hint on disk is believed."""
-        _c, leader = led(3)
+        c, leader = led(3)
         leader.write(*numbers(5))
         start = leader.disk.start()
         self.assertLess(start.hard_state.commit, leader.core.commit_index)
+        start = replace(start, last_applied=leader.core.commit_index)
+        core = RaftCore(node_id=1, config=c.config, start=start, random=lambda: 0.5, now=c.now)
+        self.assertEqual(core.commit_index, leader.core.commit_index)
         leader.snapshot()
         leader.restart()
         self.assertEqual(leader.core.commit_index, leader.disk.data[-1].index)
