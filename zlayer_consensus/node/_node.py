@@ -560,12 +560,12 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         """
         if not linearizable:
             self._lifecycle.check_thread()
-            return maybeDeferred(self._read_here, read)
+            return maybeDeferred(self._read_here, read, timeout)
         return self._read(read, timeout, forward)
 
-    def _read_here(self, read: Callable[[State], T]) -> Deferred[T]:
-        parts = self._running()
-        return parts.applier.when_applied(0).addCallback(lambda _: parts.reads.call(read))
+    def _read_here(self, read: Callable[[State], T], timeout: float | None) -> Deferred[T]:
+        check_timeout(timeout)
+        return self._running().reads.submit_stale(read, timeout)
 
     def ensure_linearizable(self, timeout: float | None = None, *, forward: bool | None = None) -> Deferred[int]:
         """Wait until this node has applied all writes acknowledged before this call; fires with the read index."""

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from zlayer_consensus.errors import NodeStopped, StorageCorrupt
+from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, StorageCorrupt
 from zlayer_consensus.network import DigestRequest
 from zlayer_consensus.storage import ISnapshotReader, IStateDigest, MemStateMachine
 
@@ -95,6 +95,16 @@ class ReplacingTests(NodeTestCase):
         self.assertEqual(self.successResultOf(index), known)
         self.cluster.settle()
         self.assertEqual(self.node.machine.state, self.lead.machine.state)
+
+    def test_a_stale_read_that_waits_keeps_its_timeout(self) -> None:
+        self.begin()
+        self.let_through(5)
+        seen: list[object] = []
+        stale = self.node.read_state(seen.append, 0.5, linearizable=False)
+        self.cluster.run(0.6)
+        self.failureResultOf(stale, DeadlineExceeded)
+        self.finish()
+        self.assertEqual(seen, [])
 
     def test_reads_that_are_being_answered(self) -> None:
         """A batch of reads that is not through when the state goes: the rest sees the new one."""

@@ -180,7 +180,7 @@ class KeyValueApi:
         if options.raw("consistency") == b"lease":
             raise bad("consistency", "lease reads are not offered; use linearizable or stale", "lease_reads_refused")
         if options.choice("consistency", ("linearizable", "stale")) == "stale":
-            return self._node.read_state(read, linearizable=False)
+            return self._node.read_state(read, options.timeout, linearizable=False)
         return self._node.read_state(read, options.timeout, forward=options.forward)
 
     # --- ranges and transactions: routed by Klein

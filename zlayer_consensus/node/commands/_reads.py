@@ -7,7 +7,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, TypeVar
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, execute
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
@@ -80,6 +80,26 @@ class Reads(Part):
         :param action: called with the state machine; returns the result. None returns the read index.
         :raises ConsensusError: if the read is refused at once.
         """
+        read = self._begin(action, timeout, forward)
+        if not self._gathered:
+            self._clock.callLater(0, self._flush)
+        self._gathered.append(read)
+        return read
+
+    def submit_stale(self, action: Callable[[Any], Any], timeout: float | None) -> Deferred[Any]:
+        """Read this node's state without a read index: at once, unless a snapshot is replacing the state.
+
+        :raises ConsensusError: if the read is refused at once.
+        """
+        if not self._state.replacing:
+            return execute(self.call, action)
+        read = self._begin(action, timeout, forward=False)
+        token: Deferred[int] = Deferred()
+        self._waiting[token] = [read]
+        self._await(0, token)
+        return read
+
+    def _begin(self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool) -> Read:
         config = self._config
         if self.count >= config.max_pending_reads:
             raise Overloaded("reads", config.max_pending_reads)
@@ -90,9 +110,6 @@ class Reads(Part):
         read.timeout = config.effective_proposal_timeout if timeout is None else timeout
         read.deadline = self._clock.seconds() + read.timeout
         self._deadlines.add(read, timeout is None)
-        if not self._gathered:
-            self._clock.callLater(0, self._flush)
-        self._gathered.append(read)
         return read
 
     def _flush(self) -> None:
