@@ -8,6 +8,7 @@ import io
 import tempfile
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
@@ -16,6 +17,7 @@ from tests.mutants.__main__ import main
 from tests.mutants._patch import PATCHES, BadPatch, Mutant, load, load_all
 from tests.mutants._report import DOCUMENT, MARKER, line, write_table
 from tests.mutants._runner import ROOT, Result, RunFailed, run
+from tests.mutants.reach import Decisions
 from tests.mutants.reseed import REGRESSIONS
 
 # A simulator whose seed 3 fails when the bug is there.
@@ -191,3 +193,13 @@ class SimulatorTests(SynchronousTestCase):
     def _caught(self, name: str) -> None:
         result = run(load(PATCHES / f"{name}.patch"), last=20, timeout=300)
         self.assertTrue(result.caught, line(result))
+
+
+class ReachTests(SynchronousTestCase):
+    def test_only_the_branches_that_run_are_reached(self) -> None:
+        source = "def f(x):\n if x == 1:\n  return 1\n elif x == 2:\n  return 2\n else:\n  return 3\n"
+        decisions, module = Decisions(), dict[str, Any]()
+        decisions.load(source, "m.py", module)
+        self.assertEqual((module["f"](1), module["f"](3)), (1, 3))
+        missed = [name for number, name in enumerate(decisions.names) if number not in decisions.reached]
+        self.assertEqual((len(decisions.names), missed), (3, ["m.py:4: elif x == 2:"]))

@@ -37,6 +37,11 @@ class Inside:
         return self._node._parts is not None and self._node._parts.applied.applying
 
     @property
+    def receiving(self) -> bool:
+        """Whether the node is receiving a snapshot that it needs."""
+        return self._node._parts is not None and bool(self._node._parts.snapshot_receiver.under_way())
+
+    @property
     def installing(self) -> bool:
         """Whether the node is installing a snapshot that it received."""
         return self._node._parts is not None and self._node._parts.snapshot_receiver.installing

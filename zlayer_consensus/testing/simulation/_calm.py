@@ -391,7 +391,10 @@ class Calm:
         """
         processes = [process for process in self._processes() if not process.stopped]
         cores = {each.host.node_id: core for each in processes if (core := each.inside.core) is not None}
-        voters = {i for i, core in cores.items() if i in core.membership.voters | core.membership.outgoing}
+        # A voter that is leaving has to campaign until its removal is committed.
+        voters = {
+            i for i, core in cores.items() if i in core.membership.all_voters | core.committed_membership.all_voters
+        }
         newest = max((core.last for core in cores.values()), default=NO_LOG)
         if any(cores[i].last == newest for i in voters):
             return False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from twisted.internet.defer import Deferred, fail
 
@@ -15,10 +15,20 @@ from ._context import Context
 from ._host import Host, Process
 from ._time import Timer
 
-__all__ = ["Attempt", "Client", "Task", "Tracker"]
+__all__ = ["Attempt", "Client", "Focus", "Task", "Tracker"]
 
 _OLD = 6
 """How many finished commands of its session a client remembers, to send them again."""
+_FOCUS_BOUND = 4
+"""How many more operations a client may have in flight while it has a :class:`Focus`."""
+
+
+class Focus(NamedTuple):
+    """A node to which a client sends all requests; see :meth:`Workload.focus`."""
+
+    host: Host
+    until: float
+    stale: bool
 
 
 class Task:
@@ -32,7 +42,7 @@ class Task:
 
     __slots__ = (
         "action", "attempt", "barrier", "client", "first", "floor", "handles", "name", "over", "raw", "refused",
-        "sent", "sequence", "session", "tries",
+        "sent", "sequence", "session", "stale", "tries",
     )  # fmt: skip
 
     def __init__(self, client: Client, action: Action | None, name: str, tries: int) -> None:
@@ -56,6 +66,8 @@ class Task:
         self.first: Any = None
         """Index and encoded outcome of its command, from the first node that responded."""
         self.barrier = False
+        self.stale = False
+        """Whether it is a read that need not be linearizable."""
 
     @property
     def effect(self) -> bool:
@@ -88,7 +100,8 @@ class Task:
                 frees_space=action.frees_space,
             )
         if isinstance(action, Query):
-            return process.read(action.read, timeout, forward).addCallback(_arrived, process.clock, read_timeout)
+            found = process.read(action.read, timeout, forward, linearizable=not self.stale)
+            return found.addCallback(_arrived, process.clock, read_timeout)
         if self.barrier:
             return node.ensure_linearizable(timeout, forward=forward)
         return node.register_session(timeout=timeout, forward=forward)
@@ -194,6 +207,7 @@ class Client:
         self.response_loss = choice((0.0, 0.0, 0.05))
         """The probability that it loses a response."""
         self.home: Host | None = None
+        self.focus: Focus | None = None
         self.session = 0
         self.sequence = 0
         self.registering = False
@@ -205,7 +219,9 @@ class Client:
 
     def tick(self) -> None:
         """Start the next operation, unless too many are in flight."""
-        if len(self.in_flight) >= self.bound:
+        if self.focus is not None and self.focus.until <= self._context.timeline.now:
+            self.focus = None
+        if len(self.in_flight) >= self.bound + (_FOCUS_BOUND if self.focus else 0):
             return
         if self.uses_session and not self.session:
             if not self.registering:
@@ -222,7 +238,7 @@ class Client:
         else:
             count = 1
             if random.random() < self.batch and self.bound > 1:
-                count = min(random.randint(2, 5), self.bound - len(self.in_flight))
+                count = min(random.randint(2, 5), max(1, self.bound - len(self.in_flight)))
             tasks = [each for _ in range(count) if (each := self._next()) is not None]
             if tasks:
                 self._begin(tasks)
@@ -231,6 +247,8 @@ class Client:
         action = self._actions(self.random, self.number)
         task = Task(self, action, action.name, self.random.choice((1, 2, 4)))
         if isinstance(action, Query):
+            if self.focus is not None and self.focus.stale:
+                task.stale, task.name = True, "stale read"
             return task
         task.raw = self._encode(action.request)
         if self.uses_session:
@@ -267,6 +285,8 @@ class Client:
     # Nodes
 
     def _choose(self) -> Host | None:
+        if self.focus is not None:
+            return self.focus.host
         old = self._cluster.leaders()[1:]
         if old and self.random.random() < 0.3:
             return self.random.choice(old)  # a former leader that may not know of its successor yet

@@ -61,6 +61,13 @@ class Cluster:
         ]
         return [host for _, _, host in sorted(found)]
 
+    def once_led(self, call: Callable[[Random], object], random: Random) -> None:
+        """Call a function as soon as a leader has committed an entry of its term, and is not paused."""
+        if any(host.awake and host.node is not None and host.node.metrics().leads for host in self.leaders()[:1]):
+            call(random)
+        else:
+            self._context.later(self._context.config.election_timeout_min / 4, self.once_led, call, random)
+
     def any_host(self, random: Random, *, alive: bool) -> Host | None:
         """Choose a random host whose process is running or, without ``alive``, is not."""
         hosts = [host for host in self.hosts.values() if (host.process is not None) is alive and not host.gone]

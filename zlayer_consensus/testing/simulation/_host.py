@@ -57,15 +57,23 @@ class Trigger:
     :param operations: the operations that count.
     :param nth: which of them to wait for, starting at 1.
     :param fire: called with the operation and the path; it may raise.
+    :param when: operations count only while this returns true.
     """
 
-    def __init__(self, operations: tuple[str, ...], nth: int, fire: Callable[[str, str], object]) -> None:
+    def __init__(
+        self,
+        operations: tuple[str, ...],
+        nth: int,
+        fire: Callable[[str, str], object],
+        when: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._when = when
         self._operations = operations
         self._left = nth
         self._fire = fire
 
     def __call__(self, operation: str, path: str) -> None:
-        if operation in self._operations and self._left:
+        if operation in self._operations and self._left and self._when():
             self._left -= 1
             if not self._left:
                 self._fire(operation, path)
@@ -129,6 +137,8 @@ class Host:
         self.stalled_until = 0.0
         self.slowdown = 1.0
         """How many times slower than usual its disk is."""
+        self.snapshot_delay = 0.0
+        """How many seconds longer each piece of work on snapshots takes, until the calm phase."""
         self.slow_until = 0.0
         """When the disk will have finished the work that it began while it was slow."""
         self._context = context
@@ -136,6 +146,7 @@ class Host:
         self._quorums = quorums
         self._launch = launch
         self._repair = repair
+        self._watching: list[Trigger] = []
 
     @property
     def address(self) -> str:
@@ -159,6 +170,7 @@ class Host:
             self.expects.discard("storage_failed")
             if self.at_start:
                 self.at_start.pop(0)()
+            self._keep_watching()
             self.process = self._launch(self)
             self.process.begin()
 
@@ -249,7 +261,25 @@ class Host:
 
     def arm(self, operations: tuple[str, ...], nth: int, fire: Callable[[str, str], object]) -> None:
         """Call ``fire`` just before the n-th of these operations on its disk, if its process is still running then."""
-        self.files.before = Trigger(operations, nth, fire)
+        self.files.before = functools.partial(self._before, Trigger(operations, nth, fire))
+
+    def watch(self, when: Callable[[], bool], nth: int, fire: Callable[[str, str], object]) -> None:
+        """Call ``fire`` just before the n-th file operation at which ``when`` returns true.
+
+        Unlike :meth:`arm`, this outlasts restarts and other faults. It ends with the calm phase.
+        """
+        self._watching.append(Trigger(OPERATIONS, nth, fire, when))
+        self._keep_watching()
+
+    def _keep_watching(self) -> None:
+        if self._watching and self.files.before is None:
+            self.files.before = functools.partial(self._before, None)
+
+    def _before(self, armed: Trigger | None, operation: str, path: str) -> None:
+        process = self.process
+        for trigger in (armed, *(() if self._context.calm else self._watching)):
+            if trigger is not None and self.process is process:
+                trigger(operation, path)
 
     def latency(self) -> float:
         """Draw how many seconds the next work of the disk takes."""
@@ -259,6 +289,14 @@ class Host:
         if self.slowdown > 1.0:
             self.slow_until = max(self.slow_until, timeline.now + delay)
         return max(delay, self.stalled_until - timeline.now)
+
+    def snapshot_latency(self) -> float:
+        """Draw how many seconds the next work on a snapshot takes."""
+        delay = self.latency()
+        if self.snapshot_delay and not self._context.calm:
+            delay += self.snapshot_delay
+            self.slow_until = max(self.slow_until, self._context.timeline.now + delay)
+        return delay
 
     def wall_clock(self) -> float:
         """Return the time of day that this machine shows."""
@@ -404,11 +442,11 @@ class Process:
         """Return whether to hide the machine's timers: from the leader while they are held, but never during apply."""
         return self._context.timers_held and not self.inside.applying
 
-    def _executor(self) -> IExecutor:
+    def _executor(self, latency: Callable[[], float] | None = None) -> IExecutor:
         if self._context.knobs.inline_disk:
             return InlineExecutor()
         draw = Random(self.random.getrandbits(64)).random
-        executor = SimulatedExecutor(self.clock, self.host.latency, lambda: draw() < 0.5)
+        executor = SimulatedExecutor(self.clock, latency or self.host.latency, lambda: draw() < 0.5)
         self.executors.append(executor)
         return executor
 
@@ -443,7 +481,7 @@ class Process:
         store = FileStateMachine(
             STATE,
             self.replica.watched,
-            executor=self._executor(),
+            executor=self._executor(host.snapshot_latency),
             file_system=host.files,
             keep=knobs.snapshots_kept,
             part_bytes=knobs.part_bytes,
@@ -492,7 +530,9 @@ class Process:
         """See :meth:`Scenario.command_for`."""
         return self._scenario.command_for(self.version, command)
 
-    def read(self, read: Callable[[Any], Any], timeout: float | None, forward: bool | None) -> Deferred[Any]:
+    def read(
+        self, read: Callable[[Any], Any], timeout: float | None, forward: bool | None, *, linearizable: bool = True
+    ) -> Deferred[Any]:
         """Read the state; fires with the index of its last command or timer, and with the result of ``ask``."""
         refusals: list[DomainError] = []  # kept aside: the node copies results, and these cannot be copied
 
@@ -502,7 +542,7 @@ class Process:
                 refusals.append(value)
             return self._ledger.last_change(self.inside.applied), None if refusals else value
 
-        found = self.node.read_state(call, timeout, forward=forward)
+        found = self.node.read_state(call, timeout, linearizable=linearizable, forward=forward)
         return found.addCallback(lambda pair: (pair[0], *refusals) if refusals else pair)
 
     def begin(self) -> None:

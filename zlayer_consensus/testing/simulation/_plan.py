@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
 from random import Random
 from typing import Any
 
@@ -11,7 +12,17 @@ from ...config import ConsensusConfig
 from ...kv._snapshot import BLOCK_ITEMS
 from ...node import ChunkSizes
 
-__all__ = ["BUFFER_BYTES", "DEFAULT_CHUNK_SIZES", "KINDS", "SEPARATE_KINDS", "TRIALS", "Fault", "Knobs", "Plan"]
+__all__ = [
+    "BUFFER_BYTES",
+    "DEFAULT_CHUNK_SIZES",
+    "KINDS",
+    "SEPARATE_KINDS",
+    "STAGED_KINDS",
+    "TRIALS",
+    "Fault",
+    "Knobs",
+    "Plan",
+]
 
 BUFFER_BYTES = 256 << 10
 """The default of :class:`~zlayer_consensus.storage.FileStateMachine`."""
@@ -163,6 +174,34 @@ class Knobs:
         trial = random.choices((*TRIALS, ""), (*TRIALS.values(), 1 - sum(TRIALS.values())))[0]
         return self if trial == "narrow links" and not self.streams else attrs.evolve(self, trial=trial)
 
+    def suited(self, kinds: Set[str]) -> Knobs:
+        """Adjust the settings that would keep clients from ever succeeding, or faults of these kinds from working."""
+        knobs, config = self, self.config
+        timeout = max(config.effective_proposal_timeout, 5 * (self.delay[1] + self.disk_latency))
+        if kinds & {"late refusal", "late copy"}:  # forwarded proposals have to outlast a change of the leader
+            timeout = max(timeout, 4 * config.election_timeout_min)
+            config = attrs.evolve(config, forward_proposals=True)
+        if kinds & {"slow snapshot", "slow install"}:
+            knobs = attrs.evolve(knobs, inline_disk=False)
+        if "slow snapshot" in kinds:  # the state can change only between two writes of the buffer
+            knobs = attrs.evolve(knobs, buffer_bytes=300 if self.value_bytes else 60, block_items=1)
+            config = attrs.evolve(
+                config,
+                snapshot_logs_since_last=max(30, config.snapshot_logs_since_last),
+                snapshot_bytes_since_last=256 << 20,
+            )
+        if "interrupted snapshot" in kinds:  # several chunks, but not so many that the transfer never ends
+            config = attrs.evolve(config, snapshot_chunk_bytes=300)
+        elif kinds & {"slow install", "interrupted install"}:
+            config = attrs.evolve(config, snapshot_chunk_bytes=1 << 18)
+        if "deep truncation" in kinds:  # a snapshot would replace the log instead
+            config = attrs.evolve(
+                config, max_pending_proposals=20_000, max_pending_bytes=64 << 20, max_in_snapshot_log_to_keep=1000
+            )
+        if "lost disk" in kinds:
+            config = attrs.evolve(config, replace_lost=True)
+        return attrs.evolve(knobs, config=attrs.evolve(config, proposal_timeout=timeout))
+
     @classmethod
     def draw(cls, random: Random) -> Knobs:
         """Draw all settings."""
@@ -293,8 +332,24 @@ KINDS = {
     "purge": 0.7,
 }
 """The kinds of faults that are drawn, with their relative frequencies."""
+STAGED_KINDS = {
+    "split halves": 0.2,
+    "leaving voter": 0.06,
+    "slow snapshot": 0.06,
+    "slow install": 0.08,
+    "interrupted install": 0.15,
+    "interrupted snapshot": 0.15,
+    "deep truncation": 0.1,
+    "hurried operator": 0.06,
+    "late refusal": 0.06,
+    "late copy": 0.08,
+}
+"""Those of :data:`SEPARATE_KINDS` that take several steps. They wait for a leader, and usually come first."""
+_STAGE_TIMEOUTS = 2.5
+"""How many maximum election timeouts each of them gets, before the next fault may disturb it."""
 SEPARATE_KINDS = {
     "overtaken leader": 0.06,
+    **STAGED_KINDS,
     "lost commit": 0.06,
     "new addresses": 0.06,
     "copied disk": 0.06,
@@ -366,9 +421,18 @@ class Plan:
                     more = [apart.uniform(0.1, 0.9) for _ in range(apart.choice((0, 1, 3)))]
                     faults += [Fault(at * knobs.duration, name, apart.getrandbits(32)) for at in more]
         faults.sort(key=lambda fault: fault.at)
-        if any(fault.kind == "lost disk" for fault in faults):
-            knobs = attrs.evolve(knobs, config=attrs.evolve(knobs.config, replace_lost=True))
-        return cls(seed, knobs, tuple(faults))
+        if not knobs.early_faults:
+            faults, added = _staged_first(faults, _STAGE_TIMEOUTS * knobs.config.election_timeout_max)
+            knobs = attrs.evolve(knobs, duration=knobs.duration + added)
+        return cls(seed, knobs.suited({fault.kind for fault in faults}), tuple(faults))
+
+    def extra_rounds(self) -> list[list[Fault]]:
+        """Return the faults of further rounds, for a run in which too few operations have succeeded so far.
+
+        Each round lasts as long as the plan, and repeats a third of its ordinary faults with other details.
+        """
+        again = [attrs.evolve(fault, seed=fault.seed + 1) for fault in self.faults if fault.kind in KINDS]
+        return [again[first::3] for first in range(3)]
 
     @property
     def upgrades(self) -> bool:
@@ -378,6 +442,14 @@ class Plan:
     def evolve(self, **changes: Any) -> Plan:
         """Return a changed copy."""
         return attrs.evolve(self, **changes)
+
+
+def _staged_first(faults: list[Fault], seconds: float) -> tuple[list[Fault], float]:
+    """Give each staged fault so many seconds before the other faults; return all faults, and the added time."""
+    staged = [fault for fault in faults if fault.kind in STAGED_KINDS]
+    added = seconds * len(staged)
+    first = [attrs.evolve(fault, at=seconds * (number + 0.2)) for number, fault in enumerate(staged)]
+    return first + [attrs.evolve(fault, at=fault.at + added) for fault in faults if fault not in staged], added
 
 
 def _times(random: Random, duration: float, count: int) -> list[float]:

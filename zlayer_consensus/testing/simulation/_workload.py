@@ -27,11 +27,11 @@ from ...node import Applied
 from .._in_place import RULE
 from ._actions import Query
 from ._checker import Checker
-from ._client import Attempt, Client, Task
+from ._client import Attempt, Client, Focus, Task
 from ._cluster import Cluster
 from ._context import Context
 from ._history import RunHistory
-from ._host import Process
+from ._host import Host, Process
 from ._ledger import Ledger
 from ._scenario import Scenario
 from ._working_time import WorkingTime
@@ -118,16 +118,34 @@ class Workload:
             client.bound = client.bound // self._pace * pace
         self._pace = pace
 
+    def focus(self, host: Host, seconds: float, *, stale: bool = False) -> None:
+        """Let all clients send their requests to one node for a while, and more of them at a time.
+
+        :param stale: whether they read its own state, without asking the leader.
+        """
+        for client in self._clients:
+            client.focus = Focus(host, self._context.timeline.now + seconds, stale)
+
+    def register_sessions(self, process: Process, count: int) -> None:
+        """Register sessions that no client uses, to make a leader append entries."""
+        self._working.registrations += count
+
+        def register() -> None:
+            for _ in range(count):
+                self._cluster.ask(process, "unused session", process.node.register_session(forward=False))
+
+        process.clock.enter(register)
+
     # One operation
 
     def begin(self, task: Task, *, misuse: bool = False) -> None:
         """See :meth:`Tracker.begin`."""
-        task.floor = self._ledger.highest
+        task.floor = 0 if task.stale else self._ledger.highest
         if task.effect:
             self._ledger.proposed(task.raw)
             if misuse:
                 self._ledger.refused(task.raw)
-        if task.action is not None and not misuse:
+        if task.action is not None and not misuse and not task.stale:
             task.handles = self.history.begin(task.client.number, task.action.records, self._context.timeline.now)
 
     def deliver(self, attempt: Attempt) -> None:
@@ -199,7 +217,7 @@ class Workload:
             result = self._executed(task, attempt, None if task.session else index, value) or None, value
         if kind == "ok" and (task.session or task.name == "register"):
             self._working.used(task.session or result, attempt.since_ms)
-        if kind == "ok" and not task.effect and task.name != "register":
+        if kind == "ok" and not task.effect and task.name != "register" and not task.stale:
             self._checker.confirmed(f"a {task.name}", attempt.process.host.node_id, attempt.moment)
         heard = task.client.on_response(task, attempt, kind, code, leader)
         if kind == "ok" and heard:
@@ -341,13 +359,18 @@ class Workload:
         if wrong:
             raise self._checker.violated("linearizability", wrong)
 
+    @property
+    def enough(self) -> bool:
+        """Whether so many operations have succeeded that the run proves something."""
+        return self.done >= max(LEAST_DONE, LEAST_SHARE * self.ended) and self.written >= LEAST_WRITTEN
+
     def vacuous_reason(self) -> str:
         """Return why the clients' results make the run vacuous, or an empty string."""
         if self._context.counts["unrecoverable"]:
             return "no quorum was left that could converge"
         if self.history.verdict == "unknown":
             return "the linearizability checker has exhausted its budget"
-        if self.done < LEAST_DONE or self.written < LEAST_WRITTEN or self.done < LEAST_SHARE * self.ended:
+        if not self.enough:
             return f"only {self.done} of {self.ended} operations were successful, {self.written} of them commands"
         if self._ledger.without_effect:
             return f"no command has changed the state; {RULE}"

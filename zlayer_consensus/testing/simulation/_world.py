@@ -27,11 +27,13 @@ from .faults._catalogue import Faults
 from .faults._changes import ChangeFaults
 from .faults._copies import CopyFaults
 from .faults._disk import DiskFaults
+from .faults._forwarding import ForwardingFaults
 from .faults._members import MemberFaults
 from .faults._network import NetworkFaults
 from .faults._non_members import NonMemberFaults
 from .faults._process import ProcessFaults
 from .faults._repair import Operator
+from .faults._snapshots import SnapshotFaults
 
 __all__ = ["World"]
 
@@ -90,10 +92,14 @@ class World:
         disks = DiskFaults(context, cluster, network, checker, quorums)
         copies = CopyFaults(context, cluster, quorums, disks)
         members = MemberFaults(context, cluster, quorums)
-        changes = ChangeFaults(context, cluster, network, quorums, members)
+        changes = ChangeFaults(context, cluster, network, quorums, members, workload)
+        snapshots = SnapshotFaults(context, cluster, network, quorums, processes, disks, members, workload)
+        forwarding = ForwardingFaults(context, cluster, network, members, workload)
         non_members = NonMemberFaults(context, cluster, network, checker)
         around = ApplicationFaults(context, cluster, scenario, workload, working)
-        self.faults = Faults(processes, links, disks, copies, members, changes, non_members, around)
+        self.faults = Faults(
+            cluster, processes, links, disks, copies, members, changes, snapshots, forwarding, non_members, around
+        )
         trials = Trials(context, cluster, network, quorums, checker)
         self._calm = Calm(context, cluster, network, traffic, quorums, checker, workload, working, trials)
 
@@ -160,9 +166,14 @@ class World:
         if not knobs.early_faults:
             # Let the cluster bootstrap without faults. The time that this takes does not depend on the timeouts alone.
             self.timeline.run(60.0, lambda: bool(self.checker.committed))
-        for fault in context.plan.faults:
-            context.later(fault.at, self.faults.happen, fault)
-        self.timeline.run(self.timeline.now + knobs.duration)
+        for faults in (context.plan.faults, *context.plan.extra_rounds()):
+            for fault in faults:
+                context.later(fault.at, self.faults.happen, fault)
+            self.timeline.run(self.timeline.now + knobs.duration)
+            if self.workload.enough:
+                break
+            # With small windows and timeouts, the constant losses alone can keep all commands from succeeding.
+            link.loss = link.reply_loss = link.straggle = 0.0
         self._calm.converge()
         self.workload.check()
 

@@ -8,15 +8,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from .._plan import Fault
+from .._cluster import Cluster
+from .._plan import STAGED_KINDS, Fault
 from ._application import ApplicationFaults
 from ._changes import ChangeFaults
 from ._copies import CopyFaults
 from ._disk import DiskFaults
+from ._forwarding import ForwardingFaults
 from ._members import MemberFaults
 from ._network import NetworkFaults
 from ._non_members import NonMemberFaults
 from ._process import ProcessFaults
+from ._snapshots import SnapshotFaults
 
 __all__ = ["Faults"]
 
@@ -26,15 +29,19 @@ class Faults:
 
     def __init__(
         self,
+        cluster: Cluster,
         processes: ProcessFaults,
         links: NetworkFaults,
         disks: DiskFaults,
         copies: CopyFaults,
         members: MemberFaults,
         changes: ChangeFaults,
+        snapshots: SnapshotFaults,
+        forwarding: ForwardingFaults,
         non_members: NonMemberFaults,
         application: ApplicationFaults,
     ) -> None:
+        self._cluster = cluster
         self.kinds: dict[str, Callable[[Random], None]] = {
             "crash": processes.crash,
             "crash at message": processes.crash_at_message,
@@ -75,7 +82,16 @@ class Faults:
             "remove voter": members.remove_voter,
             "interrupted change": changes.interrupt,
             "interrupted transfer": changes.interrupt_transfer,
-            "overtaken leader": changes.overtake,
+            "overtaken leader": snapshots.overtake,
+            "split halves": changes.split_halves,
+            "leaving voter": changes.leaving_voter,
+            "slow snapshot": snapshots.slow_snapshot,
+            "slow install": snapshots.slow_install,
+            "interrupted install": snapshots.interrupt_install,
+            "interrupted snapshot": snapshots.interrupt_snapshot,
+            "deep truncation": snapshots.deep_truncation,
+            "late refusal": forwarding.late_refusal,
+            "late copy": forwarding.late_copy,
             "remove learner": members.remove_learner,
             "change voters": members.change_voters,
             "replace": members.replace,
@@ -86,6 +102,7 @@ class Faults:
             "last terms": non_members.last_terms,
             "replay": non_members.replay,
             "transfer": members.transfer,
+            "hurried operator": members.hurry,
             "elect": members.trigger_election,
             "snapshot": members.snapshot,
             "purge": members.purge,
@@ -104,4 +121,7 @@ class Faults:
 
     def happen(self, fault: Fault) -> None:
         """Inject a fault."""
-        self.kinds[fault.kind](Random(fault.seed))
+        if fault.kind in STAGED_KINDS:
+            self._cluster.once_led(self.kinds[fault.kind], Random(fault.seed))
+        else:
+            self.kinds[fault.kind](Random(fault.seed))

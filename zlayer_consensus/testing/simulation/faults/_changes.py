@@ -1,15 +1,18 @@
-"""Faults that interrupt membership changes and leadership transfers, or leave a leader behind a snapshot."""
+"""Faults that interrupt membership changes and leadership transfers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import combinations
 from random import Random
 
+from ....raft import Membership
 from ..._memory_network import MemoryNetwork
 from .._cluster import Cluster
 from .._context import Context
-from .._host import Host, Process
+from .._host import Host
 from .._quorums import Quorums
+from .._workload import Workload
 from ._members import MemberFaults
 
 __all__ = ["ChangeFaults"]
@@ -22,27 +25,33 @@ class ChangeFaults:
     """
 
     def __init__(
-        self, context: Context, cluster: Cluster, network: MemoryNetwork, quorums: Quorums, members: MemberFaults
+        self,
+        context: Context,
+        cluster: Cluster,
+        network: MemoryNetwork,
+        quorums: Quorums,
+        members: MemberFaults,
+        workload: Workload,
     ) -> None:
         self._context = context
         self._cluster = cluster
         self._network = network
         self._quorums = quorums
         self._members = members
-        self._interruption: Callable[[int], None] | None = None
+        self._workload = workload
+        self._interruption: Callable[[Host, Membership], bool] | None = None
+        """Called with the leader and each configuration that it appends, until it returns true."""
 
     def interrupt(self, random: Random) -> None:
         """Start a change, and let a fault hit the leader when it appends the first configuration, or a later one."""
         left = random.choice((1, 1, 1, 2, 3))
 
-        def appended(node_id: int) -> None:
+        def appended(host: Host, _membership: Membership) -> bool:
             nonlocal left
             left -= 1
             if not left:
-                self._interruption = None
-                host = self._cluster.hosts.get(node_id)
-                if host is not None and host.process is not None and not self._context.calm:
-                    self._inject(random, host)
+                self._inject(random, host)
+            return not left
 
         self._interruption = appended
         members = self._members
@@ -61,8 +70,12 @@ class ChangeFaults:
 
     def configured(self, node_id: int) -> None:
         """Called when a node has appended a new configuration; interrupts the change if a fault is due."""
-        if self._interruption is not None:
-            self._interruption(node_id)
+        host, interruption = self._cluster.hosts.get(node_id), self._interruption
+        if interruption is None or host is None or host.process is None or self._context.calm:
+            return
+        core = host.process.inside.core
+        if core is not None and interruption(host, core.membership):
+            self._interruption = None
 
     def interrupt_transfer(self, random: Random) -> None:
         """Transfer leadership to a node, and let a fault hit this node."""
@@ -80,58 +93,83 @@ class ChangeFaults:
         delay = random.choice((0.0, 1.0, 2.0)) * self._context.knobs.delay[1]
         self._context.later(delay, lambda: self._inject(random, target) if target.process is not None else None)
 
-    def overtake(self, random: Random) -> None:
-        """Cut the leader off until a new leader has a snapshot whose end conflicts with the old leader's log (H-63).
+    def split_halves(self, random: Random) -> None:
+        """Start a change, and cut off a group that is a majority of only one half of its joint configuration (J-64).
 
-        Clients keep using the old leader, whose side of the partition has as many voters as the new leader can spare.
-        When these nodes return, the entries that they need are purged, and they have to install the snapshot.
+        Either the leader is in the group, where it must neither commit nor serve reads. Or all members get the
+        configuration, the leader dies, and the group must not elect another. The change is undone later.
         """
-        leaders = self._cluster.leaders()
-        if not leaders or len(self._quorums.committed().voters) < 3:
+        committed, context = self._quorums.committed(), self._context
+        known = sorted(committed.members)
+        if len(known) < 2:
             return
-        old = leaders[0]
-        assert old.process is not None
-        voters = [host for host in self._cluster.hosts.values() if host.node_id in self._quorums.committed().voters]
-        company = random.sample([host for host in voters if host is not old], (len(voters) - 1) // 2 - 1)
-        here = [host.address for host in (old, *company)]
-        there = [host.address for host in self._cluster.hosts.values() if host.address not in here and not host.gone]
-        self._context.harm("overtaken leader")
-        self._context.trace("overtaken leader", f"node {old.node_id}")
-        pairs = self._network.partition(here, there)
-        self._lengthen_log(old.process, random.choice((0, 30, 100)))
-        timeout = self._context.config.election_timeout_max
-        known = old.process.inside.applied
-        end = self._context.timeline.now + 5 * timeout
 
-        def poll() -> None:
-            new = next((host.process for host in self._cluster.leaders() if host is not old), None)
-            if new is not None and new.inside.applied > known:
-                self._snapshot_and_purge(new)
-                self._context.later(timeout * random.random(), self._network.reconnect, pairs)
-            elif self._context.timeline.now < end:
-                self._context.later(timeout / 20, poll)
+        def appended(host: Host, membership: Membership) -> bool:
+            groups = _one_half_only(membership)
+            if not groups:
+                return False
+            context.harm("split halves")
+            with_leader = [group for group in groups if host.node_id in group]
+            if with_leader and random.random() < 0.5:
+                group = random.choice(with_leader)
+                self._cut_off(random, group)
+                reader = self._cluster.hosts.get(random.choice(sorted(group)), host)
+                self._workload.focus(reader, context.config.election_timeout_max)
             else:
-                self._network.reconnect(pairs)
+                replies = [(each.address, host.address) for each in self._cluster.hosts.values() if each is not host]
+                for pair in replies:
+                    self._network.cut(*pair)
+                context.later(self._round_trip(), elect, host, replies, random.choice(groups))
+            return True
 
-        poll()
+        def elect(host: Host, replies: list[tuple[str, str]], group: frozenset[int]) -> None:
+            self._network.reconnect(replies)
+            self._cut_off(random, group)
+            host.kill()
+            host.restart(0.1 * context.span(random))
 
-    def _lengthen_log(self, process: Process, count: int) -> None:
-        """Make a leader append entries. Clients wait for responses, so they rarely add enough for a conflict."""
+        self._interruption = appended
+        others = [group for group in _subsets(known) if group and group != committed.voters]
+        self._members.change_to(random, random.choice(others))
+        context.later(4 * context.config.election_timeout_max, self._members.change_to, random, committed.voters)
 
-        def ask() -> None:
-            for _ in range(count):
-                self._cluster.ask(process, "unused session", process.node.register_session(forward=False))
+    def leaving_voter(self, random: Random) -> None:
+        """Remove the leader of two voters, and cut it off when it appends the configuration that no longer has it.
 
-        process.clock.enter(ask)
+        The other voter is still in the joint configuration, and has the shorter log. So only the leaving one can be
+        elected (dissertation §4.2.2). The change is undone later.
+        """
+        leaders, voters, context = self._cluster.leaders(), self._quorums.committed().voters, self._context
+        if not leaders or leaders[0].node_id not in voters or len(voters) < 2:
+            return
+        staying = frozenset({random.choice(sorted(voters - {leaders[0].node_id}))})
+        pair = staying | {leaders[0].node_id}
 
-    def _snapshot_and_purge(self, process: Process) -> None:
-        node = process.node
+        def appended(host: Host, membership: Membership) -> bool:
+            if membership.all_voters == pair and not membership.joint:
+                context.later(self._round_trip(), self._members.change_to, random, staying)
+            if membership.all_voters != staying or host.node_id in staying:
+                return False
+            context.harm("leaving voter")
+            self._cut_off(random, frozenset({host.node_id}))
+            context.later(5 * context.config.election_timeout_max, self._members.change_to, random, voters)
+            return True
 
-        def ask() -> None:
-            taken = node.trigger("snapshot").addCallback(lambda _: node.trigger("purge"))
-            self._cluster.ask(process, "snapshot by hand", taken)
+        self._interruption = appended
+        self._members.change_to(random, staying if voters == pair else pair)
 
-        process.clock.enter(ask)
+    def _round_trip(self) -> float:
+        """Return the seconds in which an entry usually reaches the disks of the followers, and is acknowledged."""
+        return 2 * (self._context.knobs.delay[1] + self._context.knobs.disk_latency)
+
+    def _cut_off(self, random: Random, group: frozenset[int]) -> None:
+        """Cut a group off for long enough that it tries to elect a leader."""
+        hosts = self._cluster.hosts.values()
+        here = [host.address for host in hosts if host.node_id in group]
+        pairs = self._network.partition(here, [host.address for host in hosts if host.node_id not in group])
+        self._context.trace("cut off", f"nodes {sorted(group)}")
+        span = self._context.config.election_timeout_max * (1.5 + random.random())
+        self._context.later(span, self._network.reconnect, pairs)
 
     def _inject(self, random: Random, host: Host) -> None:
         span = self._context.long_span(random)
@@ -153,3 +191,14 @@ class ChangeFaults:
             here = [host.address, *(others[:1] if way.endswith("another") else ())]
             pairs = self._network.partition(here, [address for address in others if address not in here])
             self._context.later(span, self._network.reconnect, pairs)
+
+
+def _subsets(ids: list[int]) -> list[frozenset[int]]:
+    return [frozenset(group) for size in range(len(ids) + 1) for group in combinations(ids, size)]
+
+
+def _one_half_only(membership: Membership) -> list[frozenset[int]]:
+    """Return the groups that are a majority of exactly one half; none unless the configuration is joint."""
+    halves = membership.voters, membership.outgoing
+    groups = _subsets(sorted(membership.all_voters)) if membership.joint else []
+    return [group for group in groups if sum(2 * len(half & group) > len(half) for half in halves) == 1]

@@ -51,8 +51,12 @@ class DiskFaults:
         """Fill a disk for a while, completely or nearly (S-10)."""
         host = self._cluster.victim(random)
         if host is not None:
-            self._fill(host, random)
-            self._context.later(self._context.long_span(random), _make_room, host)
+            self.fill_for_a_while(host, random)
+
+    def fill_for_a_while(self, host: Host, random: Random) -> None:
+        """Fill the disk of this host, and make room later."""
+        self._fill(host, random)
+        self._context.later(self._context.long_span(random), _make_room, host)
 
     def disks_full(self, random: Random) -> None:
         """Fill all disks at about the same time."""

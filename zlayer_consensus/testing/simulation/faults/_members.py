@@ -185,7 +185,10 @@ class MemberFaults:
         chosen = frozenset(
             random.sample(known, random.randint(1 if random.random() < 0.2 else (len(known) + 1) // 2, len(known)))
         )
-        retain, force = random.random() < 0.6, random.random() < 0.3
+        self.change_to(random, chosen, retain=random.random() < 0.6, force=random.random() < 0.3)
+
+    def change_to(self, random: Random, chosen: frozenset[int], *, retain: bool = True, force: bool = False) -> None:
+        """Make these members the voters."""
         self._operate(
             random,
             "voters changed",
@@ -264,6 +267,12 @@ class MemberFaults:
         """Transfer leadership to ``target``, or to a node that the leader chooses."""
         seconds = self._timeout(random)
         self._ask(random, "transfer", lambda node: node.transfer_leadership(target, timeout=seconds))
+
+    def hurry(self, random: Random) -> None:
+        """Start several operations at once, among them transfers to nodes that are down or are not voters."""
+        for _ in range(3):
+            self.transfer_to(random, random.choice(sorted(self._cluster.hosts)))
+        self.change_voters(random)
 
     def trigger_election(self, random: Random) -> None:
         """Let a node campaign."""

@@ -29,7 +29,7 @@ class ProcessFaults:
         self._traffic = traffic
         self._working = working
 
-    def _die(self, host: Host, random: Random) -> None:
+    def die(self, host: Host, random: Random) -> None:
         """Kill a process. Its machine may lose power at the same time, or shortly afterwards."""
         way = random.random()
         self._context.trace("dies", f"node {host.node_id}")
@@ -130,7 +130,7 @@ class ProcessFaults:
             def fire(operation: str, path: str) -> None:
                 self._context.harm(f"crash at {operation}")
                 self._context.trace("crash at", f"{operation} {path}")
-                self._die(host, random)
+                self.die(host, random)
 
             host.arm(operations, nth, fire)
 
@@ -149,7 +149,7 @@ class ProcessFaults:
             def fire() -> None:
                 if host.process is not None:
                     self._context.harm("crash at message")
-                    self._die(host, random)
+                    self.die(host, random)
 
             self._traffic.arm(host.node_id, random.choice((1, 2, random.randint(1, 30))), fire, left=left)
 
@@ -168,11 +168,11 @@ class ProcessFaults:
         def fire(operation: str, _path: str) -> None:
             self._context.harm("crash while starting")
             self._context.trace("crash at", f"{operation}, starting")
-            self._die(host, random)
+            self.die(host, random)
 
         host.at_start += [arm] * random.randint(1, 4)
         self._context.trace("crash", f"node {host.node_id}, and while it starts")
-        self._die(host, random)
+        self.die(host, random)
 
     def pause(self, random: Random) -> None:
         """Pause a process, often for longer than an election timeout."""
