@@ -96,7 +96,7 @@ class StreamPool:
         """Keyed by address and lane. Contains only peers that have responded."""
         self._logged: set[str] = set()
         """The addresses whose refusal has been logged, for any lane, since they last accepted a stream."""
-        self._streams: set[ClientStream] = set()
+        self._streams: dict[ClientStream, None] = {}  # ordered, so that simulated runs are reproducible
         self._next_check = math.inf
         self._timer: IDelayedCall | None = None
         """One timer for all calls on all streams."""
@@ -198,7 +198,7 @@ class StreamPool:
         )
         stream = await self._connect(address, envelope, make_stream)
         link.stream, link.attempt = stream, None
-        self._streams.add(stream)
+        self._streams[stream] = None
         self._logged.discard(address)
         self._schedule_check(self._clock.seconds() + self._idle_timeout)
 
@@ -214,7 +214,7 @@ class StreamPool:
         link.delay = min(2 * link.delay, _LONGEST_DELAY)
 
     def _ended(self, link: _Link, address: str, stream: ClientStream) -> None:
-        self._streams.discard(stream)
+        self._streams.pop(stream, None)
         if link.stream is stream:
             link.stream = None
             if stream.has_responded:

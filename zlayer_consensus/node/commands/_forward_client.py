@@ -106,7 +106,7 @@ class ForwardClient(Part):
         self._awaited: dict[int, int] = {}
         """The numbers of the requests that have no reply yet, oldest first, with their terms."""
         self._waiting: deque[Proposal] = deque()
-        self._under_way: set[_Sent] = set()
+        self._under_way: dict[_Sent, None] = {}
         self._pipeline: list[_Sent] = []
         """The batches in flight to one leader, oldest first, after which nothing else can have been appended."""
         self._timer: IDelayedCall | None = None
@@ -222,7 +222,7 @@ class ForwardClient(Part):
         return batch
 
     def _send(self, sent: _Sent) -> None:
-        self._under_way.add(sent)
+        self._under_way[sent] = None
         self._pipeline = [*self._pipeline, sent] if self._pipeline_has_room() else [sent]
         now = sent.moved_at
         forwarded = []
@@ -246,7 +246,7 @@ class ForwardClient(Part):
         """Settle the proposals of a batch, and let the next one go. Those that may wait for a leader do so."""
         if sent not in self._under_way:
             return
-        self._under_way.discard(sent)
+        del self._under_way[sent]
         newest = sent in self._pipeline
         ended: list[tuple[Proposal, ForwardedOutcome | ConsensusError]] = [
             *((each, each.refusal or self._book.not_leader()) for each in sent.carried),
@@ -358,7 +358,7 @@ class ForwardClient(Part):
 
     def stop(self) -> None:
         """Fail all proposals: those that were sent have an unknown outcome, the others have done nothing."""
-        under_way, self._under_way = self._under_way, set()
+        under_way, self._under_way = self._under_way, {}
         waiting = [*(each for sent in under_way for each in sent.carried), *self.take_back()]
         self._cancel_timer()
         for proposal in [each for sent in under_way for each in sent.proposals]:
