@@ -27,9 +27,9 @@ def execute(node, effects):
     for send in effects.send:
         token = (node, send)  # routes the reply back to the sender
         inputs.append((send.peer, cores[send.peer].request, (token, node, send.message)))
-    for answer in effects.answers:
-        asker, send = answer.token
-        inputs.append((asker, cores[asker].response, (send.peer, send.message, answer.message)))
+    for reply in effects.replies:
+        asker, send = reply.token
+        inputs.append((asker, cores[asker].response, (send.peer, send.message, reply.message)))
     for persist in effects.persist:
         logs[node].append(persist.write)
         inputs.append((node, core.persisted, (persist.seq, persist.last)))

@@ -209,7 +209,7 @@ class Node:
         for send in effects.send:
             cluster.check_send(self, send.message)
             cluster.wire.append(Envelope(self.id, send.peer, send.message, self.epoch))
-        for answer in effects.answers:
+        for answer in effects.replies:
             request = self.waiting.pop(answer.token)  # type: ignore[call-overload]  # KeyError: answered twice
             cluster.check_backed(self, request, answer.message)
             if request is not None:

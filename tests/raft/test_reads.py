@@ -219,8 +219,8 @@ class FollowerReadTests(TestCase):
         c.cut_link(1, 3)
         leader.write(b"a")
         before = c.delivered[HeartbeatRequest]
-        for patient in (False, True):
-            c[2].input("read", patient, patient=patient)
+        for lazy in (False, True):
+            c[2].input("read", lazy, lazy=lazy)
             c.deliver(*c.sent(ReadIndexRequest))
             c.deliver(*c.sent(ReadIndexReply))
         self.assertEqual(c[2].reads, dict.fromkeys((False, True), leader.core.commit_index))
@@ -375,7 +375,7 @@ class PatientReadTests(TestCase):
                 c, leader = led(5)
                 leader.write(b"a")
                 before = c.delivered[HeartbeatRequest]
-                c[reader].input("read", "r", patient=True)
+                c[reader].input("read", "r", lazy=True)
                 c.settle()
                 self.assertEqual((c[reader].reads, c.delivered[HeartbeatRequest]), ({}, before))
                 leader.input("heartbeat")
@@ -384,26 +384,26 @@ class PatientReadTests(TestCase):
                 self.assertEqual(c.delivered[HeartbeatRequest], before + 4)
 
     def test_it_holds_up_no_other(self) -> None:
-        """A follower has one ordinary question under way at a time; a patient one is none of them."""
+        """A follower has one ordinary question under way at a time; a lazy one is none of them."""
         c, _ = led(3)
-        c[2].input("read", "patient", patient=True)
+        c[2].input("read", "lazy", lazy=True)
         c[2].input("read", "urgent")
-        self.assertEqual([each.message.patient for each in c.sent(ReadIndexRequest)], [True, False])
+        self.assertEqual([each.message.lazy for each in c.sent(ReadIndexRequest)], [True, False])
         c.settle()
         self.assertIn("urgent", c[2].reads)
 
     def test_its_loss_refuses_it_alone(self) -> None:
         c, _ = led(3)
-        c[2].input("read", "patient", patient=True)
+        c[2].input("read", "lazy", lazy=True)
         c.drop(*c.sent(ReadIndexRequest))
         c[2].input("read", "urgent")
         c.time_out(ReadIndexRequest, 2, 1)
         c.settle()
-        self.assertEqual((set(c[2].refused), set(c[2].reads)), ({"patient"}, {"urgent"}))
+        self.assertEqual((set(c[2].refused), set(c[2].reads)), ({"lazy"}, {"urgent"}))
 
     def test_without_a_quorum_it_is_never_answered(self) -> None:
         c, leader = led(3)
         c.isolate(1)
-        leader.input("read", "r", patient=True)
+        leader.input("read", "r", lazy=True)
         c.advance(4.0)
         self.assertEqual((leader.reads, set(leader.refused)), ({}, {"r"}))

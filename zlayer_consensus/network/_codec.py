@@ -29,17 +29,6 @@ from ._schema import (
 )
 from .interfaces import Envelope, RpcReply, RpcRequest
 
-__all__ = [
-    "PROTOCOL_VERSION",
-    "SUPPORTED_VERSIONS",
-    "Frame",
-    "decode_reply",
-    "decode_request",
-    "decode_response",
-    "encode_reply",
-    "encode_request",
-]
-
 PROTOCOL_VERSION = 1
 """The version used with a peer whose version is not known yet."""
 

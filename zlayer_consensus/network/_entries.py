@@ -11,8 +11,6 @@ from collections.abc import Sequence
 
 from ..raft import ENTRY_OVERHEAD, MAX_INDEX, Entry, EntryKind, LogId
 
-__all__ = ["MAX_ENTRIES", "pack_entries", "unpack_entries"]
-
 MAX_ENTRIES = 5000
 """Maximum number of entries in one message: the largest valid ``max_payload_entries``."""
 

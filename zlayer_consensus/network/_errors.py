@@ -23,15 +23,6 @@ from ..errors import (
 from ._schema import NONCE, OPTIONAL_ID, TEXT, U64, WORD, Field
 from .interfaces import Envelope
 
-__all__ = [
-    "MAX_ERROR_BYTES",
-    "decode_error",
-    "decode_forwarded_error",
-    "encode_error",
-    "encode_forwarded_error",
-    "error_body",
-]
-
 MAX_ERROR_BYTES = 16 << 10
 """Maximum number of bytes that a caller reads of an error's body."""
 

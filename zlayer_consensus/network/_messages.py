@@ -7,36 +7,6 @@ from typing import NamedTuple
 
 from ..raft import FIRST_LEVELS, NO_RUN_ID, FeatureLevels, LogId, RunId
 
-__all__ = [
-    "MAX_DIGESTS",
-    "MAX_DIGEST_BYTES",
-    "MAX_DIGEST_KIND",
-    "MAX_EVENTS",
-    "MAX_FOLLOWERS",
-    "MAX_FORWARDED",
-    "MAX_OUTCOME_BYTES",
-    "MAX_TIMEOUT_MS",
-    "DigestAt",
-    "DigestReply",
-    "DigestRequest",
-    "Event",
-    "FollowerStatus",
-    "ForwardedOutcome",
-    "ForwardedProposal",
-    "IdentifyReply",
-    "IdentifyRequest",
-    "OperateReply",
-    "OperateRequest",
-    "ProbeReply",
-    "ProbeRequest",
-    "ProposeReply",
-    "ProposeRequest",
-    "SnapshotChunk",
-    "SnapshotChunkReply",
-    "StatusReply",
-    "StatusRequest",
-]
-
 MAX_DIGEST_KIND = 64
 """Maximum length of a digest's kind, in characters."""
 MAX_DIGEST_BYTES = 64

@@ -63,28 +63,6 @@ from ._messages import (
     StatusRequest,
 )
 
-__all__ = [
-    "CLUSTER_ID",
-    "ENDPOINTS",
-    "ENDPOINT_OF",
-    "ID",
-    "IDENTIFY",
-    "INCARNATION",
-    "MAX_BODY_BYTES",
-    "NONCE",
-    "NONCES",
-    "OPTIONAL_ID",
-    "OUTCOME_COLUMNS",
-    "PROPOSAL_COLUMNS",
-    "TEXT",
-    "U64",
-    "WORD",
-    "Endpoint",
-    "Field",
-    "MessageSchema",
-    "request_limits",
-]
-
 KIB = 1 << 10
 MIB = 1 << 20
 _MAX_U64 = (1 << 64) - 1
@@ -451,7 +429,7 @@ _ENDPOINTS = (
     Endpoint(
         "read-index",
         "control",
-        _schema(ReadIndexRequest, term=_TERM_OR_0, context=U64, last_index=_INDEX, patient=_BOOL, repair=_REPAIR),
+        _schema(ReadIndexRequest, term=_TERM_OR_0, context=U64, last_index=_INDEX, lazy=_BOOL, repair=_REPAIR),
         _schema(ReadIndexReply, term=_TERM_OR_0, context=U64, index=_INDEX, repair=_REPAIR),
         _FRAME,
         _FRAME,

@@ -18,7 +18,6 @@ from twisted.python.failure import Failure
 
 from ..errors import InvalidMessage, InvariantBroken, LogCompacted, NodeRemoved, NodeStopped, NotLeader
 from ..raft import (
-    Answer,
     Effects,
     Entry,
     LeaderContact,
@@ -34,6 +33,7 @@ from ..raft import (
     Reply,
     Request,
     Send,
+    SendReply,
     SendSnapshot,
     SnapshotPoint,
     StateChange,
@@ -49,7 +49,7 @@ class Outlets:
     """The receivers of the core's effects. They are made after the driver, so ``Parts`` connects them.
 
     :param send: ``Peers.send`` sends a message to a peer; the reply comes back through :meth:`Driver.replied`.
-    :param answer: ``PeerRequests.answer`` replies to a message that :meth:`Driver.request` took in.
+    :param reply: ``PeerRequests.reply`` replies to a message that :meth:`Driver.request` took in.
     :param send_snapshot: ``SnapshotSenders.start`` sends the newest snapshot; ends with :meth:`Driver.snapshot_sent`.
     :param truncated: ``AppendedProposals.truncated``: the log no longer has the entries after this index.
     :param committed: ``Applier.committed``: entries up to this index may be applied, once the driver is idle.
@@ -66,7 +66,7 @@ class Outlets:
     """
 
     send: Callable[[Send], object]
-    answer: Callable[[Answer], object]
+    reply: Callable[[SendReply], object]
     send_snapshot: Callable[[SendSnapshot], object]
     truncated: Callable[[int], object]
     committed: Callable[[int], object]
@@ -119,7 +119,7 @@ class Driver(Part):
     # Inputs.
 
     def request(self, token: Deferred[Reply], sender: int, message: Request) -> None:
-        """A peer has sent a message. The token fires through :attr:`Outlets.answer`, or fails if it is malformed."""
+        """A peer has sent a message. The token fires through :attr:`Outlets.reply`, or fails if it is malformed."""
         self._input(self._request, token, sender, message, token=token)
 
     def _request(self, token: Deferred[Reply], sender: int, message: Request, now: float) -> Effects | None:
@@ -160,15 +160,15 @@ class Driver(Part):
         """More of an append or a snapshot has reached a peer; see ``RaftCore.progressed``. This needs no step."""
         self._core.progressed(peer, arrived, self._clock.seconds())
 
-    def read(self, token: Deferred[int], *, patient: bool = False) -> None:
+    def read(self, token: Deferred[int], *, lazy: bool = False) -> None:
         """Ask for a read index (§6.4).
 
-        :param patient: whether the next regular heartbeat is soon enough.
+        :param lazy: whether the next regular heartbeat is soon enough.
         """
-        self._input(self._read_index, token, patient, token=token)
+        self._input(self._read_index, token, lazy, token=token)
 
-    def _read_index(self, token: Deferred[int], patient: bool, now: float) -> Effects:
-        return self._core.read(token, now, patient=patient)
+    def _read_index(self, token: Deferred[int], lazy: bool, now: float) -> Effects:
+        return self._core.read(token, now, lazy=lazy)
 
     def bootstrap(self, membership: Membership) -> None:
         """Bootstrap a cluster with this configuration."""
@@ -310,8 +310,8 @@ class Driver(Part):
             return
         for send in effects.send:
             outlets.send(send)
-        for answer in effects.answers:
-            outlets.answer(answer)
+        for reply in effects.replies:
+            outlets.reply(reply)
         for persist in effects.persist:
             self._persist(persist)
         for request in effects.log_reads:
@@ -415,8 +415,8 @@ class Driver(Part):
         except Exception:
             self._log.failure("The core did not stop cleanly")
         else:
-            for answer in effects.answers:
-                self._outlets.answer(answer)
+            for reply in effects.replies:
+                self._outlets.reply(reply)
             self._settle(effects)
         self._fail_dropped()
 

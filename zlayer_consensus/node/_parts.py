@@ -189,7 +189,7 @@ class Parts:
         self.driver.connect(
             Outlets(
                 send=self.peers.send,
-                answer=self.requests.answer,
+                reply=self.requests.reply,
                 send_snapshot=self.snapshot_senders.start,
                 truncated=self.appended.truncated,
                 committed=self.applier.committed,

@@ -52,7 +52,6 @@ from ..network import (
     encode_forwarded_error,
 )
 from ..raft import (
-    Answer,
     AppendRequest,
     EntryKind,
     HardState,
@@ -63,6 +62,7 @@ from ..raft import (
     Request,
     Role,
     RunId,
+    SendReply,
     schema_id,
 )
 from ..tls import speaks_for
@@ -133,11 +133,11 @@ class PeerRequests(Part):
         """Messages that the core has not replied to yet."""
         self._adopting: list[Deferred[None]] | None = None
 
-    def answer(self, answer: Answer) -> None:
+    def reply(self, reply: SendReply) -> None:
         """Send the core's reply to a message that it has accepted before."""
-        token: Any = answer.token
+        token: Any = reply.token
         self._inbound.discard(token)
-        token.callback(answer.message)
+        token.callback(reply.message)
 
     def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
         """Check sender and target; see :class:`~zlayer_consensus.network.interfaces.IRaftService`."""

@@ -23,8 +23,6 @@ from .state._applied import AppliedState
 from .state._snapshots import SnapshotBuilder
 from .state._space import Space
 
-__all__ = ["SnapshotReceiver", "SnapshotSenders"]
-
 _BACK_OFF_FROM = 0.1
 _BACK_OFF_TO = 2.0
 _ANNOUNCED_FOR = 10 * _BACK_OFF_TO

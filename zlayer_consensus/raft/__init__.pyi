@@ -4,7 +4,7 @@ from ._core import (
     RaftCore as RaftCore,
 )
 from ._effects import (
-    Answer as Answer,
+    SendReply as SendReply,
     Done as Done,
     Effects as Effects,
     LogRead as LogRead,

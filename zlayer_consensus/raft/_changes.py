@@ -19,20 +19,6 @@ from ._replication import append_local, is_live, live_peers, send_heartbeat, sen
 from ._state import State
 from ._types import EntryKind, FeatureLevels, NewEntry
 
-__all__ = [
-    "change_membership",
-    "check_committed_membership",
-    "drop_departed",
-    "hand_over_if_full",
-    "holding_back",
-    "on_commit",
-    "on_timeout_now_lost",
-    "promote_ready",
-    "raise_levels",
-    "tick_transfer",
-    "transfer",
-]
-
 _PROMOTION_TIMEOUTS = 10
 """Stop waiting for a learner's promotion once it has been silent for this many maximum election timeouts."""
 

@@ -45,8 +45,6 @@ from ._types import (
     Role,
 )
 
-__all__ = ["RaftCore"]
-
 _Ts = TypeVarTuple("_Ts")
 
 _REPLIES: dict[type, type] = {
@@ -336,9 +334,9 @@ class RaftCore:
             s.become_follower(s.term, None)
 
     def request(self, token: Token, sender: int, message: Request, now: float) -> Effects:
-        """Handle a peer's request. Exactly one :class:`Answer` with ``token`` follows, now or later.
+        """Handle a peer's request. Exactly one :class:`SendReply` with ``token`` follows, now or later.
 
-        :raises InvalidMessage: if no correct member would send this message; nothing has changed, and no answer
+        :raises InvalidMessage: if no correct member would send this message; nothing has changed, and no reply
             follows.
         """
         s = self._s
@@ -466,13 +464,13 @@ class RaftCore:
         """Change the membership; ``Done(token, position of the final configuration)`` follows once it is committed."""
         return self._step(now, _changes.change_membership, self._s, token, change, time_ms)
 
-    def read(self, token: Token, now: float, *, patient: bool = False) -> Effects:
+    def read(self, token: Token, now: float, *, lazy: bool = False) -> Effects:
         """Start a linearizable read, at any member; ``ReadReady`` or ``Refused`` follows.
 
-        :param patient: whether to wait for the leader's next regular heartbeats; otherwise the leader sends some
+        :param lazy: whether to wait for the leader's next regular heartbeats; otherwise the leader sends some
             immediately.
         """
-        return self._step(now, _reads.read, self._s, token, patient)
+        return self._step(now, _reads.read, self._s, token, lazy)
 
     def transfer(self, token: Token, target: int | None, now: float) -> Effects:
         """Transfer leadership to a voter (None: to the most up-to-date one); ``Done`` or ``Refused`` follows."""
@@ -527,7 +525,7 @@ class RaftCore:
         """Decide whether to accept a chunk of a leader's snapshot that ends at ``last``.
 
         :return: ``accept``: use the data. ``covered``: this member already has everything up to ``last``, durably.
-            ``busy``: it soon will, so the leader should ask again. ``stale``: the leader's term is old; answer with
+            ``busy``: it soon will, so the leader should ask again. ``stale``: the leader's term is old; reply with
             :attr:`term`.
         """
         s = self._s

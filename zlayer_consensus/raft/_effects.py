@@ -16,28 +16,6 @@ from ._messages import Reply as ReplyMessage
 from ._messages import Request
 from ._types import NO_LOG, Entry, HardState, LogId, Role
 
-__all__ = [
-    "Answer",
-    "Done",
-    "Effects",
-    "LogRead",
-    "LogWrite",
-    "PeerAlarm",
-    "PeerRepair",
-    "Persist",
-    "Proposed",
-    "ReadReady",
-    "RecoveredState",
-    "Refused",
-    "Send",
-    "SendSnapshot",
-    "SnapshotPoint",
-    "StateChange",
-    "StepDownReason",
-    "SteppedDown",
-    "Token",
-]
-
 _FRESH = HardState()
 
 Token = Hashable
@@ -126,7 +104,7 @@ class Send:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class SendReply:
     """The reply to the inbound request that came with ``token``."""
 
     token: Token
@@ -248,7 +226,7 @@ class Effects:
 
     :param fatal: stop at once; ignore all other fields.
     :param send: messages to send immediately; everything that they depend on is durable.
-    :param answers: replies to inbound requests.
+    :param replies: replies to inbound requests.
     :param persist: writes to start, in this order. Messages go first, because they take longer to arrive.
     :param log_reads: entries to read for lagging peers.
     :param snapshots: snapshot transfers to start.
@@ -270,7 +248,7 @@ class Effects:
 
     fatal: InvariantBroken | VersionTooOld | None = None
     send: tuple[Send, ...] = ()
-    answers: tuple[Answer, ...] = ()
+    replies: tuple[SendReply, ...] = ()
     persist: tuple[Persist, ...] = ()
     log_reads: tuple[LogRead, ...] = ()
     snapshots: tuple[SendSnapshot, ...] = ()

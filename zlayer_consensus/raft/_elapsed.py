@@ -14,8 +14,6 @@ from ._progress import LeaderState
 from ._state import State
 from ._types import MAX_ELAPSED_MS
 
-__all__ = ["advance_time"]
-
 
 def advance_time(s: State, leader: LeaderState) -> int:
     """Add the time since the previous call to the cluster time, or skip it; return the cluster time in ms.

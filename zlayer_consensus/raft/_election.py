@@ -13,8 +13,6 @@ from ._quorum import has_quorum, is_lost
 from ._state import State
 from ._types import MAX_TERM, Role
 
-__all__ = ["ask_again", "campaign", "on_timeout_now", "on_vote_lost", "on_vote_reply", "on_vote_request"]
-
 
 def may_campaign(s: State) -> bool:
     """Return whether this member may start an election now."""
@@ -95,7 +93,7 @@ def on_vote_request(s: State, token: Token, sender: int, message: VoteRequest) -
     if message.pre_vote:
         granted = message.term > s.term and not sticky and fit
         granted = on_pre_vote_request(s, sender, message, granted)
-        s.answer(token, VoteReply(s.term, message.campaign, True, granted, s.repair))
+        s.reply(token, VoteReply(s.term, message.campaign, True, granted, s.repair))
         return
     if message.term > s.term and not sticky:
         deadline, led = s.election_deadline, s.role is Role.LEADER
@@ -117,7 +115,7 @@ def on_vote_request(s: State, token: Token, sender: int, message: VoteRequest) -
         s.set_term(s.term, sender)
         s.election_deadline = s.now + s.random_timeout()
     reply = VoteReply(s.term, message.campaign, False, granted, s.repair)
-    s.when_vote_persisted(lambda: s.answer(token, reply))
+    s.when_vote_persisted(lambda: s.reply(token, reply))
 
 
 def _hears_leader(s: State) -> bool:
@@ -154,6 +152,6 @@ def on_vote_lost(s: State, peer: int, request: VoteRequest) -> None:
 def on_timeout_now(s: State, token: Token, sender: int, message: TimeoutNowRequest) -> None:
     """Start an election immediately, if the current leader asks for it (H-94)."""
     reply = TimeoutNowReply(s.term, s.repair)
-    s.when_vote_persisted(lambda: s.answer(token, reply))
+    s.when_vote_persisted(lambda: s.reply(token, reply))
     if message.term == s.term and s.leader_id == sender and s.role is Role.FOLLOWER:
         campaign(s, transfer=True)

@@ -14,8 +14,6 @@ from ._quorum import is_lost
 from ._state import Failover, State
 from ._types import LeaderContact, Role
 
-__all__ = ["leader_contact", "on_leader_down", "on_pre_vote_request", "on_vote_refused", "repeat_pre_vote"]
-
 _STEPS_PER_TIMEOUT = 50
 """A step is this fraction of the shortest election timeout (30 ms by default), so slow networks get longer steps."""
 _REPEATS = 4

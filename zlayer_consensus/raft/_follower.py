@@ -15,17 +15,6 @@ from ._non_members import is_member, note_leader
 from ._state import State
 from ._types import MAX_ELAPSED_MS, MAX_INDEX, Entry, EntryKind, Role
 
-__all__ = [
-    "check_append",
-    "follow_commit",
-    "install",
-    "on_append",
-    "on_heartbeat",
-    "release_held",
-    "snapshot_offered",
-    "will_install",
-]
-
 _CONFIG = int(EntryKind.CONFIG)
 
 
@@ -79,17 +68,17 @@ def on_heartbeat(s: State, token: Token, sender: int, message: HeartbeatRequest)
             if s.repair and message.repaired == s.repair != s.clearing:
                 s.out.repaired = s.clearing = s.repair
 
-    def answer() -> None:
+    def reply() -> None:
         log = s.log.durable, s.commit_index, s.repair, s.full
-        s.answer(token, HeartbeatReply(s.term, message.round, *log, s.offered_levels, s.writing, s.schema_id))
+        s.reply(token, HeartbeatReply(s.term, message.round, *log, s.offered_levels, s.writing, s.schema_id))
 
-    s.when_vote_persisted(answer)
+    s.when_vote_persisted(reply)
 
 
 def on_append(s: State, token: Token, sender: int, message: AppendRequest) -> None:
     """Process the appends of a stream in order. Hold a limited number that arrive too early, for a limited time."""
     if message.term < s.term:
-        s.when_vote_persisted(lambda: s.answer(token, s.append_reply(message, success=False, conflict=s.log.last)))
+        s.when_vote_persisted(lambda: s.reply(token, s.append_reply(message, success=False, conflict=s.log.last)))
         return
     _follow(s, sender, message.term)
     inbox = s.inbox
@@ -129,18 +118,18 @@ def _take(s: State, token: Token, message: AppendRequest) -> None:
         if hint.index < s.commit_index:
             hint = s.log.id_at(s.commit_index) or s.log.purged
         reply = s.append_reply(message, success=False, conflict=hint)
-        s.when_vote_persisted(lambda: s.answer(token, reply))
+        s.when_vote_persisted(lambda: s.reply(token, reply))
         return
     if s.full and not message.reserve and _has_new_entries(s, message):
         refusal = s.append_reply(message, success=False, full=True)
-        s.when_vote_persisted(lambda: s.answer(token, refusal))
+        s.when_vote_persisted(lambda: s.reply(token, refusal))
         return
     _merge(s, message.entries)
     match = message.prev.index + len(message.entries)
     s.verified = max(s.verified, match)
     follow_commit(s, message.commit)
     reply = s.append_reply(message, success=True, match=match)
-    s.when_persisted(partial(s.answer, token, reply))
+    s.when_persisted(partial(s.reply, token, reply))
 
 
 def _matches(s: State, message: AppendRequest) -> bool:

@@ -29,19 +29,6 @@ from ._state import State
 from ._thrifty_replication import Streak
 from ._types import Entry, EntryKind, LogId, NewEntry, Role
 
-__all__ = [
-    "advance_commit",
-    "become_leader",
-    "on_append_lost",
-    "on_append_reply",
-    "on_heartbeat_lost",
-    "on_heartbeat_reply",
-    "on_log_read",
-    "on_progress",
-    "on_snapshot_sent",
-    "tick_leader",
-]
-
 _BOOTSTRAP = LogId(0, 1)
 _NO_PROGRESS_TIMEOUTS = 3
 """A leader that cannot replicate for this many maximum election timeouts steps down, and waits as long to campaign."""

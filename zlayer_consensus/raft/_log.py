@@ -18,8 +18,6 @@ from ._effects import RecoveredState
 from ._membership import Membership
 from ._types import ENTRY_OVERHEAD, Entry, EntryKind, LogId
 
-__all__ = ["LogView"]
-
 _MARK_BYTES = 1 << 20
 _ENTRY_COST = 200
 """Memory overhead of an entry in bytes, in addition to its encoded form."""

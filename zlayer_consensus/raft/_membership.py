@@ -16,20 +16,6 @@ from .._encoding import _cbor
 from ..errors import MembershipRefused
 from ._types import FIRST_LEVELS, FeatureLevels
 
-__all__ = [
-    "AddLearner",
-    "ChangeAddress",
-    "ChangeVoters",
-    "Member",
-    "Membership",
-    "MembershipChange",
-    "RemoveLearner",
-    "ReplaceMember",
-    "default_name",
-    "is_default_name",
-    "name_rule",
-]
-
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,80}", re.ASCII)
 _MEMBERS_NAME = re.compile(_NAME.pattern + "(~[0-9]{1,19})?", re.ASCII)
 _DEFAULT_NAME = re.compile(r"node-[0-9]+", re.ASCII)

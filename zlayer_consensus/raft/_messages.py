@@ -13,21 +13,6 @@ from dataclasses import dataclass
 
 from ._types import FIRST_LEVELS, Entry, FeatureLevels, LogId
 
-__all__ = [
-    "AppendReply",
-    "AppendRequest",
-    "HeartbeatReply",
-    "HeartbeatRequest",
-    "ReadIndexReply",
-    "ReadIndexRequest",
-    "Reply",
-    "Request",
-    "TimeoutNowReply",
-    "TimeoutNowRequest",
-    "VoteReply",
-    "VoteRequest",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class VoteRequest:
@@ -163,13 +148,13 @@ class ReadIndexRequest:
 
     :param context: identifies the request, and is never used twice.
     :param last_index: the sender's last durable index.
-    :param patient: whether to wait for the next regular heartbeats; otherwise the leader sends some immediately.
+    :param lazy: whether to wait for the next regular heartbeats; otherwise the leader sends some immediately.
     """
 
     term: int
     context: int
     last_index: int = 0
-    patient: bool = False
+    lazy: bool = False
     repair: bytes = b""
 
 

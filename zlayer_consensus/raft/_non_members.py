@@ -13,8 +13,6 @@ from ._messages import AppendRequest, HeartbeatRequest, Request
 from ._state import State
 from ._types import Role
 
-__all__ = ["MAX_TERM_JUMP", "check_claim", "check_request", "is_member", "note_leader"]
-
 MAX_TERM_JUMP = 1 << 32
 """How many terms a non-member may be ahead. At one election per second, this would take 136 years."""
 

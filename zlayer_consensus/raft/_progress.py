@@ -15,17 +15,6 @@ from ._effects import Token
 from ._thrifty_replication import Streak
 from ._types import FeatureLevels, LogId
 
-__all__ = [
-    "NO_LIMIT",
-    "LeaderState",
-    "PeerProgress",
-    "PendingChange",
-    "PendingRead",
-    "Progress",
-    "ProgressState",
-    "Transfer",
-]
-
 NO_LIMIT = 1 << 30
 
 
@@ -63,7 +52,7 @@ class Progress:
     reading: bool = False
     """Whether entries for the peer are being read from the store."""
     paused: bool = False
-    """Whether an append got no reply. Nothing more is appended until the peer answers any message (J-33)."""
+    """Whether an append got no reply. Nothing more is appended until the peer replies to any message (J-33)."""
     owes_append: bool = False
     """Whether to send an append even without entries, because the peer's commit index lags behind."""
     missed: bool = False

@@ -9,8 +9,6 @@ from collections.abc import Collection, Mapping
 
 from ._membership import Membership
 
-__all__ = ["agreed_index", "has_quorum", "is_lost", "majority"]
-
 
 def majority(count: int) -> int:
     """Return how many of ``count`` voters are more than half."""

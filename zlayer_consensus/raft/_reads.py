@@ -18,17 +18,15 @@ from ._quorum import agreed_index, has_quorum
 from ._replication import replicate, send_round
 from ._state import State
 
-__all__ = ["assign", "confirm", "on_read_index_lost", "on_read_index_reply", "open_waiting", "read"]
-
 _OPEN_ROUNDS = 2
 
 
-def read(s: State, token: Token, patient: bool) -> None:
-    """Start a read. A follower asks its leader; its patient reads are sent separately, so as not to delay others."""
+def read(s: State, token: Token, lazy: bool) -> None:
+    """Start a read. A follower asks its leader; its lazy reads are sent separately, so as not to delay others."""
     if s.leader is not None:
-        add(s, s.leader, PendingRead(token), patient)
-    elif s.leader_id is not None and patient:
-        _send(s, s.leader_id, [token], patient)
+        add(s, s.leader, PendingRead(token), lazy)
+    elif s.leader_id is not None and lazy:
+        _send(s, s.leader_id, [token], lazy)
     elif s.leader_id is not None:
         s.follower_reads.append(token)
         _ask(s)
@@ -36,10 +34,10 @@ def read(s: State, token: Token, patient: bool) -> None:
         s.refuse([token])
 
 
-def add(s: State, leader: LeaderState, pending: PendingRead, patient: bool) -> None:
-    """Queue a read at the leader; a patient one waits for the next regular heartbeats."""
+def add(s: State, leader: LeaderState, pending: PendingRead, lazy: bool) -> None:
+    """Queue a read at the leader; a lazy one waits for the next regular heartbeats."""
     leader.waiting_reads.append(pending)
-    if not patient:
+    if not lazy:
         open_waiting(s, leader)
 
 
@@ -72,23 +70,23 @@ def confirm(s: State, leader: LeaderState) -> None:
         s.out.reads += tuple([ReadReady(pending.token, index) for pending in reads if pending.remote_context is None])
         for pending in reads:
             if pending.remote_context is not None:
-                s.answer(pending.token, ReadIndexReply(s.term, pending.remote_context, index, s.repair))
+                s.reply(pending.token, ReadIndexReply(s.term, pending.remote_context, index, s.repair))
         open_waiting(s, leader)
 
 
 def on_read_index(s: State, token: Token, sender: int, message: ReadIndexRequest) -> None:
     """Handle a follower's request for a read index (H-75)."""
     leader = s.leader
-    if leader is not None and not message.patient and (p := leader.peers.get(sender)) is not None:
+    if leader is not None and not message.lazy and (p := leader.peers.get(sender)) is not None:
         p.last_client = s.now
         if sender in leader.commit_streak.spared:
             replicate(s, sender, p)
     if leader is None or message.term > s.term:
-        s.answer(token, ReadIndexReply(s.term, message.context, 0, s.repair))
+        s.reply(token, ReadIndexReply(s.term, message.context, 0, s.repair))
     elif leader.ready and _acknowledges(leader, sender, message) and has_quorum(s.membership, {s.node_id, sender}):
-        s.answer(token, ReadIndexReply(s.term, message.context, s.commit_index, s.repair))
+        s.reply(token, ReadIndexReply(s.term, message.context, s.commit_index, s.repair))
     else:
-        add(s, leader, PendingRead(token, message.context), message.patient)
+        add(s, leader, PendingRead(token, message.context), message.lazy)
 
 
 def _acknowledges(leader: LeaderState, sender: int, message: ReadIndexRequest) -> bool:
@@ -100,13 +98,13 @@ def _acknowledges(leader: LeaderState, sender: int, message: ReadIndexRequest) -
 def _ask(s: State) -> None:
     if s.asking not in s.asked_reads and s.follower_reads and s.leader_id is not None:
         tokens, s.follower_reads = s.follower_reads, []
-        s.asking = _send(s, s.leader_id, tokens, patient=False)
+        s.asking = _send(s, s.leader_id, tokens, lazy=False)
 
 
-def _send(s: State, leader_id: int, tokens: list[Token], patient: bool) -> int:
+def _send(s: State, leader_id: int, tokens: list[Token], lazy: bool) -> int:
     s.read_context += 1
     s.asked_reads[s.read_context] = tokens
-    s.send(leader_id, ReadIndexRequest(s.term, s.read_context, s.log.durable, patient, s.repair))
+    s.send(leader_id, ReadIndexRequest(s.term, s.read_context, s.log.durable, lazy, s.repair))
     return s.read_context
 
 

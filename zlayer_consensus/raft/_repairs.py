@@ -16,8 +16,6 @@ from ._replication import append_local
 from ._state import State
 from ._types import EntryKind, NewEntry
 
-__all__ = ["note_repair", "note_repaired"]
-
 
 def note_repair(s: State, leader: LeaderState, peer: int, p: Progress, repair: bytes, last_index: int) -> None:
     """Handle the repair id in a reply. If it is a new one, forget what the peer has acknowledged."""

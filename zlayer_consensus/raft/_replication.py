@@ -20,19 +20,6 @@ from ._state import State
 from ._thrifty_replication import Streak
 from ._types import Entry, EntryKind, LogId, NewEntry
 
-__all__ = [
-    "append_local",
-    "check_space",
-    "is_live",
-    "live_peers",
-    "replicate",
-    "replicate_all",
-    "send_heartbeat",
-    "send_round",
-    "stop_sparing",
-    "sync_peers",
-]
-
 _CONFIG = int(EntryKind.CONFIG)
 _SPARED_SECONDS = 0.025
 _SPARED_ENTRIES = 64

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-__all__ = ["MAX_NONCES", "NONCE_BYTES", "NO_RUN_ID", "RunId"]
-
 NONCE_BYTES = 8
 MAX_NONCES = 8
 """How many random ids are kept. Earlier runs are only counted."""

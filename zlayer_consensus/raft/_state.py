@@ -15,7 +15,6 @@ from functools import partial
 from ..config import ConsensusConfig
 from ..errors import InvariantBroken, NotLeader, OutcomeUnknown, TransferFailed
 from ._effects import (
-    Answer,
     Done,
     Effects,
     LogWrite,
@@ -23,6 +22,7 @@ from ._effects import (
     RecoveredState,
     Refused,
     Send,
+    SendReply,
     SnapshotPoint,
     StateChange,
     StepDownReason,
@@ -34,8 +34,6 @@ from ._membership import Member, Membership
 from ._messages import AppendReply, AppendRequest, ReadIndexReply, Request
 from ._progress import LeaderState, PendingRead
 from ._types import MAX_INDEX, NO_LOG, Entry, FeatureLevels, HardState, LogId, Role, schema_id
-
-__all__ = ["Failover", "Inbox", "Issued", "State"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +148,7 @@ class State:
         self.asked_reads: dict[int, list[Token]] = {}
         """Reads for which the leader was asked, by the context of the request."""
         self.asking = 0
-        """The context of the newest request that is not patient. While it waits for its reply, reads are collected."""
+        """The context of the newest request that is not lazy. While it waits for its reply, reads are collected."""
         self.read_context = 0
         self.leaving: tuple[list[Token], int, float] | None = None
         """``(tokens, target, deadline)`` of a leadership transfer, until the new leader is known."""
@@ -332,9 +330,9 @@ class State:
         else:
             action()
 
-    def answer(self, token: Token, message: object) -> None:
+    def reply(self, token: Token, message: object) -> None:
         """Reply now."""
-        self.out.answers += (Answer(token, message),)  # type: ignore[arg-type]
+        self.out.replies += (SendReply(token, message),)  # type: ignore[arg-type]
 
     def _gate(self, action: Callable[[], None]) -> None:
         seq = self._next_seq if self._write else self._issued[-1].seq
@@ -430,10 +428,10 @@ class State:
         self.refuse([read.token for read in reads if read.remote_context is None])
         for read in reads:
             if read.remote_context is not None:
-                self.answer(read.token, ReadIndexReply(self.term, read.remote_context, 0, self.repair))
+                self.reply(read.token, ReadIndexReply(self.term, read.remote_context, 0, self.repair))
 
     def fail_follower_reads(self) -> None:
-        """Refuse the reads that wait for an answer from the former leader."""
+        """Refuse the reads that wait for a reply from the former leader."""
         asked = [token for tokens in self.asked_reads.values() for token in tokens]
         tokens, self.follower_reads, self.asked_reads = asked + self.follower_reads, [], {}
         self.refuse(tokens)
@@ -443,7 +441,7 @@ class State:
         held, self.inbox = self.inbox.held, Inbox()
         for token, _sender, message in held.values():
             reply = self.append_reply(message, success=False)
-            self.when_vote_persisted(partial(self.answer, token, reply))
+            self.when_vote_persisted(partial(self.reply, token, reply))
 
     def append_reply(
         self, message: AppendRequest, *, success: bool, match: int = 0, conflict: LogId = NO_LOG, full: bool = False

@@ -16,8 +16,6 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass
 
-__all__ = ["Streak"]
-
 _QUICK = 0.005
 """Maximum seconds between two decisions of a streak. If a member of the majority stalls, clients wait this long."""
 _LONG_ENOUGH = 8

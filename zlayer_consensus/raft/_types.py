@@ -14,24 +14,6 @@ from typing import NamedTuple
 
 from ..errors import VersionTooOld
 
-__all__ = [
-    "FIRST_LEVELS",
-    "MAX_ELAPSED_MS",
-    "MAX_INDEX",
-    "MAX_TERM",
-    "NO_LOG",
-    "TOOLKIT_LEVEL",
-    "Entry",
-    "EntryKind",
-    "FeatureLevels",
-    "HardState",
-    "LeaderContact",
-    "LogId",
-    "NewEntry",
-    "Role",
-    "schema_id",
-]
-
 MAX_TERM = (1 << 62) - 1
 """Largest legal term. A message with a larger one is refused."""
 MAX_INDEX = (1 << 62) - 1

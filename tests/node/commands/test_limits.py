@@ -62,12 +62,12 @@ class TimeoutTests(NodeTestCase):
 
 class CallerTests(NodeTestCase):
     def test_strangers_leave_room_for_members(self) -> None:
-        """A leader answers patient reads with its next heartbeats. One stream can bring thousands before that."""
+        """A leader answers lazy reads with its next heartbeats. One stream can bring thousands before that."""
         self.cluster.settle()
         envelope = envelope_from(self.follower, self.lead)
         stranger = replace(envelope, sender_id=77, sender_incarnation=b"s" * 16, sender_run_id=RunId(1, b"stranger"))
         term = self.lead.metrics().term
-        reads = [self.lead.handle(stranger, ReadIndexRequest(term, number, patient=True)) for number in range(5000)]
+        reads = [self.lead.handle(stranger, ReadIndexRequest(term, number, lazy=True)) for number in range(5000)]
         self.failureResultOf(reads.pop(), Overloaded)
         read = self.lead.handle(envelope, ReadIndexRequest(term, 1))
         self.assertIsInstance(self.cluster.result(read), ReadIndexReply)

@@ -285,7 +285,7 @@ class Member:
         for send in effects.send:
             self._check_send(send.message)
             self.sent.append(Envelope(self.node_id, send.peer, self.epoch, send.message))
-        for answer in effects.answers:
+        for answer in effects.replies:
             asked = answer.token
             assert isinstance(asked, Envelope)
             if isinstance(answer.message, VoteReply) and answer.message.granted and not answer.message.pre_vote:

@@ -42,7 +42,6 @@ from ._headers import CBOR, PROTOCOL_HEADER, STREAM, identity_headers, parse_ver
 if TYPE_CHECKING:
     from ...tls import PeerTls
 
-__all__ = ["HttpNetwork"]
 
 _LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32, "probe": 0}
 """The traffic classes (lanes), which never share connections, and the idle connections that each keeps per peer."""

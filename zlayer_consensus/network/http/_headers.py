@@ -7,19 +7,6 @@ import re
 from ...raft import NO_RUN_ID
 from ..interfaces import Envelope
 
-__all__ = [
-    "CBOR",
-    "CLUSTER_HEADER",
-    "FROM_HEADER",
-    "PROTOCOL_HEADER",
-    "STREAM",
-    "TO_HEADER",
-    "format_versions",
-    "identity_headers",
-    "parse_identities",
-    "parse_versions",
-]
-
 CBOR = b"application/cbor"
 PROTOCOL_HEADER = b"X-ZLayer-Raft-Protocol"
 CLUSTER_HEADER = b"X-ZLayer-Cluster"

@@ -17,8 +17,6 @@ from .._schema import ENDPOINTS
 from ._headers import STREAM
 from ._server import Refused, RpcServer
 
-__all__ = ["RpcResource"]
-
 
 class RpcResource(Resource):
     """Checks requests before Klein sees them.

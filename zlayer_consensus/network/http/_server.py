@@ -45,8 +45,6 @@ from ._headers import (
 )
 from ._upgrade import asks_for_stream, switch_to_stream
 
-__all__ = ["Refused", "RpcServer"]
-
 _LABEL = rb"[A-Za-z0-9_-]{1,63}"
 _HOST = re.compile(rb"(?:" + _LABEL + rb"(?:\." + _LABEL + rb")*\.?|\[[0-9A-Fa-f:.]{2,45}\])(?::[0-9]{1,5})?")
 _MAX_HOST = 260

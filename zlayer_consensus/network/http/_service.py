@@ -17,8 +17,6 @@ from ._server import RpcServer
 if TYPE_CHECKING:
     from ._resource import RpcResource
 
-__all__ = ["raft_service_resource", "raft_site"]
-
 
 def raft_service_resource(
     service: IRaftService,

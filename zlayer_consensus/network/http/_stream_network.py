@@ -14,8 +14,6 @@ from ..stream._pool import MakeStream, StreamPool
 from ._client import HttpNetwork
 from ._upgrade import ClientUpgrade
 
-__all__ = ["StreamNetwork"]
-
 
 @implementer(INetwork)
 class StreamNetwork(HttpNetwork):

@@ -19,8 +19,6 @@ from ..stream._client import ClientStream
 from ..stream._server import ServerStream
 from ._headers import PROTOCOL_HEADER, identity_headers
 
-__all__ = ["ClientUpgrade", "asks_for_stream", "switch_to_stream"]
-
 _TOKEN: Final = b"zlayer-raft"
 _MAX_HEAD: Final = 16 << 10
 

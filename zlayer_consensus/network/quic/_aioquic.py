@@ -19,7 +19,6 @@ from ._congestion import ACK_DELAY, QueueAwareCubic
 if TYPE_CHECKING:
     from ...tls import PeerTls
 
-__all__ = ["ID_BYTES", "VERSION", "Quic"]
 
 VERSION: Final = QuicProtocolVersion.VERSION_1
 ID_BYTES: Final = 8

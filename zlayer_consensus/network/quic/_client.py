@@ -23,7 +23,6 @@ from ._port import Port
 if TYPE_CHECKING:
     from ...tls import PeerTls
 
-__all__ = ["QuicNetwork"]
 
 _LANES: Final = ("control", "append", "forward")
 """Snapshots stay on TCP, which takes far less CPU time for them. A probe asks whether the TCP port is closed."""

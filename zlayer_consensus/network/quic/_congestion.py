@@ -15,8 +15,6 @@ from typing import Final
 from aioquic.quic.congestion.base import QuicCongestionControl
 from aioquic.quic.packet_builder import QuicSentPacket
 
-__all__ = ["ACK_DELAY", "QueueAwareCubic"]
-
 ACK_DELAY: Final = 0.005
 """Seconds for which a receiver collects packets for one acknowledgement. aioquic's 1 ms costs more CPU time, and
 with 10 ms, the bursts that follow look like a queue."""

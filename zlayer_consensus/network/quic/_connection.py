@@ -29,7 +29,6 @@ from ._port import Address, Port
 if TYPE_CHECKING:
     from ...tls import PeerTls
 
-__all__ = ["Connection"]
 
 _HEADER: Final = struct.Struct(">QH")
 """The number and the size of a segment."""

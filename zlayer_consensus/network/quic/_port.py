@@ -16,8 +16,6 @@ from twisted.internet.protocol import DatagramProtocol
 from ...admission import Turns
 from ._aioquic import ID_BYTES
 
-__all__ = ["Address", "Port"]
-
 Address = tuple[str, int]
 
 _TURN_SECONDS: Final = 0.005

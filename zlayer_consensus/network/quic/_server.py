@@ -35,7 +35,6 @@ from ._port import Address, Port
 if TYPE_CHECKING:
     from ...tls import PeerTls
 
-__all__ = ["QuicListener"]
 
 _RETRIES: Final = 1000
 _HANDSHAKES: Final = 64

@@ -34,8 +34,6 @@ from ._frames import (
     reply_limits,
 )
 
-__all__ = ["ClientStream"]
-
 _MAX_WAITING: Final = 64 << 20
 """Maximum bytes of requests to queue while the peer is not reading."""
 _LIMITS: Final = reply_limits()

@@ -13,25 +13,6 @@ from typing import Final
 from .._errors import MAX_ERROR_BYTES
 from .._schema import ENDPOINTS
 
-__all__ = [
-    "ERROR",
-    "HEADER_BYTES",
-    "NUMBERS",
-    "PING",
-    "PONG",
-    "PROGRESS",
-    "REPLY",
-    "REQUEST",
-    "RPCS",
-    "BadFrame",
-    "Frame",
-    "FrameReader",
-    "Traffic",
-    "frame_header",
-    "reply_limits",
-    "request_frame_limits",
-]
-
 _HEADER: Final = struct.Struct(">IBBHQ")
 HEADER_BYTES: Final = _HEADER.size
 

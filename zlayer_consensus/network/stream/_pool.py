@@ -21,8 +21,6 @@ from ._client import ClientStream
 from ._frames import Traffic
 from ._server import SILENCE_TIMEOUT
 
-__all__ = ["MakeStream", "StreamPool"]
-
 MakeStream = Callable[[int], ClientStream]
 """Returns an unconnected stream for a version of the protocol."""
 _Reply = TypeVar("_Reply")

@@ -32,8 +32,6 @@ from ._frames import (
     frame_header,
 )
 
-__all__ = ["SILENCE_TIMEOUT", "ServerStream"]
-
 SILENCE_TIMEOUT: Final = 75.0
 """Seconds between checks for a silent caller, which is disconnected after one to two such intervals."""
 _MAX_UNREAD: Final = 64 << 20

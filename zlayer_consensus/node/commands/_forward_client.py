@@ -49,8 +49,6 @@ from ..members._address_book import AddressBook
 from ..members._peers import Peers
 from ._proposal import Proposal
 
-__all__ = ["ForwardClient"]
-
 _LARGE_BYTES = 64 << 10
 """On a slow link, a transport may see no progress of a larger batch for seconds."""
 

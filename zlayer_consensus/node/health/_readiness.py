@@ -75,7 +75,7 @@ class Readiness(Part):
         token: Deferred[int] = Deferred()
         started = self._clock.seconds()
         _ = token.addCallbacks(self._asked, lambda _: None, callbackArgs=(started,)).addBoth(self._ask_ended)
-        self._driver.read(token, patient=True)
+        self._driver.read(token, lazy=True)
 
     def _asked(self, index: int, started: float) -> None:
         self._open.append((started, index))

@@ -11,8 +11,6 @@ from twisted.python.failure import Failure
 
 from ...errors import DomainError
 
-__all__ = ["Action", "Propose", "Query", "Record", "ask"]
-
 
 def _whole(result: Any) -> Sequence[Any]:
     return (result,)

@@ -46,8 +46,6 @@ from ._trials import Trials
 from ._working_time import WorkingTime
 from ._workload import Workload
 
-__all__ = ["Calm"]
-
 _ELECTIONS = 20
 _ENTRY_BYTES = 100
 _NEVER_MS = 10**12

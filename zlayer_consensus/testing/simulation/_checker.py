@@ -30,8 +30,6 @@ from .._inside import Inside
 from ._evidence import Evidence, quorum
 from ._mirror import Copy, Mark, Mirror, mark, positions
 
-__all__ = ["Checker", "Violation"]
-
 
 class Violation(Exception):
     """An invariant does not hold.

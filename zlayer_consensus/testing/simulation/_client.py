@@ -15,8 +15,6 @@ from ._context import Context
 from ._host import Host, Process
 from ._time import Timer
 
-__all__ = ["Attempt", "Client", "Focus", "Task", "Tracker"]
-
 _OLD = 6
 """How many finished commands of its session a client remembers, to send them again."""
 _FOCUS_BOUND = 4

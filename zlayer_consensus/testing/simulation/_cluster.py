@@ -14,8 +14,6 @@ from ...raft import Role
 from ._context import Context
 from ._host import Host, Process
 
-__all__ = ["Cluster"]
-
 
 class Cluster:
     """All machines.

@@ -13,8 +13,6 @@ from ._plan import Plan
 from ._time import Timeline
 from ._trace import Recorder
 
-__all__ = ["Context"]
-
 
 class Context:
     """The plan and the time of a run, its phase, and the events that its parts report.

@@ -7,8 +7,6 @@ from collections.abc import Iterable
 
 from ...raft import Membership
 
-__all__ = ["Evidence", "quorum"]
-
 
 def quorum(membership: Membership, having: set[int]) -> bool:
     """Return whether these nodes are a majority, in both halves of a joint configuration."""

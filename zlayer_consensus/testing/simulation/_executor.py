@@ -13,8 +13,6 @@ from zope.interface import implementer
 from ...storage import IExecutor
 from ._time import ProcessClock
 
-__all__ = ["SimulatedExecutor"]
-
 _T = TypeVar("_T")
 
 

@@ -9,8 +9,6 @@ from ..linearizability import Counterexample, History, Model, Outcome, check
 from ._actions import Record
 from ._client import Task
 
-__all__ = ["RunHistory"]
-
 _BUDGET = 400_000
 """Steps that the checker may take. A run has a few hundred operations, and most need a single step."""
 

@@ -32,8 +32,6 @@ from ._replica import Replica
 from ._scenario import Scenario
 from ._time import ProcessClock
 
-__all__ = ["LATENESS", "LOG", "OPERATIONS", "STATE", "Host", "Process", "Trigger", "node_at"]
-
 LOG, STATE = "/log", "/state"
 """The directories of the log and of the snapshots."""
 START_OF_TIME = 1_700_000_000.0

@@ -24,8 +24,6 @@ from ._checker import Checker
 from ._scenario import Scenario, Version
 from ._states import Summary, difference, short, summarize
 
-__all__ = ["Executed", "Ledger", "Source"]
-
 _REFUSAL = PlainCodec("refusal")
 _ROUND_TRIP = 8
 """How many commands a restored machine has to apply with the same results as the machine that took the snapshot."""

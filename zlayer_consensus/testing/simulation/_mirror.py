@@ -9,8 +9,6 @@ from dataclasses import dataclass, field
 
 from ...raft import NO_LOG, Entry, EntryKind, HardState, LogId, LogWrite, RecoveredState
 
-__all__ = ["Copy", "Mark", "Mirror", "mark", "positions"]
-
 Mark = tuple[int, int]
 """The term of an entry, and the checksum of all its bytes: two entries with equal marks are equal."""
 

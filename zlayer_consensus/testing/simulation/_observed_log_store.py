@@ -12,8 +12,6 @@ from ...raft import Entry, LogId, LogWrite, RecoveredState, RunId
 from ...storage import DiskSpace, FileLogStore, Identity, ILogStore, ScrubStep
 from ._checker import Checker
 
-__all__ = ["ObservedLogStore"]
-
 
 @implementer(ILogStore)
 class ObservedLogStore:

@@ -12,18 +12,6 @@ from ...config import ConsensusConfig
 from ...kv._snapshot import BLOCK_ITEMS
 from ...node import ChunkSizes
 
-__all__ = [
-    "BUFFER_BYTES",
-    "DEFAULT_CHUNK_SIZES",
-    "KINDS",
-    "SEPARATE_KINDS",
-    "STAGED_KINDS",
-    "TRIALS",
-    "Fault",
-    "Knobs",
-    "Plan",
-]
-
 BUFFER_BYTES = 256 << 10
 """The default of :class:`~zlayer_consensus.storage.FileStateMachine`."""
 _CHUNKS = ChunkSizes()

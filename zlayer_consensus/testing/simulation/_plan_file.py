@@ -12,8 +12,6 @@ from cattrs import Converter
 from ...config import ConsensusConfig
 from ._plan import BUFFER_BYTES, DEFAULT_CHUNK_SIZES, Plan
 
-__all__ = ["PlanFileError", "describe", "dump_plan", "load_plan", "read_plan"]
-
 _FORMAT = 1
 _AS_BEFORE = {
     "barrier_interval_ms": 0,

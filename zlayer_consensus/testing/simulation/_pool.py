@@ -10,8 +10,6 @@ from multiprocessing.connection import Connection, wait
 
 from ._run import Outcome
 
-__all__ = ["run_many"]
-
 Run = Callable[[int], Outcome]
 
 RUN_TIMEOUT = 300.0

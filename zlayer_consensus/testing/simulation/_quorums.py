@@ -8,8 +8,6 @@ from ...raft import Membership
 from ._checker import Checker
 from ._time import Timeline
 
-__all__ = ["Change", "Quorums"]
-
 Voters = frozenset[int]
 Change = Callable[[Voters], Voters]
 """The effect of an operation on the set of voters."""

@@ -12,8 +12,6 @@ from ._checker import Checker
 from ._ledger import Ledger, Source
 from ._scenario import Version
 
-__all__ = ["ApplyBroken", "Replica"]
-
 
 class ApplyBroken(MemoryError):
     """Raised by ``apply`` as an injected fault. Like any ``MemoryError``, it is never turned into a result."""

@@ -10,8 +10,6 @@ from typing import Any
 from ...errors import ExitCode
 from ._run import VERDICTS, Outcome
 
-__all__ = ["VACUOUS_SHARE", "Report"]
-
 VACUOUS_SHARE = 0.25
 """The share of vacuous runs above which a set of runs is inconclusive: see ``Report.proves_little``."""
 

@@ -31,8 +31,6 @@ from ._store import key_value_store
 from ._trace import Line
 from ._world import World
 
-__all__ = ["VERDICTS", "Outcome", "load_scenario", "run_named", "run_plan", "run_seed"]
-
 VERDICTS = ("passed", "safety", "liveness", "crash", "vacuous")
 """How a run can end: everything held; an invariant was violated; the cluster did not converge after the faults; there
 was an unexpected exception; or too little happened to prove anything."""

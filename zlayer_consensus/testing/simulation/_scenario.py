@@ -20,8 +20,6 @@ from ..linearizability import Model
 from ._actions import Action, Propose, Query
 from ._plan import Plan
 
-__all__ = ["Scenario", "Version"]
-
 _READS = 0.3
 _TOO_NEW = 0.2
 """The share of a client's commands that may be too new for the cluster."""

@@ -10,8 +10,6 @@ import attrs
 
 from ._plan import BUFFER_BYTES, DEFAULT_CHUNK_SIZES, Fault, Knobs, Plan
 
-__all__ = ["Shrunk", "shrink"]
-
 # Settings that make a run simpler, in the order in which they are tried. The network comes first, since its many small
 # faults hide the important ones.
 _CALMER: tuple[tuple[str, Any], ...] = (

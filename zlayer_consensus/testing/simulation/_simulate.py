@@ -20,8 +20,6 @@ from ._shrink import shrink
 from ._store import key_value_store
 from ._trace import Line
 
-__all__ = ["SimulationFailed", "simulate"]
-
 _TRACE_LINES = 40
 
 

@@ -9,8 +9,6 @@ from ..._encoding._plain import MAPPINGS, shown
 from ..._encoding.typed._compare import contents
 from ...storage import FunctionStateMachine, IStateDigest, IStateTimers
 
-__all__ = ["Summary", "difference", "short", "summarize"]
-
 
 class Summary(NamedTuple):
     """The observable state of a machine. Equal states have equal summaries, even after a restore from a snapshot.

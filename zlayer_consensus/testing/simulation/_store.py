@@ -34,8 +34,6 @@ from ._actions import Action, Propose, Query, Record
 from ._plan import Plan
 from ._scenario import Scenario
 
-__all__ = ["AppendingStore", "encode_append", "encode_tagged", "key_value_store", "values_on_disk"]
-
 _APPEND = b"+"
 _TAG = b"#"
 _NEW = b"@"

@@ -11,8 +11,6 @@ from twisted.internet.error import AlreadyCalled, AlreadyCancelled
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from zope.interface import implementer
 
-__all__ = ["ProcessClock", "Timeline", "Timer"]
-
 
 @implementer(IDelayedCall)
 class Timer:

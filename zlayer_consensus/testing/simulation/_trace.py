@@ -16,8 +16,6 @@ from .._inside import Inside
 from .._simfs import SimulatedFileSystem
 from ._time import Timeline
 
-__all__ = ["Line", "Recorder"]
-
 _EVENT = Struct("<dII")
 _MESSAGE = Struct("<dIII")
 _ARROWS = {"request": "->", "execute": "<-", "reply": "=>", "error": "=>"}

@@ -14,8 +14,6 @@ from ._host import Host, node_at
 from ._trace import Recorder
 from ._working_time import WorkingTime
 
-__all__ = ["Traffic"]
-
 
 class Traffic:
     """Observes each request when it is sent and when it arrives, and each reply when it is sent.

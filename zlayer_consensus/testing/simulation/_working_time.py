@@ -8,8 +8,6 @@ from ._context import Context
 from ._evidence import quorum
 from ._host import Host, Process
 
-__all__ = ["WorkingTime"]
-
 
 class WorkingTime:
     """Measures the *working time*, in which a majority responded to a leader. Cluster time must not exceed it.

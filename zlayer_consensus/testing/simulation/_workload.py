@@ -36,8 +36,6 @@ from ._ledger import Ledger
 from ._scenario import Scenario
 from ._working_time import WorkingTime
 
-__all__ = ["Workload"]
-
 _UNEXPECTED = (ConversionError, MembershipRefused, PeerUnreachable, TransferFailed)
 """Errors that no client may get here: all commands are valid, and clients change neither members nor the leader."""
 LEAST_DONE = 10

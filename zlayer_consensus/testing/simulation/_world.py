@@ -35,8 +35,6 @@ from .faults._process import ProcessFaults
 from .faults._repair import Operator
 from .faults._snapshots import SnapshotFaults
 
-__all__ = ["World"]
-
 
 class World:
     """A cluster under faults, its clients, and the parts that check both.

@@ -11,8 +11,6 @@ from .._scenario import Scenario
 from .._working_time import WorkingTime
 from .._workload import Workload
 
-__all__ = ["ApplicationFaults"]
-
 
 class ApplicationFaults:
     """Faults of the application and its clients, and restarts with a newer or an older release.

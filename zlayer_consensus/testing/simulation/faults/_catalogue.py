@@ -21,8 +21,6 @@ from ._non_members import NonMemberFaults
 from ._process import ProcessFaults
 from ._snapshots import SnapshotFaults
 
-__all__ = ["Faults"]
-
 
 class Faults:
     """Every kind of fault that a plan can have. ``_plan.py`` defines how often each is drawn."""

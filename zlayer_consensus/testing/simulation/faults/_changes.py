@@ -15,8 +15,6 @@ from .._quorums import Quorums
 from .._workload import Workload
 from ._members import MemberFaults
 
-__all__ = ["ChangeFaults"]
-
 
 class ChangeFaults:
     """Faults in the middle of an operation.

@@ -12,8 +12,6 @@ from .._host import LOG, Host
 from .._quorums import Quorums
 from ._disk import DiskFaults
 
-__all__ = ["CopyFaults"]
-
 _TRIES = 20
 
 

@@ -14,8 +14,6 @@ from .._context import Context
 from .._host import Host
 from .._quorums import Quorums
 
-__all__ = ["DiskFaults"]
-
 
 class DiskFaults:
     """Faults of disks."""

@@ -13,8 +13,6 @@ from .._host import Host
 from .._workload import Workload
 from ._members import MemberFaults
 
-__all__ = ["ForwardingFaults"]
-
 
 class ForwardingFaults:
     """Faults between a follower that forwards the proposals of all clients, and the leader."""

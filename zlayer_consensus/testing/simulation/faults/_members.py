@@ -17,8 +17,6 @@ from .._context import Context
 from .._host import Host
 from .._quorums import Change, Quorums
 
-__all__ = ["MemberFaults"]
-
 _MOST_HOSTS = 9
 
 

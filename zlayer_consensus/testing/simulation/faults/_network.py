@@ -10,8 +10,6 @@ from ..._memory_network import MemoryNetwork
 from .._cluster import Cluster
 from .._context import Context
 
-__all__ = ["NetworkFaults"]
-
 Pair = tuple[str, str]
 
 

@@ -27,8 +27,6 @@ from .._cluster import Cluster
 from .._context import Context
 from .._host import Process
 
-__all__ = ["NonMemberFaults"]
-
 _NON_MEMBER_ID = 1000
 """The node id of the non-member. No run has that many nodes."""
 _LEFT = 100_000

@@ -11,8 +11,6 @@ from .._host import OPERATIONS, Host
 from .._traffic import Traffic
 from .._working_time import WorkingTime
 
-__all__ = ["ProcessFaults"]
-
 _SHORT_LISTS = (("write",), ("sync",), ("sync",), ("sync",), ("rename",), ("remove",), ("sync_dir",), ("create",))
 
 

@@ -14,8 +14,6 @@ from .._context import Context
 from .._host import LOG, STATE, Host, Trigger
 from .._quorums import Quorums
 
-__all__ = ["Operator"]
-
 _CHANGES = ("write", "sync", "rename", "link", "remove", "sync_dir", "create")
 
 

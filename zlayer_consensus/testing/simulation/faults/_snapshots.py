@@ -18,8 +18,6 @@ from ._disk import DiskFaults
 from ._members import MemberFaults
 from ._process import ProcessFaults
 
-__all__ = ["SnapshotFaults"]
-
 _INSTALL_OPERATIONS = 20
 """About how many file operations it takes to publish a small snapshot, to reset the log and to load the state."""
 
