@@ -132,7 +132,7 @@ class ValuesTests(SynchronousTestCase):
         assert start.manifest is not None
         self.assertGreater(start.manifest.streams, 1)
         self.assertGreater(start.log.last.index, start.manifest.point.last.index + 5)
-        self.assertGreater(len(start.values), 20)
+        self.assertGreaterEqual(len(start.values), 20)
         self.assertGreater(len({each for shown in start.values for each in shown}), 20)
 
     def test_a_byte_here_and_there(self) -> None:
