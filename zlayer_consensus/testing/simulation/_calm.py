@@ -241,7 +241,8 @@ class Calm:
         timeline.run(max(begun, self._latest) + self._slow * LATENESS * self._config.election_timeout_min)
         if not timeline.run(end, self._at_rest, every):
             # Compute the limit again: the log lengths of nodes that were still starting were unknown before.
-            end = begun + self._limit()
+            # A client whose response was lost waits for its own timeout, however healthy the cluster is.
+            end = begun + max(self._limit(), self._workload.longest_wait + 2 * every)
             if not timeline.run(end, self._at_rest, every):
                 self._failed(begun)
                 return None

@@ -100,6 +100,11 @@ class Workload:
         """How many operations are in flight."""
         return sum(len(client.in_flight) for client in self._clients)
 
+    @property
+    def longest_wait(self) -> float:
+        """The most seconds that a client waits for a response, which may have been lost."""
+        return self._usual_timeout * max((client.response_timeout for client in self._clients), default=0.0)
+
     def _tick_later(self, client: Client) -> None:
         delay = client.random.expovariate(self._pace / self._context.knobs.think_time)
         self._context.timeline.later(delay, self._tick, client)
