@@ -10,6 +10,7 @@ import fcntl
 import os
 import re
 import select
+import selectors
 import socket
 import sys
 import time
@@ -53,6 +54,7 @@ if sys.platform == "linux":
             delattr(_module, _name)
             if _name in getattr(_module, "__all__", ()):
                 _module.__all__.remove(_name)
+    vars(selectors).update(DefaultSelector=selectors.SelectSelector)  # it has chosen epoll already
     vars(fcntl).update(F_FULLFSYNC=_F_FULLFSYNC, fcntl=_fcntl_of_macos)
     vars(os).update(fsync=_fsync_of_macos)
     sys.addaudithook(_audit)
