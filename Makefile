@@ -71,7 +71,7 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
 VALUES_ON_DISK := --scenario zlayer_consensus.testing.simulation:values_on_disk
 
-# 60 seeds find five in six of the known bugs (docs/internals/mutants.rst); twice as many would find one in ten more.
+# Most of the known bugs show within 60 seeds (docs/internals/mutants.rst).
 simulate: venv ## Simulate clusters under faults, one for each of some seeds
 	@$(SIMULATE) --seeds 1..60
 	@$(SIMULATE) --seeds 1..15 $(VALUES_ON_DISK)
