@@ -54,7 +54,8 @@ class RecoverCommandTests(CliTestCase):
     def untouched(self, *arguments: object, exit_code: int = 4, **options: Any) -> Result:
         before = fingerprint(self.root)
         found = self.both(*arguments, exit_code=exit_code, **options)
-        self.assertEqual(before, fingerprint(self.root))
+        after = fingerprint(self.root)
+        self.assertEqual([path for path in before | after if before.get(path) != after.get(path)], [])
         return found
 
     def identity(self, node_id: int) -> dict[str, Any]:

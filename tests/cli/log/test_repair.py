@@ -149,7 +149,7 @@ class RepairCommandTests(CliTestCase):
         said = f"{self.data}: the node is running, as process {os.getpid()}; stop it first"
         self.assertIn(said, self.untouched("--yes", exit_code=4).output)
         with mock.patch("zlayer_consensus.cli.log._directory.lock_holder", return_value=None):
-            self.assertIn("is locked", self.untouched("--yes", exit_code=4).output)
+            self.assertIn(said, self.untouched("--yes", exit_code=4).output)
         self.assertIn(said, self.untouched("--dry-run", exit_code=4).output)
 
     def test_what_is_no_log_is_not_repaired(self) -> None:

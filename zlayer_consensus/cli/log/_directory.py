@@ -1,14 +1,15 @@
-"""Read-only access to a data directory, whose node may be running. Nothing is locked or written."""
+"""Read-only access to a data directory, whose node may be running. Nothing is written."""
 
 from __future__ import annotations
 
+import fcntl
 import glob
 import os
 import pwd
 import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 import click
@@ -55,6 +56,19 @@ def lock_holder(path: str, locks: str = "/proc/locks") -> int | None:
         if inode == str(found.st_ino) and (where == device or fields[4] == _holder(path)):
             return int(fields[4])
     return 0
+
+
+def _is_locked(path: str) -> bool:
+    """Return whether a file is locked, by taking a shared lock for a moment. Errors are left to the real attempt."""
+    with suppress(OSError):
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        finally:
+            os.close(descriptor)
+    return False
 
 
 def _holder(path: str) -> str:
@@ -159,8 +173,10 @@ class DataDirectory:
         :raises CommandFailed: if the node is running.
         """
         self.require()
-        if self.process:
-            text = f"{self.path}: the node is running, as process {self.process}; stop it first"
+        # The system's list of locks is missing on macOS, and does not show other containers.
+        if self.process or _is_locked(self.layout.lock):
+            process = self.process or _holder(self.layout.lock)
+            text = f"{self.path}: the node is running, as process {process}; stop it first"
             raise CommandFailed(text, ExitCode.DATA_DIRECTORY)
 
     def examine(self) -> tuple[Identity, Findings]:
