@@ -30,7 +30,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ...errors import ConsensusError, NotLeader, Overloaded
+from ...errors import ConsensusError, NotLeader, OutcomeUnknown, Overloaded
 from ...node import ConsensusNode, Metrics
 from ...node._upgrades import shapes_in
 from ...raft import NO_LOG, Role
@@ -465,9 +465,14 @@ class Calm:
         """Call a node, and retry while it is overloaded by earlier requests or does not know the new leader."""
         timeline = self._timeline
         done: list[Any] = []
+        # An idle stream to a machine that has restarted is reset only when it is used, which costs one write.
+        may_be_stale = self._context.knobs.streams
 
         def answered(result: Any) -> None:
-            early = isinstance(result, Failure) and result.check(Overloaded, NotLeader)
+            nonlocal may_be_stale
+            early = isinstance(result, Failure) and bool(result.check(Overloaded, NotLeader))
+            if may_be_stale and isinstance(result, Failure) and result.check(OutcomeUnknown):
+                early, may_be_stale = "the connection was lost" in str(result.value), False
             if early and timeline.now < end:
                 process.clock.callLater(self._config.election_timeout_max / 4, enter)
             else:
