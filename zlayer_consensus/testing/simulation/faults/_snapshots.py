@@ -163,8 +163,8 @@ class SnapshotFaults:
 
         then(host)
         self._cut_off_until_behind([host], core.last.index + 1 if core else 0, partial(self._snapshot, purge=True))
-        assert leaders[0].process is not None
-        self._workload.register_sessions(leaders[0].process, 2)
+        if leaders[0].process is not None:  # its snapshot may have triggered another fault
+            self._workload.register_sessions(leaders[0].process, 2)
 
     def _depose(self, random: Random, count: int, then: Callable[[Process, Process], Deferred[None]]) -> None:
         """Cut the leader off, with as many voters as the others can spare, and make it append ``count`` entries.
