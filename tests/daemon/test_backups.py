@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import tempfile
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
 from unittest import mock
@@ -17,6 +19,14 @@ from zlayer_consensus.daemon.config._model import BackupConfig
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.offline.backup import BackupFile
 from zlayer_consensus.storage import InlineExecutor
+
+
+class OtherThread(InlineExecutor):
+    """Waits for each call, but runs it in another thread, in which the node refuses to be used."""
+
+    def run(self, call: Callable[..., Any], *args: Any) -> Deferred[Any]:
+        with ThreadPoolExecutor(1) as pool:
+            return super().run(pool.submit(call, *args).result)
 
 
 class ScheduledBackupTests(NodeTestCase):
@@ -37,7 +47,7 @@ class ScheduledBackupTests(NodeTestCase):
             os.path.dirname(self.directory),
             node,
             node.machine,
-            InlineExecutor(),
+            OtherThread(),
             self.cluster.clock,
             lambda: START_OF_TIME + self.cluster.clock.seconds() + self.ahead,
         )

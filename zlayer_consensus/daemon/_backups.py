@@ -217,7 +217,8 @@ class ScheduledBackups:
             return self._step("the disk with the snapshot", reader.read(part, offset, size))
 
         try:
-            await self._run(self._make_room, suffix, sum(size for size, _ in reader.manifest.parts))
+            expected = sum(size for size, _ in reader.manifest.parts)
+            await self._run(self._make_room, suffix, expected, self._node.metrics().needed_bytes)
             file = await self._run(_NewFile, path, path + suffix)
             try:
                 header = header_of(self._node, self._machine, reader)
@@ -229,7 +230,7 @@ class ScheduledBackups:
             reader.close()
         _log.info("{path} is a new backup of {size:,} bytes", path=path, size=size)
 
-    # These methods block, and run on the executor.
+    # These methods block, and run on the executor, so they must not call the node.
 
     def _backups(self, latest: str) -> list[str]:
         """Return the names of this cluster's backups, oldest first.
@@ -250,7 +251,7 @@ class ScheduledBackups:
         time = datetime.strptime(names[-1].split("-")[1], f"{_TIME}.backup").replace(tzinfo=UTC)
         return LastBackup(names[-1], int(time.timestamp()) * 1000)
 
-    def _make_room(self, suffix: str, size: int) -> None:
+    def _make_room(self, suffix: str, size: int, node_needs: int) -> None:
         """Delete what a killed process of this node has left, and refuse a backup that would fill the node's disk.
 
         :raises OSError: if it would.
@@ -262,7 +263,7 @@ class ScheduledBackups:
         if os.stat(directory).st_dev != os.stat(self._data_dir).st_dev:
             return
         # Twice as much as the node needs, because its log grows meanwhile.
-        needed, free = size + 2 * self._node.metrics().needed_bytes, RealFileSystem().free(directory)
+        needed, free = size + 2 * node_needs, RealFileSystem().free(directory)
         if free < needed:
             raise OSError(
                 f"a backup of {size} bytes would fill the disk of the data directory: {free} bytes are free, and "
