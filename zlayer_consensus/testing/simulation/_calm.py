@@ -9,7 +9,7 @@ slowest clock, and allows for:
 - 20 maximum election timeouts: old timers have to expire, votes may split, and a slow disk may cost a term;
 - requests that were sent earlier: 2 ``rpc_timeout`` and 2 ``snapshot_timeout``;
 - catching up: two round trips, with their writes, for every message of the log or the snapshot;
-- 5 seconds for a node that has not joined yet to find the cluster.
+- the waits of a node that no setting shortens (``_FIXED_WAITS``). Each may start only when another has ended.
 
 The quorum does not count as converged while messages from the fault phase may still arrive. One of them may ask a node
 to take over, for a leadership transfer that was aborted long ago.
@@ -34,6 +34,7 @@ from ...errors import ConsensusError, NotLeader, OutcomeUnknown, Overloaded
 from ...node import ConsensusNode, Metrics
 from ...node._upgrades import shapes_in
 from ...raft import NO_LOG, Role
+from ...raft._non_members import MAX_TERM_JUMP
 from .._memory_network import MemoryNetwork
 from ._checker import Checker
 from ._cluster import Cluster
@@ -48,6 +49,15 @@ from ._workload import Workload
 
 _ELECTIONS = 20
 _ENTRY_BYTES = 100
+_FIXED_WAITS = {
+    "a full disk is checked again": 1.0,
+    "it has had enough space for five seconds, at one of these checks": 5.0 + 1.0,
+    "the search for a member that has moved is repeated": 5.0,
+    "a node asks again to join the cluster": 1.0,
+    "the leader offers a refused snapshot again": 2.0,
+    "the members compare their states, so that the feature levels can rise": 1.0,
+}
+"""The most seconds until each of these happens. They are not imported, so that a node that waits longer fails."""
 _NEVER_MS = 10**12
 """A timer that is further away than this, about 30 years, is not waited for."""
 
@@ -201,7 +211,7 @@ class Calm:
             _ELECTIONS * config.election_timeout_max
             + 2 * config.bulk_timeout
             + 2 * config.effective_snapshot_timeout
-            + 5.0
+            + sum(_FIXED_WAITS.values())
         )
         step = 2 * (2 * knobs.delay[1] + 4 * (0.0 if knobs.inline_disk else knobs.disk_latency))
         logs, snapshots = [0], 0
@@ -376,7 +386,7 @@ class Calm:
     def _failed(self, begun: float) -> None:
         # A pending change may have led to a configuration with too many broken nodes.
         broken = bool(self._quorums.committed().members) and not self._suffices(self._core)
-        if broken or self._learner_in_the_way():
+        if broken or self._learner_in_the_way() or self._terms_too_far_apart():
             self._context.count("unrecoverable")
             return
         text = f"nodes {sorted(self._core)} have had {self._timeline.now - begun:.3f} s: {self._missing()}"
@@ -401,6 +411,25 @@ class Calm:
             quorum(cores[i].membership, {j for j, other in cores.items() if other.last <= cores[i].last})
             for i in voters
         )
+
+    def _terms_too_far_apart(self) -> bool:
+        """Return whether a member rightly refuses the term of another one, after the fault "last terms" (H-15).
+
+        A leader does not adopt such a term from a learner, and no member adopts it from a voter that it does not know
+        yet. Both happen if the forged term has reached only a part of the cluster.
+        """
+        members = self._quorums.committed().members
+        processes = [each for each in self._processes() if not each.stopped and each.host.node_id in members]
+        cores = {each.host.node_id: core for each in processes if (core := each.inside.core) is not None}
+        for behind in cores.values():
+            known = behind.membership
+            for node_id, ahead in cores.items():
+                if known.members and ahead.term > behind.term + MAX_TERM_JUMP:
+                    is_learner = behind.role is Role.LEADER and node_id not in known.all_voters
+                    is_unknown = node_id not in known.members and node_id in ahead.membership.all_voters
+                    if is_learner or is_unknown:
+                        return True
+        return False
 
     def _leader(self) -> tuple[int, int]:
         return next((m.node_id, m.term) for m in self._metrics() if m.role == "leader")
