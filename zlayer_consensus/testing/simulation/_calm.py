@@ -58,6 +58,8 @@ _FIXED_WAITS = {
     "the members compare their states, so that the feature levels can rise": 1.0,
 }
 """The most seconds until each of these happens. They are not imported, so that a node that waits longer fails."""
+_STALE_STREAM = ("the connection was lost", "it has stopped responding", "another connection to it has died")
+"""The reasons with which a stream is closed if it broke before the calm phase."""
 _NEVER_MS = 10**12
 """A timer that is further away than this, about 30 years, is not waited for."""
 
@@ -270,8 +272,8 @@ class Calm:
         self._context.count("calm permille", round(1000 * (timeline.now - begun) / (end - begun)))
         leader = self._leader()
         timeline.run(timeline.now + 3 * self._slow * self._config.election_timeout_max)
-        self._proposal(end)
-        if not timeline.run(max(end, timeline.now + every), lambda: not self._missing(), every):
+        self._proposal()
+        if not timeline.run(timeline.now + self._limit(), lambda: not self._missing(), every):
             self._failed(begun)
         elif self._leader() != leader:
             text = f"node {leader[0]} led term {leader[1]}, but was needlessly replaced by {self._leader()}"
@@ -281,7 +283,7 @@ class Calm:
             if self._context.knobs.trial:
                 self._trial()
             else:
-                self._operate(end)
+                self._operate()
 
     def _trial(self) -> None:
         """Heal all intact members, so that the cluster has some to spare, and run the trial."""
@@ -332,7 +334,7 @@ class Calm:
         self._context.timers_held = True
         self._context.count("calm: a timer")
 
-    def _operate(self, end: float) -> None:
+    def _operate(self) -> None:
         """Check that administrators can transfer the leadership and change the members, and that clients are served.
 
         :raises Violation: ``liveness``.
@@ -349,7 +351,7 @@ class Calm:
             for chosen in dict.fromkeys((fewer, fewer | (voters & core))):
                 change = functools.partial(_change_voters, chosen)
                 self._succeed(f"a change of the voters to {sorted(chosen)}", change)
-        self._proposal(max(end, self._timeline.now + self._limit()))
+        self._proposal()
 
     def _succeed(self, what: str, call: Callable[[ConsensusNode, float], Deferred[Any]]) -> None:
         """Retry an operation at the leader until it succeeds, which it must do within the time limit."""
@@ -477,7 +479,7 @@ class Calm:
         ]
         return f"operations of administrators have not ended: {', '.join(waiting)}" if waiting else ""
 
-    def _proposal(self, end: float) -> None:
+    def _proposal(self) -> None:
         """Check that a node accepts a proposal, and that every node serves a read."""
         members = self._quorums.committed().members
         processes = [p for p in self._processes() if p.host.node_id in members]
@@ -486,22 +488,22 @@ class Calm:
         timeout = self._limit()
         if not self._config.forward_proposals:
             writer = next(p for p in processes if p.host.node_id == self._leader()[0])
-        self._do(writer, end, "a proposal", lambda: writer.node.register_session(timeout=timeout))
+        self._do(writer, "a proposal", lambda: writer.node.register_session(timeout=timeout))
         for process in processes:
-            self._do(process, end, "a read", functools.partial(process.node.ensure_linearizable, timeout))
+            self._do(process, "a read", functools.partial(process.node.ensure_linearizable, timeout))
 
-    def _do(self, process: Process, end: float, what: str, call: Callable[[], Deferred[Any]]) -> None:
+    def _do(self, process: Process, what: str, call: Callable[[], Deferred[Any]]) -> None:
         """Call a node, and retry while it is overloaded by earlier requests or does not know the new leader."""
-        timeline = self._timeline
+        timeline, end = self._timeline, self._timeline.now + self._limit()
         done: list[Any] = []
-        # An idle stream to a machine that has restarted is reset only when it is used, which costs one write.
+        # An idle stream that has died, or whose peer has restarted, is closed only when it is used. That costs a write.
         may_be_stale = self._context.knobs.streams
 
         def answered(result: Any) -> None:
             nonlocal may_be_stale
             early = isinstance(result, Failure) and bool(result.check(Overloaded, NotLeader))
             if may_be_stale and isinstance(result, Failure) and result.check(OutcomeUnknown):
-                early, may_be_stale = "the connection was lost" in str(result.value), False
+                early, may_be_stale = any(reason in str(result.value) for reason in _STALE_STREAM), False
             if early and timeline.now < end:
                 process.clock.callLater(self._config.election_timeout_max / 4, enter)
             else:
@@ -511,8 +513,7 @@ class Calm:
             _ = call().addBoth(answered)
 
         process.clock.enter(enter)
-        late = max(end, timeline.now) + 2 * self._limit()
-        timeline.run(late, lambda: bool(done), 0.01)
+        timeline.run(end + self._limit(), lambda: bool(done), 0.01)
         error = done[0].value if done and isinstance(done[0], Failure) else None
         if error is not None and not isinstance(error, ConsensusError):
             raise error

@@ -27,6 +27,8 @@ _FAST_FAILOVER = 0.4
 """The time limit of a fast failover, in minimum election timeouts. No election timer can expire that early."""
 _SETTLED = 4
 """Leadership has settled if it lasts so many maximum election timeouts. A leader without progress lasts three."""
+_ATTEMPTS = 5
+"""On lossy links, so many writes fit into the time limit. A forwarded write that is lost takes its whole timeout."""
 _HEARTBEAT_BYTES = 170
 _WRITE_BYTES = 16 << 10
 """The size of the entry of ``check_writes``."""
@@ -237,8 +239,9 @@ class Trials:
     def _write(self, host: Host) -> list[Any]:
         """Propose a large entry; return a list that will receive the outcome."""
         outcome: list[Any] = []
+        timeout = self._limit / _ATTEMPTS if self._network.default.loss else self._limit
         if (process := host.process) is not None:
-            process.clock.enter(lambda: process.node.check_writes(timeout=self._limit).addBoth(outcome.append))
+            process.clock.enter(lambda: process.node.check_writes(timeout=timeout).addBoth(outcome.append))
         return outcome
 
     def _leader(self) -> tuple[Host, int] | None:
