@@ -296,6 +296,36 @@ class SnapshotTests(NodeTestCase):
         cluster.result(waiting)
         self.assertEqual((len(begun), lead.metrics().snapshot), (2, lead.metrics().last))
 
+    def test_a_snapshot_that_is_being_published_is_not_cancelled(self) -> None:
+        """The store finishes it in any case, so the node must learn of it, and purge its log."""
+        cluster = NodeCluster(self, max_in_snapshot_log_to_keep=0)
+        lead = cluster.begin(1)
+        cluster.result(lead.propose(["time"]))
+        make, disk = lead._store.writer, HeldExecutor()
+
+        def slow(point: SnapshotPoint) -> Any:
+            writer = make(point)
+            publish = writer.publish
+
+            def held(files: Any) -> Deferred[Manifest]:
+                self.patch(writer, "_executor", disk)
+                return publish(files)
+
+            self.patch(writer, "publish", held)
+            return writer
+
+        slow_disk = self.patch(lead._store, "writer", slow)
+        waiting = lead.trigger("snapshot")
+        cluster.until(lambda: bool(disk.jobs))
+        slow_disk.restore()
+
+        parts(lead).snapshots.abandon()  # as when a leader's snapshot has arrived
+        disk.release_all()
+        cluster.result(waiting)
+        cluster.settle()
+        metrics = lead.metrics()
+        self.assertEqual((metrics.snapshot, metrics.purged), (metrics.last, metrics.last.index))
+
 
 class ReceiverTests(NodeTestCase):
     """Chunks that no correct leader sends."""
