@@ -32,8 +32,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     unknown = sorted(set(options.names) - set(mutants))
     if unknown:
         parser.error(f"no such mutant: {', '.join(unknown)}")
-    if options.rst and options.names:
-        parser.error("--rst writes the results of all mutants; give no names")
     chosen = [mutants[name] for name in options.names or mutants]
     if options.list:
         for mutant in chosen:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
+from ._patch import PATCHES
 from ._runner import ROOT, Result
 
 __all__ = ["DOCUMENT", "MARKER", "line", "summary", "write_table"]
 
 DOCUMENT = ROOT / "docs" / "internals" / "mutants.rst"
 MARKER = ".. What follows is written by ``python -m tests.mutants --rst``.\n"
+_ROW = re.compile(r"^   \* - ``(.+)``(?:\n     - .*)+", re.MULTILINE)
 
 
 def line(result: Result) -> str:
@@ -25,42 +28,53 @@ def line(result: Result) -> str:
 
 def summary(results: Sequence[Result]) -> str:
     """Return how many were caught, and which were not."""
-    missed = [result.mutant.name for result in results if not result.caught]
-    text = f"{len(results) - len(missed)} of {len(results)} mutants were caught"
+    return _summary(len(results), [result.mutant.name for result in results if not result.caught])
+
+
+def _summary(count: int, missed: Sequence[str]) -> str:
+    text = f"{count - len(missed)} of {count} mutants were caught"
     return f"{text}; not caught: {', '.join(missed)}" if missed else text
 
 
 def write_table(results: Sequence[Result], document: Path = DOCUMENT) -> None:
-    """Replace everything behind the marker of the document by the results.
+    """Write results into the table behind the marker of the document.
+
+    The rows of other mutants stay, unless their patches no longer exist.
 
     :raises ValueError: if the document has no marker.
     """
     text = document.read_text(encoding="utf-8")
-    before, marker, _ = text.partition(MARKER)
+    before, marker, table = text.partition(MARKER)
     if not marker:
         raise ValueError(f"{document} has no line {MARKER!r}")
-    document.write_text(f"{before}{marker}\n{_table(results)}", encoding="utf-8")
+    rows = {found[1]: found[0] for found in _ROW.finditer(table) if (PATCHES / f"{found[1]}.patch").exists()}
+    rows |= {result.mutant.name: _result_row(result) for result in results}
+    document.write_text(f"{before}{marker}\n{_table(rows)}", encoding="utf-8")
 
 
-def _table(results: Sequence[Result]) -> str:
+def _table(rows: dict[str, str]) -> str:
+    missed = [name for name, row in sorted(rows.items()) if row.endswith("**")]
     lines = [
-        f"{summary(results)}.",
+        f"{_summary(len(rows), missed)}.",
         "",
         ".. list-table::",
         "   :header-rows: 1",
         "   :widths: 22 12 38 8 20",
         "",
-        *_row("Mutant", "Hazards", "What it breaks", "Seeds", "Caught by"),
+        _row("Mutant", "Hazards", "What it breaks", "Seeds", "Caught by"),
+        *(row for _, row in sorted(rows.items())),
     ]
-    for result in sorted(results, key=lambda each: each.mutant.name):
-        mutant = result.mutant
-        by = f"{result.verdict}: {_plain(result.invariant)}" if result.caught else f"**{result.verdict}**"
-        lines += _row(f"``{mutant.name}``", ", ".join(mutant.hazards), _plain(mutant.breaks), str(result.seeds), by)
     return "\n".join(lines) + "\n"
 
 
-def _row(first: str, *rest: str) -> list[str]:
-    return [f"   * - {first}", *(f"     - {each}" for each in rest)]
+def _result_row(result: Result) -> str:
+    mutant = result.mutant
+    by = f"{result.verdict}: {_plain(result.invariant)}" if result.caught else f"**{result.verdict}**"
+    return _row(f"``{mutant.name}``", ", ".join(mutant.hazards), _plain(mutant.breaks), str(result.seeds), by)
+
+
+def _row(first: str, *rest: str) -> str:
+    return "\n".join([f"   * - {first}", *(f"     - {each}" for each in rest)])
 
 
 def _plain(text: str) -> str:

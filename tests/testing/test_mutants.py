@@ -153,26 +153,27 @@ class RunnerTests(_OwnTree):
         patch = self._mutant(PATCH.replace("+LIMIT = 2", "+LIMIT = two"))
         return run(patch, last=5, root=self._root("# A rule.\n\nLIMIT = 1\n"), timeout=60)
 
-    def test_the_table_replaces_what_stood_behind_the_marker(self) -> None:
+    def test_the_table_keeps_the_rows_of_other_mutants_that_still_exist(self) -> None:
         document = Path(self.mktemp())
         document.write_text(f"Before.\n\n{MARKER}\nold\n")
-        results = [
-            Result(self._mutant(PATCH), "safety", 1.0, 3, 3, "one_leader"),
-            Result(self._mutant(PATCH), "survived", 1.0, 5),
-        ]
+        kept, replaced = (load(PATCHES / f"{name}.patch") for name in ("truncate-always", "log-not-synced"))
+        deleted = self._mutant(PATCH)
+        write_table([Result(each, "survived", 1.0, 5) for each in (kept, replaced, deleted)], document)
+        results = [Result(replaced, "safety", 1.0, 3, 3, "one_leader")]
         write_table(results, document)
         text = document.read_text()
-        self.assertTrue(text.startswith(f"Before.\n\n{MARKER}\n1 of 2 mutants"))
+        self.assertTrue(text.startswith(f"Before.\n\n{MARKER}\n1 of 2 mutants were caught; not caught: {kept.name}."))
         self.assertIn("safety: one\\_leader", text)
-        self.assertIn("**survived**", text)
-        self.assertNotIn("old", text)
+        self.assertEqual(text.count("**survived**"), 1)
+        self.assertNotIn("\nold\n", text)
+        self.assertNotIn("``limit``", text)
         self.assertIn("seed 3", line(results[0]))
 
     def test_the_document_has_the_place_for_the_table(self) -> None:
         self.assertEqual(DOCUMENT.read_text(encoding="utf-8").count(MARKER), 1)
 
     def test_wrong_usage_is_told(self) -> None:
-        for arguments in (["no-such-mutant"], ["--seeds", "0"], ["--rst", "truncate-always"]):
+        for arguments in (["no-such-mutant"], ["--seeds", "0"]):
             with contextlib.redirect_stderr(io.StringIO()):
                 error = self.assertRaises(SystemExit, main, arguments)
             self.assertEqual(error.code, 2)
