@@ -53,7 +53,8 @@ def reseed(mutant: Mutant, path: Path, tries: int) -> int | None:
 def _varied(plan: Plan, seed: int) -> Plan:
     """Return a plan with another seed, and with its faults at other distances from each other."""
     random = Random(seed)
-    at, before, faults = plan.faults[0].at, plan.faults[0].at, []
+    at = before = plan.faults[0].at if plan.faults else 0.0
+    faults = []
     for fault in plan.faults:
         at += (fault.at - before) * random.uniform(0.5, 1.4)
         before = fault.at
