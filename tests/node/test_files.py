@@ -192,7 +192,7 @@ class SnapshotWithFilesTests(FilesCase):
         backup.verify()
         self.disks[7] = files = SimulatedFileSystem()
         restore_backup(
-            files, backup, [NewMember(7, "new:1", "new:2", "g", "/data")], b"", self.cluster.random.randbytes
+            files, backup, [NewMember(7, "new:1", "new:2", "g", "/data")], b"", 1, self.cluster.random.randbytes
         )
         log = FileLogStore("/data", 7, executor=InlineExecutor(), file_system=files, reactor=self.cluster.clock)
         restored = self.cluster.make(7, log=log, machine=self.store(7))

@@ -125,7 +125,7 @@ class UpgradeTests(UpgradeTestCase):
         self.assertEqual(self.cluster.result(self.propose(3, "add", 1)), 4)
         with capturedLogs() as logs:
             self.restart(3, 2)
-            self.cluster.until(lambda: self.levels() == {"1.2"})
+            self.cluster.until(lambda: self.levels() == {"2.2"})
             self.cluster.settle()
         said = [line for line in map(eventAsText, logs) if "works at application version 2 now" in line]
         self.assertEqual(len(said), 3, "every node says when there is no way back")
@@ -144,7 +144,7 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.result(node.trigger("snapshot"))
         self.restart(2, 2)
         self.restart(3, 2)
-        self.cluster.until(lambda: self.levels() == {"1.2"})
+        self.cluster.until(lambda: self.levels() == {"2.2"})
         self.cluster.settle()
         self.cluster.result(node.trigger("snapshot"))
         self.assertEqual(node.machine.snapshot_versions, [1, 2])
@@ -156,9 +156,9 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.run(5.0)
         lead = self.cluster.leader()
         self.assertEqual(lead.metrics().held_back_by, (3,))
-        self.assertEqual(lead.metrics().understands, FeatureLevels(1, 2))
+        self.assertEqual(lead.metrics().understands, FeatureLevels(2, 2))
         self.cluster.result(lead.remove_voter(3))
-        self.cluster.until(lambda: self.levels() == {"1.2"})
+        self.cluster.until(lambda: self.levels() == {"2.2"})
         self.assertEqual(lead.metrics().held_back_by, ())
 
     def test_an_upgrade_can_be_undone_while_a_member_holds_it_back(self) -> None:
@@ -167,7 +167,7 @@ class UpgradeTests(UpgradeTestCase):
         self.restart(2, 2)
         self.restart(3, 2, hold_feature_levels=True)
         self.cluster.run(5.0)
-        self.assertEqual(self.levels(), {"1.1"})
+        self.assertEqual(self.levels(), {"2.1"})
         for node_id in (3, 2, 1):
             self.restart(node_id, 1)
         self.assertEqual(self.cluster.result(self.propose(1, "add", 3)), 3)
@@ -176,19 +176,19 @@ class UpgradeTests(UpgradeTestCase):
         """From the leader, or from its own snapshot. Nothing is applied that it may not understand."""
         for node_id in (1, 2, 3):
             self.restart(node_id, 2)
-        self.cluster.until(lambda: self.levels() == {"1.2"})
+        self.cluster.until(lambda: self.levels() == {"2.2"})
         self.cluster.settle()
         self.cluster.result(self.propose(1, "multiply", 2))
         self.cluster.settle()
         error = self.refusal(2, counter(1), VersionTooOld)
-        self.assertEqual((error.needed, error.understood), ("1.2", "1.1"))
+        self.assertEqual((error.needed, error.understood), ("2.2", "2.1"))
         self.cluster.result(self.restart(3, 2).trigger("snapshot"))
         self.refusal(3, counter(1), VersionTooOld)
 
     def test_a_node_with_an_old_release_is_not_added(self) -> None:
         for node_id in (1, 2, 3):
             self.restart(node_id, 2)
-        self.cluster.until(lambda: self.levels() == {"1.2"})
+        self.cluster.until(lambda: self.levels() == {"2.2"})
         self.install(counter(1))
         self.cluster.make(4)
         error = self.cluster.error(self.cluster.leader().add_learner(4, self.cluster.address(4)), MembershipRefused)
@@ -225,7 +225,7 @@ class DeclaredTypesTests(UpgradeTestCase):
     def upgrade_all(self, application: Application) -> None:
         for node_id in (1, 2, 3):
             self.replace(node_id, application)
-        self.cluster.until(lambda: self.levels() == {f"1.{application.version}"})
+        self.cluster.until(lambda: self.levels() == {f"2.{application.version}"})
         self.cluster.settle()
 
     def test_a_new_field_can_be_used_once_all_members_know_it(self) -> None:
@@ -351,9 +351,9 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.settle()
         self.cluster.result(leader.transfer_leadership(1))
         self.cluster.run(5.0)
-        self.assertEqual((self.levels(), leader.metrics().held_back_by), ({"1.1"}, (3,)))
+        self.assertEqual((self.levels(), leader.metrics().held_back_by), ({"2.1"}, (3,)))
         self.replace(3, second)
-        self.cluster.until(lambda: self.levels() == {"1.2"})
+        self.cluster.until(lambda: self.levels() == {"2.2"})
 
     def test_a_new_member_stops_when_it_meets_the_recorded_types(self) -> None:
         """Its version is later, so only the log, or the leader's snapshot, shows that it does not fit."""
@@ -380,7 +380,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.run(5.0)
         self.assertEqual({node.cluster_id for node in self.cluster.nodes.values()}, {b""})
         [line] = [line for line in lines if "node 1 has waited" in line][-1:]
-        self.assertIn("node2:7000 has the feature levels 1.2, not 1.1", line)
+        self.assertIn("node2:7000 has the feature levels 2.2, not 2.1", line)
         self.assertIn("node3:7000 runs an application with other types", line)
 
     def test_a_node_with_other_types_is_not_added(self) -> None:
@@ -408,7 +408,7 @@ class GuideTests(UpgradeTestCase):
         self.assertFalse(result(self.replace(1, old["limiter"]).propose(old["Take"]("a"))))
         for node_id in (1, 2, 3):
             self.replace(node_id, new["limiter"])
-        self.cluster.until(lambda: self.levels() == {"1.2"})
+        self.cluster.until(lambda: self.levels() == {"2.2"})
         self.cluster.settle()
         commands = [new["Reset"]("a"), new["Take"]("a", 6), new["Take"]("a", 6)]
         self.assertEqual(result(nodes[2].propose_many(commands)), [True, True, False])

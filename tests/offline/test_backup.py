@@ -43,6 +43,9 @@ from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
 
 MEMBERS = Membership.initial([Member(n, bytes([n]) * 16, f"old-{n}:7001") for n in (1, 2, 3)])
 POINT = SnapshotPoint(LogId(4, 70), MEMBERS, 1_700_000_000_000, 9000)
+NOW_MS = 1_800_000_000_000
+FIRST = LogId(4, 71)
+"""The entry with which the restored cluster starts."""
 
 
 class Parts:
@@ -169,7 +172,7 @@ class RestoreTests(SynchronousTestCase):
         ]
         backup = BackupFile(io.BytesIO(self.parts.file()))
         backup.verify()
-        return restore_backup(disk, backup, places, self.origin, random.Random(seed).randbytes)
+        return restore_backup(disk, backup, places, self.origin, NOW_MS, random.Random(seed).randbytes)
 
     def start(self, disk: SimulatedFileSystem, node_id: int) -> tuple[Any, FileLogStore, FileStateMachine]:
         directory = f"/new/node-{node_id}"
@@ -191,10 +194,11 @@ class RestoreTests(SynchronousTestCase):
         memberships = []
         for each in self.members:
             start, log, machine = self.start(self.disk.crash("none"), each.node_id)
-            self.assertEqual((POINT.last, POINT.last, 70), (start.last, start.purged, start.last_applied))
+            self.assertEqual((FIRST, POINT.last, 70), (start.last, start.purged, start.last_applied))
             self.assertEqual(
-                (HardState(4, 0, 70), 9000), (start.hard_state, start.snapshot and start.snapshot.elapsed_ms)
+                (HardState(4, 0, 71), 9000), (start.hard_state, start.snapshot and start.snapshot.elapsed_ms)
             )
+            self.assertEqual([(NOW_MS, 9000)], [(entry.time_ms, entry.elapsed_ms) for entry in start.tail])
             identity = log.identity
             self.assertEqual(
                 (cluster, self.origin, b"", ()), (identity.cluster_id, identity.origin, b"", identity.former)
@@ -238,7 +242,7 @@ class RestoreTests(SynchronousTestCase):
         for what, left in power_failures(self.disk, lambda: self.restore(self.disk)):
             for each in self.members:
                 if left.exists(f"/new/node-{each.node_id}"):
-                    self.assertEqual(POINT.last, self.start(left, each.node_id)[0].last, what)
+                    self.assertEqual(FIRST, self.start(left, each.node_id)[0].last, what)
             self.close()
 
     def test_an_interrupted_restore_leaves_nothing(self) -> None:

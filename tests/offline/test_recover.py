@@ -21,6 +21,7 @@ from zlayer_consensus.offline.recover import RecoveryPlan, join_new_cluster, pla
 from zlayer_consensus.offline.survivors import Survey, digest_of, survey
 from zlayer_consensus.raft import (
     MAX_TERM,
+    NEW_CLUSTER,
     AddLearner,
     Entry,
     EntryKind,
@@ -167,7 +168,7 @@ class PlanTests(SynchronousTestCase):
         plan = plan_for(make(1, (1, 20), commit=10), make(2, (1, 19), commit=12))
         audit = plan.entries[0]
         self.assertEqual((EntryKind.NOOP, 5000), (audit.kind, audit.time_ms))
-        note = _cbor.loads(audit.payload)
+        note = _cbor.loads(audit.payload.removeprefix(NEW_CLUSTER))
         self.assertEqual(
             (OLD, NEW, 1, [3, 4, 5]), tuple(note[k] for k in ("old_cluster", "new_cluster", "base", "lost"))
         )
@@ -230,7 +231,9 @@ class PlanTests(SynchronousTestCase):
         self.assertIn("repaired", self.refused(one, two))
         plan = plan_for(one, two, repaired=True)
         self.assertEqual(b"", plan.identity_of(2).repair)
-        self.assertEqual(b"r" * 16, _cbor.loads(plan.entries[0].payload)["survivors"][1]["repair"])
+        self.assertEqual(
+            b"r" * 16, _cbor.loads(plan.entries[0].payload.removeprefix(NEW_CLUSTER))["survivors"][1]["repair"]
+        )
 
     def test_the_others_must_not_be_a_majority_by_what_they_know(self) -> None:
         """They go by the old configuration until the base has told them the new one."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -51,9 +52,10 @@ def restore(
         ]
         os.makedirs(directory, mode=0o700, exist_ok=True)
         sync_directory_of(directory)
+        origin, time_ms = encode_members(name, members), int(time.time() * 1000)
         with out.progress(backup.header.manifest.size * len(places), "restoring") as advance:
             try:
-                cluster_id = restore_backup(files, backup, places, encode_members(name, members), os.urandom, advance)
+                cluster_id = restore_backup(files, backup, places, origin, time_ms, os.urandom, advance)
             except BackupDamage as error:
                 raise CommandFailed(f"{path}: {error}", ExitCode.DATA_DAMAGED) from error
     for place in places:
@@ -70,6 +72,11 @@ def restore(
         out.note(f"each node has to run the application of the backup, {printable(backup.header.application)}")
     elif backup.header.manifest.files:
         out.note('the backup has its values on disk: set values = "disk" in [storage] on each node before it starts')
+    if time_ms < backup.header.manifest.point.time_ms:
+        out.note(
+            "this machine's clock is behind the time of the backup, so the new cluster may reissue revisions of the "
+            "old one. If the clock is wrong, set it, delete the directories, and restore again"
+        )
     if backup.header.stale_of is not None:
         out.note(stale_warning(backup.header.stale_of))
     return ExitCode.OK
@@ -162,7 +169,8 @@ def restore_command(
     """Create a new cluster from a backup.
 
     This creates a data directory node-ID in DIRECTORY for each member. Copy each to its machine, and start the nodes.
-    State, revisions and sessions are those of the backup. Nodes of the old cluster cannot connect to the new one.
+    State and sessions are those of the backup. The store's revision jumps to the current time in microseconds. Nodes
+    of the old cluster cannot connect to the new one.
     """
 
     ctx.exit(restore(path, directory.rstrip("/") or "/", members, cluster_name, out))

@@ -13,7 +13,18 @@ from typing import Any
 
 from .._encoding import _cbor
 from ..errors import CannotRecover
-from ..raft import MAX_TERM, Entry, EntryKind, HardState, LogId, LogWrite, Membership, RecoveredState, has_quorum
+from ..raft import (
+    MAX_TERM,
+    NEW_CLUSTER,
+    Entry,
+    EntryKind,
+    HardState,
+    LogId,
+    LogWrite,
+    Membership,
+    RecoveredState,
+    has_quorum,
+)
 from ..storage.consistency import log_needs_reset
 from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity, Manifest
@@ -144,7 +155,7 @@ def plan_recovery(
 
     :param lost: the lost members. Every member that is not a survivor must be named.
     :param new_cluster: the id of the new cluster, 16 random bytes.
-    :param time_ms: the wall-clock time.
+    :param time_ms: the wall-clock time in ms since 1970, for the state machine's ``on_new_cluster``.
     :param tool: the name of the tool, for the audit entry.
     :param repaired: accept survivors whose log was repaired, and which may lack entries that they had acknowledged.
     :raises CannotRecover: if a new cluster is impossible, unsafe or unnecessary.
@@ -171,13 +182,13 @@ def plan_recovery(
         voters=frozenset(ids),
         members={each: old.members[each] for each in sorted(ids)},
         tombstones=tombstones - ids,
-        levels=old.levels,
+        levels=old.levels.for_new_cluster(),
         schema=old.schema,
     )
     first = base.last.index + 1
     audit = _audit(survivors, base, lost, new_cluster, time_ms, tool)
     entries = (
-        Entry.make(first, term, EntryKind.NOOP, audit, time_ms, base.elapsed_ms),
+        Entry.make(first, term, EntryKind.NOOP, NEW_CLUSTER + audit, time_ms, base.elapsed_ms),
         Entry.make(first + 1, term, EntryKind.CONFIG, membership.encode(), time_ms, base.elapsed_ms),
     )
     return RecoveryPlan(new_cluster, ordered, base.node_id, gone, term, entries)

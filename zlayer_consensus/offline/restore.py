@@ -10,12 +10,14 @@ from typing import TypeVar
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from .._encoding import _cbor
 from ..errors import StorageError, StorageFailed
-from ..raft import HardState, Member, Membership, SnapshotPoint
+from ..raft import NEW_CLUSTER, Entry, EntryKind, HardState, LogWrite, Member, Membership, SnapshotPoint
 from ..storage._executor import InlineExecutor
 from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity
 from ..storage.log._segment_files import SegmentFiles
+from ..storage.log._writer import LogWriter
 from ..storage.log.identity import write_identity
 from ..storage.log.recovery import Layout
 from ..storage.log.run_ids import make_run_ids
@@ -55,17 +57,20 @@ def restore_backup(
     backup: BackupFile,
     members: Sequence[NewMember],
     origin: bytes,
+    time_ms: int,
     random_bytes: Callable[[int], bytes],
     advance: Callable[[int], None] = lambda _size: None,
 ) -> bytes:
     """Create the data directories for the members of a new cluster, and return the id of the cluster.
 
-    Each directory has the snapshot, with only the given members, all as voters, and an empty log that continues it. The
+    Each directory has the snapshot, with only the given members, all as voters, and a log that continues it with
+    one entry, which marks the start of the new cluster. All members have that entry, so it is committed. The
     directories are created under temporary names that end with ``.tmp``, and renamed when all of them are durable. If
     this fails or is interrupted, they are deleted.
 
     :param backup: a verified backup.
     :param origin: the encoded member list, as the daemon derives it from its configuration.
+    :param time_ms: the wall-clock time in ms since 1970, for the state machine's ``on_new_cluster``.
     :param random_bytes: generates the ids of the cluster and of the incarnations.
     :param advance: called with the number of bytes written since the last call, over all members.
     :raises StorageFailed: if a directory exists, or the disk fails.
@@ -77,19 +82,22 @@ def restore_backup(
                 raise StorageFailed("mkdir", path, f"{why}; delete it, or choose another directory")
     cluster_id = random_bytes(_ID_BYTES)
     incarnations = {each.node_id: random_bytes(_ID_BYTES) for each in members}
+    old = backup.header.manifest.point
     membership = replace(
         Membership.initial(
             Member(each.node_id, incarnations[each.node_id], each.peer_address, each.client_address, each.name)
             for each in members
         ),
-        levels=backup.header.manifest.point.membership.levels,
-        schema=backup.header.manifest.point.membership.schema,
+        levels=old.membership.levels.for_new_cluster(),
+        schema=old.membership.schema,
     )
+    note = _cbor.dumps({"restore": 1, "old_cluster": backup.header.cluster_id, "new_cluster": cluster_id})
+    first = Entry.make(old.last.index + 1, old.last.term, EntryKind.NOOP, NEW_CLUSTER + note, time_ms, old.elapsed_ms)
     renamed: list[str] = []
     try:
         for each in members:
             identity = Identity(each.node_id, incarnations[each.node_id], cluster_id, origin, name=each.name)
-            _make(files, _temporary(each.directory), identity, membership, backup, random_bytes, advance)
+            _make(files, _temporary(each.directory), identity, membership, first, backup, random_bytes, advance)
         for each in members:
             renamed.append(each.directory)
             files.rename(_temporary(each.directory), each.directory)
@@ -114,6 +122,7 @@ def _make(
     directory: str,
     identity: Identity,
     membership: Membership,
+    first: Entry,
     backup: BackupFile,
     random_bytes: Callable[[int], bytes],
     advance: Callable[[int], None],
@@ -122,6 +131,7 @@ def _make(
     point = replace(backup.header.manifest.point, membership=membership)
     _save_snapshot(files, directory, point, backup, advance)
     _create_log(files, directory, identity, point, random_bytes)
+    _append_committed(files, directory, identity.node_id, first, random_bytes)
     files.sync_dir(directory)
 
 
@@ -163,6 +173,20 @@ def _create_log(
     file.close()
     make_run_ids(files, directory)
     write_identity(files, directory, identity)
+
+
+def _append_committed(
+    files: IFileSystem, directory: str, node_id: int, entry: Entry, random_bytes: Callable[[int], bytes]
+) -> None:
+    size = _SEGMENT_BYTES
+    writer = LogWriter(files, Layout(directory), node_id, random_bytes, size, size, size, 0)
+    try:
+        writer.open()
+        writer.commit([LogWrite(entries=(entry,), hard_state=HardState(entry.term, 0, entry.index))])
+    except BaseException:
+        writer.close(False)
+        raise
+    writer.close(True)
 
 
 def _done(waiting: Deferred[_T]) -> _T:

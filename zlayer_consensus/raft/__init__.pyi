@@ -69,6 +69,7 @@ from ._types import (
     FIRST_LEVELS as FIRST_LEVELS,
     MAX_INDEX as MAX_INDEX,
     MAX_TERM as MAX_TERM,
+    NEW_CLUSTER as NEW_CLUSTER,
     NO_LOG as NO_LOG,
     TOOLKIT_LEVEL as TOOLKIT_LEVEL,
     Entry as Entry,

@@ -164,8 +164,12 @@ def _takes_context(apply: Any) -> bool:
 
 
 def _check_timer_function(name: str, function: Any, *parameters: str) -> None:
-    """Refuse a function that would fail only when the first timer is due, and then stop every node."""
-    wanted = f"timers need a function {name}({', '.join(parameters)})"
+    _check_callback("timers need", name, function, *parameters)
+
+
+def _check_callback(who_needs: str, name: str, function: Any, *parameters: str) -> None:
+    """Refuse a function that would fail only when it is first called, and then stop every node."""
+    wanted = f"{who_needs} a function {name}({', '.join(parameters)})"
     if inspect.iscoroutinefunction(function):
         raise TypeError(f"{wanted}, not a coroutine function: it runs to its end, without I/O")
     try:
@@ -229,6 +233,8 @@ def _verified(machine: Any) -> IStateMachine:
         verifyObject(contract, machine)
     except Invalid as error:
         raise TypeError(f"{type(machine).__qualname__} does not implement {contract.__name__}: {error}") from error
+    if hasattr(machine, "on_new_cluster"):
+        _check_callback("a state machine needs", "on_new_cluster", machine.on_new_cluster, "context")
     if IStateTimers.providedBy(machine):
         _check_timer_function("next_timer", getattr(machine, "next_timer", None))
         _check_timer_function("on_timer", getattr(machine, "on_timer", None), "context")

@@ -237,6 +237,9 @@ class IStateMachine(Interface):
     ``restores_in_place``
         ``restore`` drops the old state when it begins, so that memory never holds two states. Reads at this node wait
         until ``restore`` is done.
+
+    It may also have a method ``on_new_cluster(context)``, which every replica calls at the first entry of a cluster
+    that was restored or recovered. See :ref:`new-cluster`.
     """
 
     def apply(command: Any, context: ApplyContext) -> Any:

@@ -325,13 +325,13 @@ class UpgradeTests(UpgradeTestCase):
         self.begin(digest_interval=3600)
         for node_id in (1, 2, 3):
             self.replace(node_id, GUARDED)
-        self.cluster.until(lambda: self.levels() == {"1.2"}, seconds=3)
+        self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
         self.assertTrue(all(digest_of(node).index for node in self.cluster.nodes.values()))
 
     def test_a_single_node_does_not_wait(self) -> None:
         self.begin(1)
         self.replace(1, GUARDED)
-        self.cluster.until(lambda: self.levels() == {"1.2"}, seconds=3)
+        self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
 
     def test_a_single_node_can_go_back_if_the_new_version_fails_in_a_long_replay(self) -> None:
         def fail_late(state: Count, step: int) -> None:
@@ -366,16 +366,16 @@ class UpgradeTests(UpgradeTestCase):
         self.assertTrue(self.alarm_after(5))
         last = self.cluster.leader().metrics().last
         self.assertTrue(self.alarm_after(30))
-        self.assertEqual((self.levels(), self.cluster.leader().metrics().last), ({"1.1"}, last))
+        self.assertEqual((self.levels(), self.cluster.leader().metrics().last), ({"2.1"}, last))
 
     def test_it_rises_once_the_member_that_differs_is_gone(self) -> None:
         self.diverge()
         self.assertTrue(self.alarm_after(25))
-        self.assertEqual(self.levels(), {"1.1"})
+        self.assertEqual(self.levels(), {"2.1"})
         self.cluster.stop(3)
-        self.assertEqual((self.alarm_after(25), self.levels()), ("", {"1.1"}))
+        self.assertEqual((self.alarm_after(25), self.levels()), ("", {"2.1"}))
         self.cluster.result(self.cluster.leader().remove_voter(3))
-        self.cluster.until(lambda: self.levels() == {"1.2"}, seconds=3)
+        self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)
 
     def test_an_earlier_agreement_does_not_count(self) -> None:
         """The leader has found all equal; then the last member comes back with a state that differs."""
@@ -385,8 +385,8 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.result(self.cluster.leader().transfer_leadership(1))
         self.assertEqual(self.alarm_after(25), "")
         self.replace(3, UNGUARDED)
-        self.assertEqual((bool(self.alarm_after(5)), self.levels()), (True, {"1.1"}))
+        self.assertEqual((bool(self.alarm_after(5)), self.levels()), (True, {"2.1"}))
 
     def test_without_comparisons_nothing_holds_it(self) -> None:
         self.diverge(digest_interval=0)
-        self.cluster.until(lambda: self.levels() == {"1.2"}, seconds=3)
+        self.cluster.until(lambda: self.levels() == {"2.2"}, seconds=3)

@@ -9,7 +9,7 @@ from typing import Any
 
 from ..._encoding import _cbor
 from ...node.state._sessions import decode_registration
-from ...raft import Entry, EntryKind, Membership, schema_id
+from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership, schema_id
 from ...storage import Manifest
 from .._output import amount, plain, printable
 
@@ -167,10 +167,10 @@ def _describe_session(settings: Mapping[str, int | str]) -> str:
 
 
 def _recovery(payload: bytes) -> dict[str, Any]:
-    """Decode the entry that ``zconsensus recover`` appends to the log."""
-    values = _cbor.loads(payload, max_items=_cbor.MANY_ITEMS)
-    if not isinstance(values, dict) or "recovery" not in values:
-        raise ValueError("it is not the entry of a recovery")
+    """Decode the entry that ``zconsensus recover`` or ``restore`` appends to the log."""
+    values = _cbor.loads(payload.removeprefix(NEW_CLUSTER), max_items=_cbor.MANY_ITEMS)
+    if not isinstance(values, dict) or not values.keys() & {"recovery", "restore"}:
+        raise ValueError("it is not the entry of a recovery or a restore")
     return {key: _without_bytes(value) for key, value in values.items()}
 
 
@@ -183,6 +183,8 @@ def _without_bytes(value: Any) -> Any:
 
 
 def _describe_recovery(values: Mapping[str, Any]) -> str:
+    if "restore" in values:
+        return f"RESTORE from a backup of cluster {values['old_cluster']}"
     survivors = ",".join(str(each["id"]) for each in values["survivors"])
     lost = ",".join(map(str, values["lost"]))
     return (

@@ -13,7 +13,7 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from ...errors import ApplyFailed, ConsensusError, DomainError, InvariantBroken, LogCompacted, NodeStopped
-from ...raft import Entry, EntryKind, Membership, RaftCore
+from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership, RaftCore
 from ...storage.interfaces import ApplyContext, ILogStore, IStateMachineStore
 from ...types import RaftTypes
 from .._changes import Change, CommandApplied, SnapshotRestored, TimerFired
@@ -182,6 +182,8 @@ class Applier(Part):
                 raise InvariantBroken(f"entry {entry.index} cannot register a session: {error}") from error
         elif entry.kind == EntryKind.TIMER:
             self._run_timers(entry)
+        elif entry.kind == EntryKind.NOOP and payload.startswith(NEW_CLUSTER):
+            self._start_new_cluster(entry)
         return entry.index, True
 
     def _start_from(self, entry: Entry, initial_state: bytes) -> None:
@@ -192,6 +194,24 @@ class Applier(Part):
             self._state.machine.start_from(initial_state)
         except Exception as error:  # the application's conversion may raise anything
             raise self._failed(entry, "the initial state", error) from error
+        if self._observers.subscribers:
+            self._change = SnapshotRestored(entry.index)
+
+    def _start_new_cluster(self, entry: Entry) -> None:
+        """Call ``on_new_cluster``, if the machine has it.
+
+        :raises ApplyFailed: if the machine raises anything.
+        """
+        state = self._state
+        if not hasattr(state.machine, "on_new_cluster"):
+            return
+        state.applying, state.changed_at = True, entry.index
+        try:
+            state.machine.on_new_cluster(ApplyContext(entry.index, state.time_ms, state.elapsed_ms, state.version))
+        except BaseException as error:  # as in _execute
+            raise self._failed(entry, "the start of a new cluster", error) from error
+        finally:
+            state.applying = False
         if self._observers.subscribers:
             self._change = SnapshotRestored(entry.index)
 

@@ -506,7 +506,7 @@ class Checker:
                 if levels.toolkit < former.toolkit or levels.application < former.application:
                     text = f"node {node_id} commits {position} with {levels}, and the cluster works at {former}"
                     raise self.violated("feature levels", text)
-                self.raised += levels != former
+                self.raised += bool(self._committed_configs) and levels != former
                 self._committed_configs.append(position)
         if commit > len(committed):
             raise self.violated("commit", f"node {node_id} says {commit} is committed, known is {len(committed)}")

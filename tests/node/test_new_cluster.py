@@ -1,0 +1,97 @@
+"""A state machine learns from the log that its cluster was restored or recovered."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.disasters import back_up, recover, restore
+from tests.kits.node_cluster import DiskCluster, Pieces
+from zlayer_consensus import ApplyContext, ApplyFailed, ConsensusNode, MemStateMachine, SnapshotRestored
+from zlayer_consensus.errors import VersionTooOld
+from zlayer_consensus.node import _upgrades
+
+
+class Notified(Pieces):
+    """Keeps the time of each new cluster in its state."""
+
+    def on_new_cluster(self, context: ApplyContext) -> None:
+        self.state["starts"] = [*self.state.get("starts", []), context.time_ms]
+
+
+class NewClusterTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.machine: type[Pieces] = Notified
+        self.cluster = DiskCluster(self, application=lambda: (self.machine(),))
+
+    def begin(self, *ids: int) -> ConsensusNode:
+        leader = self.cluster.begin(*ids)
+        self.cluster.result(leader.propose(["set", "a", 1]))
+        self.cluster.settle()
+        return leader
+
+    def state(self, node: ConsensusNode, linearizable: bool = True) -> Any:
+        return self.cluster.result(node.read_state(lambda machine: dict(machine.state), linearizable=linearizable))
+
+    def test_restore(self) -> None:
+        """Each node is notified before its first stale read, even without a leader, and once in spite of restarts."""
+        restore(self.cluster, back_up(self.cluster, self.begin(1, 2, 3)), 1, 2, 3, time_ms=77)
+        expected = {"a": 1, "starts": [77]}
+        for node_id in (1, 2, 3):
+            self.assertEqual(self.state(self.cluster.make(node_id), linearizable=False), expected)
+        self.cluster.result(self.cluster.nodes[1].trigger("snapshot"))
+        self.cluster.power_failure(1, 2, 3)
+        for node in [self.cluster.make(node_id) for node_id in (1, 2, 3)]:
+            self.assertEqual(self.state(node), expected)
+
+    def test_recover_twice(self) -> None:
+        self.begin(1, 2, 3, 4, 5)
+        recover(self.cluster, 1, 2, time_ms=77)
+        for node in [self.cluster.make(node_id) for node_id in (1, 2)]:
+            self.assertEqual(self.state(node), {"a": 1, "starts": [77]})
+        recover(self.cluster, 2, time_ms=55)
+        self.assertEqual(self.state(self.cluster.make(2)), {"a": 1, "starts": [77, 55]})
+
+    def test_subscribers(self) -> None:
+        index = self.begin(1, 2, 3, 4, 5).metrics().last.index
+        recover(self.cluster, 1, 2, time_ms=77)
+        changes: list[Any] = []
+        self.cluster.make(2).on_state_change(changes.append)  # node 1 is the base
+        self.cluster.make(1)
+        self.cluster.settle()
+        self.assertEqual(changes[-1], SnapshotRestored(index + 1))
+
+    def test_other_no_ops_do_not_notify(self) -> None:
+        leader = self.begin(1, 2, 3)
+        self.cluster.result(leader.check_writes())
+        self.assertEqual(self.state(leader), {"a": 1})
+
+    def test_an_older_toolkit_does_not_start(self) -> None:
+        """It would ignore the entry, and its state would differ from that of newer members."""
+        self.patch(_upgrades, "TOOLKIT_LEVEL", 1)
+        backup = back_up(self.cluster, self.begin(1, 2, 3))
+        recover(self.cluster, 1, time_ms=77)
+        self.assertRaises(VersionTooOld, self.cluster.make, 1)
+        restore(self.cluster, backup, 1, time_ms=77)
+        self.assertRaises(VersionTooOld, self.cluster.make, 1)
+        self.flushLoggedErrors(VersionTooOld)
+
+    def test_an_exception_stops_the_node(self) -> None:
+        class Broken(Pieces):
+            def on_new_cluster(self, context: ApplyContext) -> None:
+                raise KeyError("a bug")
+
+        restore(self.cluster, back_up(self.cluster, self.begin(1)), 1, time_ms=77)
+        self.machine = Broken
+        error = self.cluster.result(self.cluster.make(1).when_stopped())
+        self.assertIsInstance(error, ApplyFailed)
+        self.assertIn("the start of a new cluster", str(error))
+        self.flushLoggedErrors(KeyError, ApplyFailed)
+
+    def test_a_wrong_signature_is_refused_before_any_disaster(self) -> None:
+        class Wrong(Pieces):
+            def on_new_cluster(self) -> None:
+                pass
+
+        self.assertIn("on_new_cluster(context)", str(self.assertRaises(TypeError, MemStateMachine, Wrong())))
