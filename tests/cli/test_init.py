@@ -13,10 +13,10 @@ import pytest
 from tests import DOCS
 from tests.kits.cli import CliTestCase
 from zlayer_consensus.cli._init import SYSTEMD_UNIT
-from zlayer_consensus.daemon.config._clients import Right
 from zlayer_consensus.daemon.config._effective import effective_config
 from zlayer_consensus.daemon.config._model import NodeConfig
 from zlayer_consensus.daemon.config._parser import load_config
+from zlayer_consensus.kv import Right
 
 
 class InitTests(CliTestCase):

@@ -16,7 +16,8 @@ from twisted.web.resource import Resource
 from tests.kits.fake_node import FakeNode
 from zlayer_consensus.daemon._client_address import _who_serves
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.config._clients import Client, Clients
+from zlayer_consensus.daemon.config._clients import Clients
+from zlayer_consensus.kv import Client
 
 
 class _Answers(Resource):

@@ -11,11 +11,11 @@ from zope.interface.verify import verifyObject
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import (
-    MAX_DELETED_KEYS,
     MAX_KEY_BYTES,
     MAX_RANGE_KEYS,
     MAX_RESULT_BYTES,
     MAX_TXN_OPERATIONS,
+    MAX_VISITED_KEYS,
     TO_THE_END,
     TYPES,
     Command,
@@ -25,8 +25,10 @@ from zlayer_consensus.kv import (
     Comparison,
     Delete,
     DeleteResult,
+    Grant,
     KeyValue,
     KeyValueMachine,
+    Page,
     Put,
     PutResult,
     Range,
@@ -131,8 +133,8 @@ class CommandTests(MachineTestCase):
         self.assertEqual(self.apply(Range(b"a", b"c")), RangeResult(4, kvs[:2]))
         self.assertEqual(self.apply(Range(b"b")), RangeResult(4, kvs[1:2]))
         self.assertEqual(self.apply(Range(b"x")), RangeResult(4, ()))
-        self.assertEqual(self.apply(Range(b"", TO_THE_END, 2)), RangeResult(4, kvs[:2], True, b"c"))
-        self.assertEqual(self.machine.range(b"b", limit=1), RangeResult(4, kvs[1:2], True, b"c"))
+        self.assertEqual(self.apply(Range(b"", TO_THE_END, 2)), RangeResult(4, kvs[:2], True, 3))
+        self.assertEqual(self.machine.range(b"b", limit=1), Page(4, kvs[1:2], b"c"))
 
     def test_index_and_revision(self) -> None:
         self.assertEqual((self.machine.index, self.machine.revision, len(self.machine)), (0, 1, 0))
@@ -234,7 +236,7 @@ class TxnTests(MachineTestCase):
 
     def test_refused_halfway(self) -> None:
         """What fails in its last operation has done nothing, and the next command makes the next revision."""
-        for number in range(MAX_DELETED_KEYS + 1):
+        for number in range(MAX_VISITED_KEYS + 1):
             self.apply(Put(b"many/%05d" % number, b""))
         self.apply(Put(b"a", b"1"))
         everything = Delete(b"many/", prefix_end(b"many/"))
@@ -245,7 +247,7 @@ class TxnTests(MachineTestCase):
     def test_refused_during_a_snapshot(self) -> None:
         """What is rolled back does not show in a snapshot that is under way."""
         self.apply(Put(b"other", b""))
-        for number in range(MAX_DELETED_KEYS + 1):
+        for number in range(MAX_VISITED_KEYS + 1):
             self.apply(Put(b"many/%05d" % number, b"x"))
         digest = self.machine.digest()
         snapshot, files = self.start_snapshot()
@@ -268,10 +270,10 @@ class TxnTests(MachineTestCase):
         """A transaction reads no more keys than a node can decode."""
         for number in range(MAX_RANGE_KEYS):
             self.apply(Put(b"%x" % number, b""))
-        pages = MAX_RESULT_BYTES // sum(48 + len(b"%x" % number) for number in range(MAX_RANGE_KEYS))
+        times = MAX_VISITED_KEYS // MAX_RANGE_KEYS
         everything = Range(b"0", TO_THE_END)
-        self.apply(Txn((), (everything,) * pages + (Range(b"0"),) * (MAX_TXN_OPERATIONS - pages)))
-        self.assertEqual(self.refused(Txn((), (everything,) * (pages + 2))), "result_too_large")
+        self.apply(Txn((), (everything,) * times + (Range(b"0"),) * (MAX_TXN_OPERATIONS - times)))
+        self.assertEqual(self.refused(Txn((), (everything,) * (times + 1))), "too_many_keys")
 
 
 class RefusedCommandTests(MachineTestCase):
@@ -284,9 +286,7 @@ class RefusedCommandTests(MachineTestCase):
             (Put(b"", b"v"), "empty_key"),
             (Put(long, b"v"), "key_too_long"),
             (Delete(b""), "empty_key"),
-            (Delete(b"a", long), "key_too_long"),
-            (Delete(b"b", b"a"), "invalid_range"),
-            (Range(b"b", b"a"), "invalid_range"),
+            (Delete(b"a", long + b"k"), "key_too_long"),
             (Range(b"b", b"", 1 << 63), "invalid_limit"),
             (Txn((), many), "too_many_operations"),
             (Txn((compare,) * 129), "too_many_operations"),
@@ -496,6 +496,8 @@ class ContractTests(StateMachineContract, SynchronousTestCase):
         puts = [encode(Put(b"key %d" % draw.randrange(40), draw.randbytes(50))) for _ in range(200)]
         rest: list[Command] = [
             Put(b"big", bytes(3 << 20)),
+            Grant(5, 77),
+            Put(b"leased", b"", 77),
             Put(b"doomed", b""),
             Delete(b"doomed"),
             Txn((Compare(b"big", Target.VERSION, Comparison.EQUAL, 1),), (Put(b"a", b"1"), Put(b"b", b"2"))),

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import DomainError
-from zlayer_consensus.kv import MAX_DELETED_KEYS, MAX_RANGE_KEYS, KeyValue, KeyValueMachine
+from zlayer_consensus.kv import MAX_RANGE_KEYS, KeyValue, KeyValueMachine
 from zlayer_consensus.kv._ordered import OrderedMap
 from zlayer_consensus.kv._store import Store
 from zlayer_consensus.testing import restore_snapshot
@@ -117,7 +117,7 @@ class Workload:
             start, end = sorted(draw.sample(self.keys, 2))
             covered = {key for key in model.now if start <= key < end} - set(puts)
             for key in sorted(covered):
-                store.delete_range(key, key + b"\0")
+                store.delete(key)
             deleted |= covered
         store.commit()
         model.change(puts, deleted)
@@ -201,16 +201,17 @@ class StoreTests(SynchronousTestCase):
             for step in range(300):
                 work.step()
                 if step % 40 == 20:
-                    revision = work.random.randint(work.store.compacted, work.store.revision)
+                    revision = work.random.randint(work.store.compacted + 1, work.store.revision)
                     before = (work.store.revision, work.store.digest())
                     work.store.compact(revision)
                     self.assertEqual((revision, *before), (work.store.compacted, work.store.revision, before[1]))
-                    self.assertFalse([event for event in work.store.history.all() if event[0] <= revision])
+                    self.assertFalse([event for event in work.store.history.all() if event[0] < revision])
                 self.check_now(work)
                 self.check_past(work)
             store = work.store
             store.compact(store.revision)
-            self.assertEqual((0, 0), (len(store.history), store.history._bytes))
+            # A watch can still start at that revision, but the values that it has replaced are gone.
+            self.assertEqual({(store.revision, None)}, {(event[0], event[2]) for event in store.history.all()})
             self.check_now(work)
 
     def test_events_lead_to_the_present(self) -> None:
@@ -262,18 +263,6 @@ class StoreTests(SynchronousTestCase):
         assert goes_on is not None
         pairs, goes_on = store.page(goes_on, None, revision=2)
         self.assertEqual(([key for key, _ in pairs], goes_on), ([b"\xff"], None))
-
-    def test_deletion_of_too_many(self) -> None:
-        """It is refused before it begins, because it would hold up the event loop."""
-        store = Store()
-        for number in range(MAX_DELETED_KEYS + 1):
-            store.put(b"%06d" % number, b"")
-        store.commit()
-        before = store.digest()
-        error = self.assertRaises(DomainError, store.delete_range, b"", None)
-        self.assertEqual(error.reason, "too_many_keys")
-        self.assertEqual((store.digest(), len(store)), (before, MAX_DELETED_KEYS + 1))
-        self.assertEqual(store.delete_range(b"000001", None), MAX_DELETED_KEYS)
 
     def test_collector_has_nothing_to_visit(self) -> None:
         """However many keys there are, a full pass of the garbage collector does not look at them."""

@@ -16,6 +16,7 @@ backups of that version do not change either. It is a CBOR map:
 from __future__ import annotations
 
 import lzma
+from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -74,7 +75,7 @@ class Version1Tests(SynchronousTestCase):
         writer = opened(disk)
         self.replay(writer, 0, self.snapshot_index)
         chunks = writer.snapshot(1)
-        files: list[StateFile] = list(self.successResultOf(writer.sealed()))
+        files: Sequence[StateFile] = self.successResultOf(writer.sealed())
         self.assertEqual([[disk.read(each.path, 0, each.size), each.digest] for each in files], self.recorded["files"])
         self.assertEqual(list(chunks), self.recorded["disk"])
         reader = opened(disk, directory="/reader")

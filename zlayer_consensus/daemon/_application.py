@@ -25,12 +25,15 @@ def load_application(config: NodeConfig, reactor: Any = None) -> Application:
     :param reactor: for state machines that do I/O. With None the application is only checked, and will not run.
     """
     if reactor is not None and config.storage.values == "disk":
-        from ..kv import TYPES, command_version
+        from ..kv import TYPES, VERSION, command_version
         from ..kv.disk import FileKeyValueMachine
 
         directory = os.path.join(config.data_dir, "values")
         return Application(
-            partial(FileKeyValueMachine, directory, reactor=reactor), types=TYPES, command_version=command_version
+            partial(FileKeyValueMachine, directory, reactor=reactor),
+            types=TYPES,
+            version=VERSION,
+            command_version=command_version,
         )
     return application_named(config.application, config.sources.of("node.application"))
 

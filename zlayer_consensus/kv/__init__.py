@@ -1,7 +1,7 @@
 """The replicated key-value store, which is the daemon's default application.
 
-An embedding application can use it as well: run :data:`APPLICATION`, propose commands with :func:`encode`, and read
-results with :func:`decode_result`.
+An embedding application can use it as well: run :data:`APPLICATION`. Every protocol uses the store through one
+:class:`KeyValueService`, which checks rights, proposes commands, and serves reads and watches.
 :class:`~zlayer_consensus.kv.disk.FileKeyValueMachine` keeps the values on disk, for more data than fits in memory.
 """
 

@@ -1,7 +1,7 @@
 """The changes made by the latest revisions, with each key's record before and after.
 
-The history serves reads at a past revision. It covers a window: the oldest revisions are dropped first, and never in
-part. The window depends only on counts and sizes, so every replica drops the same events.
+The history serves watches, and reads at a past revision. It covers a window: the oldest revisions are dropped first,
+and never in part. The window depends only on counts and sizes, so every replica drops the same events.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterator
+from itertools import islice, takewhile
 from typing import Final
 
 from ._ordered import OrderedMap
@@ -34,7 +35,9 @@ class History:
 
     def __init__(self, changes: int, size: int, values: Values) -> None:
         self.compacted = 1
-        """The oldest revision that can still be read. All events have greater revisions."""
+        """The oldest revision that can still be read."""
+        self.dropped = 0
+        """The newest revision whose events are lost: ``compacted``, or the one before. A watch can start after it."""
         self._changes = changes
         self._size = size
         self._values = values
@@ -80,20 +83,34 @@ class History:
             self._gone.set(key, b"")
         return event
 
-    def trim(self) -> None:
-        """Drop the events outside the window. Call it only between commands, so that no revision is split."""
+    def trim(self, keep: int) -> None:
+        """Drop the events outside the window, except those from the revision ``keep`` on.
+
+        Call it only between commands, so that no revision is split.
+        """
         dropped: dict[bytes, int] = {}
-        while self._events and (len(self._events) > self._changes or self._bytes > self._size):
+        events = self._events
+        while events and (len(events) > self._changes or self._bytes > self._size) and events[0][0] < keep:
             self._drop_oldest(dropped)
         self._forget(dropped)
 
-    def compact(self, revision: int) -> None:
-        """Drop the events up to a revision. Call it only between commands."""
+    def compact(self, revision: int, keep_events: bool) -> None:
+        """Drop everything that only reads before a revision need. Call it only between commands.
+
+        :param keep_events: whether a watch can still start at that revision. Its events lose their previous values.
+        """
+        last = revision - 1 if keep_events or revision == 1 else revision
         dropped: dict[bytes, int] = {}
-        while self._events and self._events[0][0] <= revision:
+        while self._events and self._events[0][0] <= last:
             self._drop_oldest(dropped)
-        self.compacted = max(self.compacted, revision)
         self._forget(dropped)
+        self.compacted, self.dropped = revision, max(self.dropped, last)
+        for position, event in enumerate(list(takewhile(lambda each: each[0] == revision, self._events))):
+            _, key, before, after = event
+            if before is not None:
+                self._bytes -= self._values.size(before)
+                self._values.drop(key, before)
+                self._events[position] = self._of_key[key][0] = (revision, key, None, after)
 
     def _drop_oldest(self, dropped: dict[bytes, int]) -> None:
         """Drop the events of the oldest revision, and count them by key."""
@@ -105,7 +122,7 @@ class History:
             dropped[event[1]] = dropped.get(event[1], 0) + 1
             if event[2] is not None:
                 self._values.drop(event[1], event[2])
-        self.compacted = revision
+        self.compacted = self.dropped = revision
 
     def _forget(self, dropped: dict[bytes, int]) -> None:
         for key, count in dropped.items():
@@ -128,6 +145,28 @@ class History:
     def gone(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterate over the deleted keys that still have events."""
         return (key for key, _ in self._gone.items(start, end))
+
+    def since(self, revision: int, skip: int = 0) -> Iterator[Event]:
+        """Iterate over the events from a revision on, without the first ``skip``. Nothing may change meanwhile."""
+        events = self._events
+        position = bisect_left(events, revision, key=_revision) + skip
+        # A deque is slow to reach its middle, and most readers are near its end.
+        left = max(0, len(events) - position)
+        return islice(events, position, None) if position < left else reversed(list(islice(reversed(events), left)))
+
+    def keys_since(self, revision: int) -> list[bytes]:
+        """Return the keys of the events from a recent revision on, in no particular order."""
+        return [event[1] for event in takewhile(lambda each: each[0] >= revision, reversed(self._events))]
+
+    def growth(self, start: bytes, end: bytes | None, revision: int) -> int:
+        """Return by how many keys the range [start, end) has grown after a revision."""
+        if not self._events or self._events[-1][0] <= revision:
+            return 0
+        return sum(
+            (before is None) - (after is None)
+            for _, key, before, after in self.since(revision + 1)
+            if start <= key and (end is None or key < end)
+        )
 
     def all(self) -> list[Event]:
         """Return all events, oldest first."""

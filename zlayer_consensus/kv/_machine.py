@@ -4,50 +4,95 @@ from __future__ import annotations
 
 import operator
 import struct
-from collections.abc import AsyncIterator, Callable, Iterator
-from itertools import chain
-from typing import Any
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple
 
+from twisted.internet.defer import Deferred, succeed
 from zope.interface import implementer
 
 from ..application import Application
 from ..errors import ConfigError, DomainError, QuotaExceeded
-from ..storage.interfaces import ApplyContext, IStateDigest, IStateMachine
+from ..storage.interfaces import ApplyContext, IStateDigest, IStateMachine, IStateTimers
 from ..types import declare_raft_types
 from ._commands import (
     COMPACT,
     DELETE,
-    MAX_RESULT_BYTES,
+    LEASE,
     PUT,
     RANGE,
-    RECORD_HEAD,
-    TO_THE_END,
     TXN,
+    VERSION,
+    AsClient,
+    PagedRange,
+    command_version,
+    decode,
+    takes_space,
+)
+from ._leases import Lease
+from ._model import (
+    MAX_LEASE_KEYS,
+    MAX_LEASES,
+    MAX_RESULT_BYTES,
+    MAX_VISITED_KEYS,
+    MIN_TTL,
+    RECORD_HEAD,
     Command,
     Compact,
     Compare,
     Comparison,
     Delete,
+    Grant,
+    KeepAlive,
     KeyValue,
-    Operation,
     Put,
-    RangeResult,
+    Range,
+    Revoke,
     Target,
+    TimeToLive,
     Txn,
-    command_version,
-    decode,
-    has_put,
+    bounds,
 )
-from ._records import check_record
-from ._snapshot import BLOCK_ITEMS, INLINE, Snapshot, SnapshotLoader
+from ._records import Pair, check_record, field_of, lease_of, within_bounds
+from ._snapshot import BLOCK_ITEMS, INLINE, Snapshot, SnapshotLoader, usual_dropped
 from ._store import HISTORY_BYTES, HISTORY_CHANGES, Store
 
 _NUMBERS = struct.Struct("<QQQ")
+_LEASES_PER_TIMER: Final = 256
+"""Maximum number of leases that one timer entry ends."""
+_INDEX_BITS: Final = 20
+"""The bits of the log index in the id of a lease. The others have the wall time, as indexes repeat after a restore."""
+_MAX_ID: Final = (1 << 63) - 1
+
+
+Condition = tuple[Compare, bytes, bytes | None]
+"""A comparison, and one key to which it applies, with its record or None."""
+
+
+class Page(NamedTuple):
+    """Some keys of a range, in order.
+
+    :param revision: the revision at which they were read.
+    :param next_key: the key at which the range continues, or None. Even a page that is not the last may be empty.
+    """
+
+    revision: int
+    kvs: tuple[KeyValue, ...]
+    next_key: bytes | None = None
+
+
+class _Branch(NamedTuple):
+    """The branch that a transaction takes, and those that the transactions in it take."""
+
+    succeeded: bool
+    operations: list[Put | Delete | Range | _Branch]
+
 
 TYPES = declare_raft_types(request=bytes, response=Any)
 """The types for a node that runs a :class:`KeyValueMachineBase`."""
 
 
+@implementer(IStateTimers)
 class KeyValueMachineBase:
     """The common part of the state machines, independent of where the values are stored.
 
@@ -67,7 +112,25 @@ class KeyValueMachineBase:
         """The log index of the last applied command."""
         self.puts = self.deletes = self.ranges = self.txns = 0
         """How many operations of each kind were executed since the start, those in transactions included."""
+        self.expired_leases = 0
+        """How many leases have run out since the start."""
         self._cleanup_steps: Iterator[None] = iter(())
+        self._client = ""
+        """The name of the present command's client; empty if it may use every lease."""
+        self._version = 1
+        """The version at which the cluster works at the present command."""
+        self._visited = self._read_bytes = 0
+        """What the present command has used of its budgets, besides the keys that it has changed."""
+
+    @property
+    def store(self) -> Store:
+        """The keys, their history and the leases. Only ``apply`` may change them."""
+        return self._store
+
+    @property
+    def leases(self) -> int:
+        """The number of leases."""
+        return len(self._store.leases)
 
     @property
     def revision(self) -> int:
@@ -81,11 +144,11 @@ class KeyValueMachineBase:
 
     @property
     def memory_bytes(self) -> int:
-        """The approximate memory that the keys take, with their values unless those are on disk."""
+        """The approximate memory that the leases and keys take, with their values unless those are on disk."""
         return self._store.memory_bytes
 
     def check_quota(self, command: bytes, limit: int) -> None:
-        """Refuse a command that may put a key, if :attr:`memory_bytes` has reached ``limit``.
+        """Refuse a command that may put a key or grant a lease, if :attr:`memory_bytes` has reached ``limit``.
 
         This is for the ``check_command`` of a :class:`~zlayer_consensus.ConsensusNode`. :meth:`apply` ignores the
         quota, because the replicas' settings may differ.
@@ -94,7 +157,7 @@ class KeyValueMachineBase:
         :raises DomainError: if it is found to be invalid.
         """
         size = self._store.memory_bytes
-        if size >= limit and has_put(decode(command)):
+        if size >= limit and takes_space(decode(command)):
             raise QuotaExceeded(size, limit)
 
     def __len__(self) -> int:
@@ -111,7 +174,11 @@ class KeyValueMachineBase:
         earlier digest.
         """
         store = self._store
-        return store.digest() + _NUMBERS.pack(store.revision, store.compacted, self.index)
+        digest = store.digest() + _NUMBERS.pack(store.revision, store.compacted, self.index)
+        # A state that version 1 can have has the digest that version 1 gives it.
+        if store.leases or store.history.dropped != usual_dropped(store.compacted):
+            digest += store.leases.digest() + store.history.dropped.to_bytes(8, "little")
+        return digest
 
     def apply(self, command: bytes, context: ApplyContext) -> list[Any]:
         """Apply a command atomically.
@@ -121,7 +188,7 @@ class KeyValueMachineBase:
         """
         next(self._cleanup_steps, None)
         try:
-            result = self._execute(self._decode(command))
+            result = self._execute(self._decode(command), context)
         except BaseException as error:
             self._store.rollback()
             if isinstance(error, DomainError):
@@ -129,11 +196,41 @@ class KeyValueMachineBase:
             raise
         finally:
             self._applied()
-        self._store.commit()
+        # Version 1 also drops the newest revision if that is too large, so that no watch can see it.
+        self._store.commit(keep=self._store.revision_so_far + (context.version < 2))
         self.index = context.index
         return result
 
-    def _decode(self, command: bytes) -> Command:
+    def next_timer(self) -> int | None:
+        """Return the cluster time at which the next lease ends; see :class:`~zlayer_consensus.storage.IStateTimers`."""
+        first = self._store.leases.first()
+        return None if first is None else first[0]
+
+    def on_timer(self, context: ApplyContext) -> list[int]:
+        """End the leases that have run out, each at a revision of its own; return their ids.
+
+        One call ends a bounded number of leases and keys. Further timer entries end the others.
+        """
+        store, leases = self._store, self._store.leases
+        first_revision = store.revision + 1
+        ended: list[int] = []
+        keys = 0
+        while len(ended) < _LEASES_PER_TIMER and (first := leases.first()) and first[0] <= context.elapsed_ms:
+            keys += leases.key_count(first[1])
+            if ended and keys > MAX_VISITED_KEYS:
+                break
+            self._end_lease(first[1])
+            store.commit(keep=first_revision)
+            ended.append(first[1])
+        self.expired_leases += len(ended)
+        self.index = context.index
+        return ended
+
+    def load(self, pairs: Sequence[Pair]) -> Deferred[list[Pair]]:
+        """Return keys and records of the store with their values included. Call it before the store changes again."""
+        raise NotImplementedError
+
+    def _decode(self, command: bytes) -> Command | AsClient:
         return decode(command)
 
     def _applied(self) -> None:
@@ -150,63 +247,191 @@ class KeyValueMachineBase:
 
     # --- commands
 
-    def _execute(self, command: Command) -> list[Any]:
+    def _execute(self, command: Command | AsClient, context: ApplyContext) -> list[Any]:
+        self._client, self._version, self._visited, self._read_bytes = "", context.version, 0, 0
+        if isinstance(command, AsClient):
+            self._client, command = command.name, command.command
+        if isinstance(command, Put | Delete | Range):
+            return self._operation(command)
         if isinstance(command, Txn):
-            return self._txn(command)
+            return self._operation(self._choose(command))
         if isinstance(command, Compact):
-            self._store.compact(command.revision)
+            self._store.compact(command.revision, keep_events=context.version >= 2)
             return [COMPACT, self._store.revision, self._store.compacted]
-        return self._operation(command, MAX_RESULT_BYTES)[0]
+        return self._lease_command(command, context)
 
-    def _txn(self, txn: Txn) -> list[Any]:
-        self.txns += 1
-        succeeded = self._succeeds(txn)
-        results: list[list[Any]] = []
-        total = 0
-        for operation in txn.success if succeeded else txn.failure:
-            result, size = self._operation(operation, MAX_RESULT_BYTES - total)
-            results.append(result)
-            total += size
-            if total > MAX_RESULT_BYTES and total > size:
-                raise DomainError(
-                    "result_too_large",
-                    f"the transaction reads more than {MAX_RESULT_BYTES} bytes; nothing was changed",
-                    {"limit": MAX_RESULT_BYTES},
-                )
-        return [TXN, self._store.revision_so_far, succeeded, results]
-
-    def _operation(self, operation: Operation, max_bytes: int) -> tuple[list[Any], int]:
-        """Return the result, and the size of the keys and values in it."""
-        store = self._store
+    def _operation(self, operation: Put | Delete | Range | _Branch) -> list[Any]:
         if isinstance(operation, Put):
-            self.puts += 1
-            return [PUT, store.revision + 1, *store.put(operation.key, operation.value)], 0
-        start, range_end = operation.key, operation.range_end
-        end = None if range_end == TO_THE_END else range_end
+            return self._put(operation)
         if isinstance(operation, Delete):
-            self.deletes += 1
-            deleted = store.delete_range(start, end) if range_end else store.delete(start)
-            return [DELETE, store.revision_so_far, deleted], 0
+            return self._delete(operation)
+        if isinstance(operation, Range):
+            return self._range(operation)
+        self.txns += 1
+        results = []
+        for each in operation.operations:
+            if self._version < 2:  # it refuses any operation after a read that has exceeded the budget alone
+                self._charge([0])
+            results.append(self._operation(each))
+        return [TXN, self._store.revision_so_far, operation.succeeded, results]
+
+    def _put(self, put: Put) -> list[Any]:
+        self.puts += 1
+        store, key, value, lease = self._store, put.key, put.value, put.lease
+        previous: list[list[bytes]] = []
+        if lease or put.prev_kv or put.ignore_value or put.ignore_lease:
+            old = store.get(key)
+            if old is None and (put.ignore_value or put.ignore_lease):
+                raise DomainError("key_not_found", "a put with ignore_value or ignore_lease needs an existing key")
+            if lease:
+                self._check_attachment(lease, old)
+            if put.ignore_lease:
+                lease = lease_of(old)
+            if old is not None and (put.prev_kv or put.ignore_value):
+                previous = self._read([(key, old)])
+            if put.ignore_value:
+                value = previous[0][1][RECORD_HEAD.size :]
+        return [PUT, store.revision + 1, *store.put(key, value, lease), *(previous if put.prev_kv else ())]
+
+    def _delete(self, delete: Delete) -> list[Any]:
+        self.deletes += 1
+        store = self._store
+        pairs = self._visit(delete)
+        previous = [self._read(pairs)] if delete.prev_kv else []
+        for key, _ in pairs:
+            store.delete(key)
+        if delete.range_end:
+            self._visited -= len(pairs)  # they count as changes now
+        return [DELETE, store.revision_so_far, len(pairs), *previous]
+
+    def _range(self, request: Range) -> list[Any]:
         self.ranges += 1
-        if range_end:
-            pairs, next_key = store.page(start, end, operation.limit, max_bytes=max_bytes)
+        store, sort = self._store, request.sort
+        if isinstance(request, PagedRange):
+            room = MAX_RESULT_BYTES - self._read_bytes
+            pairs, next_key = store.page(*bounds(request.key, request.range_end), request.limit, max_bytes=room)
+            return [RANGE, store.revision_so_far, self._read(pairs), next_key]
+        pairs = self._visit(request, request.revision)
+        count = len(pairs)
+        pairs = [] if request.count_only else within_bounds(request, pairs)
+        if sort is Target.VALUE:
+            pairs = [(key, record) for key, record in self._read(pairs)]
+        if sort is not None or request.descending:
+            pairs.sort(
+                key=lambda pair: pair[0] if sort is None else field_of(sort, pair[1]), reverse=request.descending
+            )
+        shown = pairs[: request.limit or None]
+        next_key = pairs[len(shown)][0] if len(shown) < len(pairs) else None
+        if request.keys_only:
+            self._charge(len(key) + RECORD_HEAD.size for key, _ in shown)
+            found = [[key, record[: RECORD_HEAD.size]] for key, record in shown]
         else:
-            record = store.get(start)
-            pairs, next_key = [] if record is None else [(start, record)], None
-        value_size = store.values.size
-        size = sum(len(key) + value_size(record) for key, record in pairs)
-        return [RANGE, store.revision_so_far, [[key, self._whole(key, each)] for key, each in pairs], next_key], size
+            found = [list(pair) for pair in shown] if sort is Target.VALUE else self._read(shown)
+        return [RANGE, store.revision_so_far, found, next_key, *([count] if count != len(found) else ())]
 
-    def _succeeds(self, txn: Txn) -> bool:
-        return all(self._holds(each) for each in txn.compare)
+    def _choose(self, txn: Txn) -> _Branch:
+        """Evaluate the comparisons of a transaction, and of those in the branch that it takes. Nothing is changed."""
+        # The budgets are charged for all comparisons, so that the order of their evaluation does not matter.
+        conditions: list[Condition] = []
+        for compare in txn.compare:
+            pairs = self._visit(compare)
+            if compare.range_end and compare.target is Target.VALUE:
+                self._charge(self._store.values.size(record) for _, record in pairs)
+            conditions += [(compare, key, record) for key, record in pairs] or [(compare, compare.key, None)]
+        succeeded = self._all_hold(conditions)
+        branch = txn.success if succeeded else txn.failure
+        return _Branch(succeeded, [self._choose(each) if isinstance(each, Txn) else each for each in branch])
 
-    def _holds(self, compare: Compare) -> bool:
-        record = self._store.get(compare.key)
+    def _all_hold(self, conditions: list[Condition]) -> bool:
+        return all(self._holds(*each) for each in conditions)
+
+    def _holds(self, compare: Compare, key: bytes, record: bytes | None) -> bool:
         if compare.target is Target.VALUE:
-            return record is not None and self._value_holds(compare, record)
-        create, mod, version, *_ = RECORD_HEAD.unpack_from(record) if record else (0, 0, 0)
-        actual = {Target.CREATE_REVISION: create, Target.MOD_REVISION: mod, Target.VERSION: version}[compare.target]
-        return holds(compare.comparison, actual, compare.operand)
+            return record is not None and self._value_holds(compare, key, record)
+        return holds(compare.comparison, field_of(compare.target, record) if record else 0, compare.operand)
+
+    # --- budgets
+
+    def _visit(self, part: Delete | Range | Compare, revision: int = 0) -> list[Pair]:
+        """Return the keys and records of a range. Unless it is a single key, they count towards the budget of keys."""
+        store = self._store
+        if not part.range_end:
+            record = store.get(part.key, revision)
+            return [] if record is None else [(part.key, record)]
+        room = max(0, MAX_VISITED_KEYS - self._visited - store.pending)
+        found = list(islice(store.walk(*bounds(part.key, part.range_end), revision), room + 1))
+        if len(found) > room:
+            message = f"one command visits at most {MAX_VISITED_KEYS} keys; delete or read the range in parts"
+            raise DomainError("too_many_keys", message, {"limit": MAX_VISITED_KEYS})
+        self._visited += len(found)
+        return [(key, record) for key, record in found if record is not None]
+
+    def _read(self, pairs: Sequence[Pair]) -> list[list[bytes]]:
+        """Return keys and records with their values, which count towards the budget of bytes."""
+        self._charge(len(key) + self._store.values.size(record) for key, record in pairs)
+        return [[key, self._whole(key, record)] for key, record in pairs]
+
+    def _charge(self, sizes: Iterable[int]) -> None:
+        for size in sizes:
+            if self._read_bytes and self._read_bytes + size > MAX_RESULT_BYTES:
+                message = f"the command reads more than {MAX_RESULT_BYTES} bytes; nothing was changed"
+                raise DomainError("result_too_large", message, {"limit": MAX_RESULT_BYTES})
+            self._read_bytes += size
+
+    # --- leases
+
+    def _lease_command(self, command: Grant | KeepAlive | Revoke | TimeToLive, context: ApplyContext) -> list[Any]:
+        store, leases = self._store, self._store.leases
+        if isinstance(command, Revoke):
+            deleted = self._end_lease(self._own_lease(command.lease).id)
+            return [DELETE, store.revision_so_far, deleted]
+        if not isinstance(command, Grant) and command.lease not in leases:
+            return [LEASE, store.revision, command.lease, 0, -1, []]
+        if isinstance(command, TimeToLive):
+            lease = self._own_lease(command.lease)
+            left = max(0, lease.deadline_ms - 1 - context.elapsed_ms) // 1000
+            return [LEASE, store.revision, lease.id, lease.ttl, left, leases.keys(lease.id) if command.keys else []]
+        lease = self._new_lease(command, context) if isinstance(command, Grant) else self._own_lease(command.lease)
+        # Cluster time is rounded, and may be ahead by 1 ms.
+        leases.set(lease._replace(deadline_ms=context.elapsed_ms + 1000 * lease.ttl + 1))
+        return [LEASE, store.revision, lease.id, lease.ttl, lease.ttl, []]
+
+    def _new_lease(self, grant: Grant, context: ApplyContext) -> Lease:
+        leases = self._store.leases
+        if grant.lease in leases:
+            raise DomainError("lease_exists", f"the lease {grant.lease} exists already", {"lease": grant.lease})
+        if len(leases) >= MAX_LEASES:
+            raise DomainError("too_many_leases", f"the store has at most {MAX_LEASES} leases", {"limit": MAX_LEASES})
+        lease_id = grant.lease or (context.time_ms << _INDEX_BITS | context.index % (1 << _INDEX_BITS)) & _MAX_ID
+        while not lease_id or lease_id in leases:
+            lease_id = (lease_id + (1 << _INDEX_BITS)) & _MAX_ID
+        return Lease(lease_id, max(grant.ttl, MIN_TTL), 0, self._client)
+
+    def _own_lease(self, lease_id: int) -> Lease:
+        """Return a lease that the command's client may use."""
+        lease = self._store.leases.get(lease_id)
+        if lease is None:
+            raise DomainError(
+                "lease_not_found", f"there is no lease {lease_id}; it may have ended", {"lease": lease_id}
+            )
+        if self._client and lease.owner not in ("", self._client):
+            raise DomainError("forbidden", f"the lease {lease_id} belongs to another client", {"lease": lease_id})
+        return lease
+
+    def _check_attachment(self, lease_id: int, old: bytes | None) -> None:
+        _ = self._own_lease(lease_id)
+        if lease_of(old) != lease_id and self._store.leases.key_count(lease_id) >= MAX_LEASE_KEYS:
+            message = f"the lease {lease_id} has {MAX_LEASE_KEYS} keys, which is the limit"
+            raise DomainError("too_many_lease_keys", message, {"lease": lease_id, "limit": MAX_LEASE_KEYS})
+
+    def _end_lease(self, lease_id: int) -> int:
+        """Remove a lease, and delete its keys; return their number."""
+        store = self._store
+        keys = store.leases.keys(lease_id)
+        for key in keys:
+            store.delete(key)
+        store.leases.remove(lease_id)
+        return len(keys)
 
     # --- values
 
@@ -214,7 +439,7 @@ class KeyValueMachineBase:
         """Return a record with its value included."""
         raise NotImplementedError
 
-    def _value_holds(self, compare: Compare, record: bytes) -> bool:
+    def _value_holds(self, compare: Compare, key: bytes, record: bytes) -> bool:
         """Return whether a comparison with a record's value is true."""
         raise NotImplementedError
 
@@ -240,7 +465,7 @@ class KeyValueMachine(KeyValueMachineBase):
     :func:`~zlayer_consensus.kv.decode_result`. For reads that bypass the log, call :meth:`get` and :meth:`range` from
     within ``read_state``. A refused command (:class:`~zlayer_consensus.errors.DomainError`) changes nothing.
 
-    :param history_changes: number of changes to keep in the history, for reads at a past revision.
+    :param history_changes: number of changes to keep in the history, for watches and for reads at a past revision.
     :param history_bytes: maximum size of the history.
     """
 
@@ -256,14 +481,18 @@ class KeyValueMachine(KeyValueMachineBase):
         record = self._store.get(key, revision)
         return None if record is None else KeyValue.of(key, record)
 
-    def range(self, start: bytes = b"", end: bytes | None = None, *, limit: int = 0, revision: int = 0) -> RangeResult:
+    def range(self, start: bytes = b"", end: bytes | None = None, *, limit: int = 0, revision: int = 0) -> Page:
         """Return one page of the keys in [start, end), in order. If ``end`` is None, there is no upper bound.
 
         :raises DomainError: with the reason ``compacted`` or ``future_revision``.
         """
         pairs, next_key = self._store.page(start, end, limit, revision)
         kvs = tuple(KeyValue.of(key, record) for key, record in pairs)
-        return RangeResult(revision or self._store.revision, kvs, next_key is not None, next_key)
+        return Page(revision or self._store.revision, kvs, next_key)
+
+    def load(self, pairs: Sequence[Pair]) -> Deferred[list[Pair]]:
+        """See :meth:`KeyValueMachineBase.load`."""
+        return succeed(list(pairs))
 
     def snapshot(self, version: int = 1) -> Iterator[bytes]:
         """Return an iterator over the state as of now, in chunks of at most 256 KiB. The state is copied lazily."""
@@ -281,7 +510,7 @@ class KeyValueMachine(KeyValueMachineBase):
     def _whole(self, key: bytes, record: bytes) -> bytes:
         return record
 
-    def _value_holds(self, compare: Compare, record: bytes) -> bool:
+    def _value_holds(self, compare: Compare, key: bytes, record: bytes) -> bool:
         return holds(compare.comparison, record[RECORD_HEAD.size :], compare.operand)
 
 
@@ -300,5 +529,5 @@ class _Inline:
         return written
 
 
-APPLICATION = Application(KeyValueMachine, types=TYPES, command_version=command_version)
+APPLICATION = Application(KeyValueMachine, types=TYPES, version=VERSION, command_version=command_version)
 """The key-value store with its values in memory."""

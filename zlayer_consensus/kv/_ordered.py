@@ -98,6 +98,15 @@ class OrderedMap:
                 key = keys[number]
                 yield key, leaf[key]
 
+    def count(self, start: bytes, end: bytes | None) -> int:
+        """Return the number of keys in [start, end). Only the keys of the first and the last leaf are examined."""
+        if end is not None and end <= start:
+            return 0
+        first, last = self._position(start), len(self._leaves) - 1 if end is None else self._position(end)
+        before = bisect_left(sorted(self._leaves[first]), start)
+        within = len(self._leaves[last]) if end is None else bisect_left(sorted(self._leaves[last]), end)
+        return sum(map(len, self._leaves[first:last])) - before + within
+
     def free_in_steps(self) -> Iterator[None]:
         """Free the contents in small steps: freeing a million keys at once takes 0.1 s."""
         self._count = 0

@@ -4,12 +4,16 @@ The snapshot shows the store at the revision at which it was started. Nothing is
 the keys in order; if a key ahead of it is about to change, the old record is set aside first, and the iterator uses
 that one later. So all keys appear in order, which makes loading fastest.
 
-The stream consists of blocks: a letter and a body. ``H`` (CBOR: format, revision, ...) comes first; ``K`` has keys with
-their records; ``V`` has events of the history, newest first; ``E`` ends the stream with counts and the digest. A block
-that exceeds the size of a chunk is split: its last chunk starts with ``-``, the others with ``+``.
+The stream consists of blocks: a letter and a body. ``H`` (CBOR: format, revision, ...) comes first; ``L`` (CBOR) has
+leases; ``K`` has keys with their records; ``V`` has events of the history, newest first; ``E`` ends the stream with
+counts and digests. A block that exceeds the size of a chunk is split: its last chunk starts with ``-``, the others with
+``+``.
 
 In format 1, the records include their values. In format 2, they refer to values in the files that belong to the
 snapshot, and the header has the number of these files.
+
+Version 1 of the store knows neither ``L`` nor the header's ``dropped`` and the final block's ``leases``. They are
+written only if the state needs them, which it never does while the cluster works at that version.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ from typing import Any, Final, Protocol
 
 from . import _plain
 from ._history import Event
+from ._leases import Lease
 from ._ordered import OrderedMap
 from ._store import Store
 
@@ -89,7 +94,12 @@ class Snapshot(Iterator[bytes]):
         }
         if files is not None:
             self._header["files"] = files.count
+        if store.history.dropped != usual_dropped(store.compacted):
+            self._header["dropped"] = store.history.dropped
         self._end = {"keys": len(store), "digest": store.digest()}
+        if store.leases:
+            self._end["leases"] = store.leases.digest()
+        self._leases = store.leases.packed()
         self._events: list[Event] = store.history.all()  # a copy, bounded by the window
         self._cursor: bytes | None = None  # the last key that was yielded
         self._aside = OrderedMap()
@@ -106,6 +116,7 @@ class Snapshot(Iterator[bytes]):
         self._chunks.close()
         self._aside = OrderedMap()
         self._events.clear()
+        self._leases.clear()
         if self._files is not None:
             self._files.release()
 
@@ -115,6 +126,8 @@ class Snapshot(Iterator[bytes]):
 
     def _generate(self) -> Generator[bytes, None, None]:
         yield b"H" + _plain.dumps(self._header)
+        for at in range(0, len(self._leases), self._block_items):
+            yield from _cut(b"L" + _plain.dumps(self._leases[at : at + self._block_items]))
         while block := self._walk():
             yield from _cut(block)
         self._store.unobserve(self._set_aside)
@@ -235,14 +248,23 @@ class SnapshotLoader:
                 raise ValueError("the snapshot does not start with its header")
             self._header = _header(block)
             self._reading.begin(self._header)
+        elif kind == b"L" and not self._events and not len(self._store):
+            self._leases(block)
         elif kind == b"K" and not self._events:
             self._keys(block)
         elif kind == b"V":
             self._past(block)
         elif kind == b"E":
-            self._end = _table(block, _END_KEYS)
+            self._end = _table(block, _END_KEYS, "leases")
         else:
             raise ValueError(f"the snapshot has a block {kind!r} in the wrong place")
+
+    def _leases(self, block: bytes) -> None:
+        leases = _plain.loads(block[1:])
+        if type(leases) is not list or any(type(each) is not bytes for each in leases):
+            raise ValueError("the leases of the snapshot are not a list of bytes")
+        for each in leases:
+            self._store.leases.set(Lease.unpack(each))
 
     def _keys(self, block: bytes) -> None:
         at = 1
@@ -280,12 +302,20 @@ class SnapshotLoader:
         if self._header is None or self._end is None:
             raise ValueError("the snapshot is incomplete")
         found = {"keys": len(self._store), "events": self._events, "digest": self._store.digest()}
+        if self._store.leases or "leases" in self._end:
+            found["leases"] = self._store.leases.digest()
         if found != self._end:
-            wrong = ", ".join(sorted(name for name in found if found[name] != self._end[name]))
+            wrong = ", ".join(sorted(name for name in found if found[name] != self._end.get(name)))
             raise ValueError(f"the snapshot's contents do not match its final block: {wrong}")
-        self._store.loaded(self._header["revision"], self._header["compacted"])
+        compacted = self._header["compacted"]
+        self._store.loaded(self._header["revision"], compacted, self._header.get("dropped", usual_dropped(compacted)))
         index: int = self._header["index"]
         return index
+
+
+def usual_dropped(compacted: int) -> int:
+    """Return the only :attr:`History.dropped` that version 1 of the store can have. Revision 1 has no events."""
+    return 0 if compacted == 1 else compacted
 
 
 def _header(block: bytes) -> dict[str, Any]:
@@ -293,12 +323,12 @@ def _header(block: bytes) -> dict[str, Any]:
     version = found.get("format") if type(found) is dict else None
     if type(version) is not int or version not in _HEADERS:
         raise ValueError(f"the snapshot has format {version!r}; supported are {INLINE} and {IN_FILES}")
-    return _table(block, _HEADERS[version])
+    return _table(block, _HEADERS[version], "dropped")
 
 
-def _table(block: bytes, keys: set[str]) -> dict[str, Any]:
+def _table(block: bytes, keys: set[str], optional: str) -> dict[str, Any]:
     table = _plain.loads(block[1:])
-    if type(table) is not dict or set(table) != keys:
+    if type(table) is not dict or set(table) - {optional} != keys:
         raise ValueError("a table in the snapshot must have exactly the keys " + ", ".join(sorted(keys)))
     return table
 

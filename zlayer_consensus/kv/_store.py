@@ -12,10 +12,11 @@ from operator import itemgetter
 from typing import Final
 
 from ..errors import DomainError
-from ._commands import MAX_DELETED_KEYS, MAX_RANGE_KEYS, MAX_RESULT_BYTES, RECORD_HEAD
 from ._history import Event, History
+from ._leases import Leases
+from ._model import MAX_RANGE_KEYS, MAX_RESULT_BYTES, RECORD_HEAD
 from ._ordered import OrderedMap
-from ._records import InlineValues, Values, make_head, share_of
+from ._records import InlineValues, Pair, Values, lease_of, make_head, share_of
 
 FIRST_REVISION: Final = 1
 """The revision of an empty store, as in etcd. 0 means no revision."""
@@ -28,12 +29,9 @@ _KEY_OVERHEAD: Final = 120
 """Approximate memory that a key takes besides its bytes and those of its record: two objects and a slot in a dict."""
 _SUM_MASK: Final = (1 << 128) - 1
 
-Page = tuple[list[tuple[bytes, bytes]], bytes | None]
-"""Keys with their records, and the key at which the range continues, or None."""
-
 
 class Store:
-    """The map and its history.
+    """The map, its history and its leases.
 
     A command makes its changes one by one; at its end, they are committed or rolled back together. Only the command
     itself sees uncommitted changes.
@@ -54,8 +52,8 @@ class Store:
         self._size = self.values.size
         self.history = History(history_changes, history_bytes, self.values)
         self._records = OrderedMap()
-        self.memory_bytes = 0
-        """Approximate memory of the keys and their records. The history, which is bounded, does not count."""
+        self.leases = Leases()
+        self._memory_bytes = 0
         self._sum = 0
         self._pending = 0
         self._observers: list[Callable[[bytes, bytes | None], None]] = []
@@ -68,9 +66,19 @@ class Store:
         """The oldest revision that can still be read."""
         return self.history.compacted
 
+    @property
+    def memory_bytes(self) -> int:
+        """Approximate memory of the keys, their records and the leases. The history is bounded, and does not count."""
+        return self._memory_bytes + self.leases.memory_bytes
+
     def digest(self) -> bytes:
         """Return a digest of the keys and their records: the sum of the records' shares modulo 2^128, in 16 bytes."""
         return self._sum.to_bytes(16, "little")
+
+    @property
+    def pending(self) -> int:
+        """The number of uncommitted changes."""
+        return self._pending
 
     @property
     def revision_so_far(self) -> int:
@@ -92,24 +100,23 @@ class Store:
 
     def page(
         self, start: bytes, end: bytes | None, limit: int = 0, revision: int = 0, max_bytes: int = MAX_RESULT_BYTES
-    ) -> Page:
-        """Return one page of the keys in [start, end), in order.
+    ) -> tuple[list[Pair], bytes | None]:
+        """Return one page of the keys in [start, end), in order; and the key at which the range continues, or None.
 
         :param limit: maximum number of keys; 0 means ``MAX_RANGE_KEYS``, which is also the upper bound.
         :param revision: the revision to read; 0 means the current one.
         :param max_bytes: maximum size of the keys and values. A first pair that is larger is still returned.
         :raises DomainError: with the reason ``compacted`` or ``future_revision``.
         """
-        if revision:
-            self._check_revision(revision)
         limit = min(limit or MAX_RANGE_KEYS, MAX_RANGE_KEYS)
-        past = revision not in (0, self.revision)
-        found: list[tuple[bytes, bytes]] = []
+        if end == start + b"\0":  # a single key needs no sorted leaf
+            record = self.get(start, revision)
+            return [] if record is None else [(start, record)], None
+        found: list[Pair] = []
         size = 0
-        for scanned, (key, now) in enumerate(self._present_and_gone(start, end) if past else self.items(start, end)):
+        for scanned, (key, record) in enumerate(self.walk(start, end, revision)):
             if scanned >= _MAX_SCANNED:
                 return found, key
-            record = self.history.at(key, revision, now) if past else now
             if record is None:
                 continue
             size += len(key) + self._size(record)
@@ -118,15 +125,36 @@ class Store:
             found.append((key, record))
         return found, None
 
+    def count(self, start: bytes, end: bytes | None, revision: int) -> int:
+        """Return the number of keys in [start, end) as of a revision, without walking the range.
+
+        :raises DomainError: with the reason ``compacted`` or ``future_revision``.
+        """
+        if end == start + b"\0":
+            return int(self.get(start, revision) is not None)
+        self._check_revision(revision)
+        return self._records.count(start, end) - self.history.growth(start, end, revision)
+
+    def walk(self, start: bytes, end: bytes | None, revision: int = 0) -> Iterator[tuple[bytes, bytes | None]]:
+        """Iterate over the keys in [start, end) and their records, now or as of a past revision.
+
+        A record is None if the key had to be examined, but did not exist then. The store must not change meanwhile.
+
+        :raises DomainError: with the reason ``compacted`` or ``future_revision``.
+        """
+        if revision:
+            self._check_revision(revision)
+        if revision in (0, self.revision_so_far):
+            return self.items(start, end)
+        gone: Iterator[tuple[bytes, bytes | None]] = ((key, None) for key in self.history.gone(start, end))
+        keys = merge(self.items(start, end), gone, key=itemgetter(0))
+        return ((key, self.history.at(key, revision, now)) for key, now in keys)
+
     def items(
         self, start: bytes = b"", end: bytes | None = None, *, after: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over keys and records; see :meth:`OrderedMap.items`. The store must not change meanwhile."""
         return self._records.items(start, end, after=after)
-
-    def _present_and_gone(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
-        gone: Iterator[tuple[bytes, None]] = ((key, None) for key in self.history.gone(start, end))
-        return merge(self.items(start, end), gone, key=itemgetter(0))
 
     def _check_revision(self, revision: int) -> None:
         if revision > self.revision:
@@ -144,8 +172,8 @@ class Store:
 
     # --- changing
 
-    def put(self, key: bytes, value: bytes) -> tuple[int, int]:
-        """Set a key; return its create_revision and version."""
+    def put(self, key: bytes, value: bytes, lease: int = 0) -> tuple[int, int]:
+        """Set a key, and attach it to a lease that exists, or to none; return its create_revision and version."""
         old = self._records.get(key)
         revision = self.revision + 1
         if old is None:
@@ -153,7 +181,7 @@ class Store:
         else:
             create, _, version, _, _ = RECORD_HEAD.unpack_from(old)
             version += 1
-        head = make_head(key, create, revision, version, value)
+        head = make_head(key, create, revision, version, lease, value)
         self._change(key, old, self.values.keep(key, head, value))
         return create, version
 
@@ -165,30 +193,15 @@ class Store:
         self._change(key, old, None)
         return 1
 
-    def delete_range(self, start: bytes, end: bytes | None) -> int:
-        """Delete the keys in [start, end); return their number.
+    def commit(self, keep: int = 0) -> None:
+        """Commit the uncommitted changes as one revision, and trim the history.
 
-        :raises DomainError: with the reason ``too_many_keys``. In this case, no key of the range was deleted.
+        :param keep: the revision from which the history keeps all events, however large; by default the new one.
         """
-        keys: list[bytes] = []
-        for key, _ in self.items(start, end):
-            if len(keys) + self._pending >= MAX_DELETED_KEYS:
-                raise DomainError(
-                    "too_many_keys",
-                    f"one command deletes at most {MAX_DELETED_KEYS} keys; delete the range in parts",
-                    {"limit": MAX_DELETED_KEYS},
-                )
-            keys.append(key)
-        for key in keys:
-            self.delete(key)
-        return len(keys)
-
-    def commit(self) -> None:
-        """Commit the changes of a command as one revision."""
         if self._pending:
             self._pending = 0
             self.revision += 1
-            self.history.trim()
+            self.history.trim(keep or self.revision)
 
     def rollback(self) -> None:
         """Undo the changes of a command that failed."""
@@ -199,14 +212,22 @@ class Store:
                 self.values.drop(key, after)
         self._pending = 0
 
-    def compact(self, revision: int) -> None:
+    def compact(self, revision: int, keep_events: bool = True) -> None:
         """Delete the history before a revision, which becomes the oldest readable one. This creates no new revision.
 
+        :param keep_events: whether a watch can still start at that revision.
         :raises DomainError: with the reason ``future_revision``, or ``compacted`` if the revision was already
             compacted.
         """
         self._check_revision(revision)
-        self.history.compact(revision)
+        if keep_events and revision == self.compacted > self.history.dropped > 0:
+            raise DomainError("compacted", f"revision {revision} was compacted already", {"oldest": revision})
+        self.history.compact(revision, keep_events)
+
+    def skip_to(self, revision: int) -> None:
+        """Raise the revision to at least ``revision``, and by at least 1, and compact everything before it."""
+        self.revision = max(self.revision + 1, revision)
+        self.history.compact(self.revision, keep_events=True)
 
     def _change(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         for observer in self._observers:
@@ -217,12 +238,17 @@ class Store:
 
     def _replace(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         self._sum = (self._sum + share_of(new) - share_of(old)) & _SUM_MASK
+        if self.leases and (before := lease_of(old)) != (after := lease_of(new)):
+            if before:
+                self.leases.detach(before, key)
+            if after:
+                self.leases.attach(after, key)
         if old is not None:
-            self.memory_bytes -= _KEY_OVERHEAD + len(key) + len(old)
+            self._memory_bytes -= _KEY_OVERHEAD + len(key) + len(old)
         if new is None:
             self._records.remove(key)
         else:
-            self.memory_bytes += _KEY_OVERHEAD + len(key) + len(new)
+            self._memory_bytes += _KEY_OVERHEAD + len(key) + len(new)
             self._records.set(key, new)
 
     # --- snapshots
@@ -237,10 +263,12 @@ class Store:
             self._observers.remove(observer)
 
     def load(self, key: bytes, record: bytes) -> None:
-        """Add a key from a snapshot.
+        """Add a key from a snapshot. Load the leases first.
 
-        :raises ValueError: if the key was already loaded.
+        :raises ValueError: if the key was already loaded, or if its lease is missing.
         """
+        if (lease := lease_of(record)) and lease not in self.leases:
+            raise ValueError(f"the lease of the key {key!r} is not in the snapshot")
         if self.get(key) is not None:
             raise ValueError("the snapshot has a key twice")
         self._replace(key, None, record)
@@ -251,12 +279,12 @@ class Store:
         event: Event = (revision, key, before, self.get(key) if later is None else later[2])
         self.history.prepend(event)
 
-    def loaded(self, revision: int, compacted: int) -> None:
+    def loaded(self, revision: int, compacted: int, dropped: int) -> None:
         """Finish loading a snapshot."""
         self.revision = revision
-        self.history.compacted = compacted
+        self.history.compacted, self.history.dropped = compacted, dropped
         self.history.loaded()
-        self.history.trim()
+        self.history.trim(keep=revision + 1 if dropped == revision else revision)
 
     # --- values that are moved
 
@@ -283,4 +311,5 @@ class Store:
     def free_in_steps(self) -> Iterator[None]:
         """Free everything in small steps. The store must not be used afterwards."""
         yield from self.history.free_in_steps()
+        yield from self.leases.free_in_steps()
         yield from self._records.free_in_steps()

@@ -19,8 +19,9 @@ from tests.kits.fake_node import FakeNode
 from tests.kits.heads import head_for
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._routes import Routes
-from zlayer_consensus.daemon.config._clients import Client, Clients, Right
+from zlayer_consensus.daemon.config._clients import Clients
 from zlayer_consensus.errors import ConfigError
+from zlayer_consensus.kv import Client, Right
 
 JSON = "application/json"
 ALL = (b"",)

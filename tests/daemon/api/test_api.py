@@ -25,7 +25,7 @@ from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.config._clients import Client, Clients, Right
+from zlayer_consensus.daemon.config._clients import Clients
 from zlayer_consensus.daemon.process._gc import CollectorStats
 from zlayer_consensus.errors import (
     DeadlineExceeded,
@@ -35,7 +35,7 @@ from zlayer_consensus.errors import (
     Overloaded,
     PeerUnreachable,
 )
-from zlayer_consensus.kv import MAX_KEY_BYTES, MAX_TXN_OPERATIONS, KeyValueMachine
+from zlayer_consensus.kv import MAX_KEY_BYTES, MAX_TXN_OPERATIONS, Client, KeyValueMachine, Right
 from zlayer_consensus.node import DigestMetrics, LoopMetrics, ScrubMetrics
 from zlayer_consensus.raft import Membership
 from zlayer_consensus.storage import MemStateMachine

@@ -24,8 +24,9 @@ from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.config._clients import Client, Clients, Right
+from zlayer_consensus.daemon.config._clients import Clients
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, Overloaded
+from zlayer_consensus.kv import Client, Right
 
 HOST = b"Host: localhost"
 TOKEN = "reader-token-1234567890"

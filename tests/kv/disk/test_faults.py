@@ -17,6 +17,7 @@ from tests.kits.executor import HeldExecutor
 from tests.kits.kv_files import VALUES, apply, link, make_machine, opened, restore, take
 from zlayer_consensus.errors import (
     ConfigError,
+    DomainError,
     InvariantBroken,
     NodeStopped,
     StorageCorrupt,
@@ -36,9 +37,10 @@ from zlayer_consensus.kv import (
     Txn,
     encode,
 )
-from zlayer_consensus.kv._commands import RECORD_HEAD
+from zlayer_consensus.kv._model import RECORD_HEAD
 from zlayer_consensus.kv.disk import FileKeyValueMachine
 from zlayer_consensus.kv.disk._files import MAGIC
+from zlayer_consensus.storage import ApplyContext
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
 from zlayer_consensus.testing._simfs import _SimulatedFile
 from zlayer_consensus.testing.crashes._logs import outcome
@@ -258,13 +260,17 @@ class PrepareTests(Case):
         get = Range(b"", TO_THE_END)
         self.assertEqual(self.reads(Txn((), (Delete(b"a"), Put(b"b", b"new"), Put(b"n", b""), get))), 1)
 
-    def test_refused_command_reads_nothing(self) -> None:
+    def test_refused_command_does_not_wait_for_the_disk(self) -> None:
+        """What it reads before it is refused is fetched in advance, too."""
         self.apply(*(Put(b"many/%04d" % number, b"") for number in range(2001)))
         self.settle()
+        command = encode(Txn((), (Range(b"a"), Delete(b"many/", b"many0"))))
+        self.assertIsNotNone(self.machine.prepare(command))
+        self.settle()
+        self.assertIsNone(self.machine.prepare(command))
         self.files.operations.clear()
-        command = Txn((), (Range(b"a"), Delete(b"many/", b"many0")))
-        self.assertIsNone(self.machine.prepare(encode(command)))
-        self.assertEqual(self.apply(command)[0][0], "too_many_keys")
+        error = self.assertRaises(DomainError, self.machine.apply, command, ApplyContext(9999, 0, 0))
+        self.assertEqual((error.reason, self.files.operations), ("too_many_keys", []))
 
     def test_a_value_that_was_moved_meanwhile_is_fetched_again(self) -> None:
         """Whatever happens between preparation and the command: the machine is asked until it is ready."""

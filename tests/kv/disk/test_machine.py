@@ -15,7 +15,7 @@ from tests.kits.executor import HeldExecutor
 from tests.kits.kv_files import SNAPSHOTS, Commands, apply, link, make_machine, opened, restore
 from tests.kv import test_machine as memory
 from tests.storage.test_contracts import failing
-from zlayer_consensus.kv import TO_THE_END, Command, Delete, KeyValueMachine, Put, encode
+from zlayer_consensus.kv import TO_THE_END, Command, Delete, Grant, KeyValueMachine, Put, encode
 from zlayer_consensus.kv.disk import FileKeyValueMachine
 from zlayer_consensus.storage import ApplyContext, IFileSystem, IStateMachine, StateFile
 from zlayer_consensus.testing import SimulatedFileSystem, StateMachineFilesContract, restore_snapshot
@@ -109,7 +109,7 @@ class ContractTests(StateMachineFilesContract, SynchronousTestCase):
         draw = Commands("contract")
         # In the end nothing of all that is needed any more, not even for the past.
         last: list[Command] = [Delete(b"", TO_THE_END), *(Put(b"last", bytes([n]) * 300) for n in range(15))]
-        return [*(draw.next() for _ in range(60)), *map(encode, last)]
+        return [encode(Grant(5)), *(draw.next() for _ in range(60)), *map(encode, last)]
 
 
 class ContractTestsWithOneFile(ContractTests):

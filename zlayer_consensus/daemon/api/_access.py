@@ -16,9 +16,10 @@ from twisted.logger import Logger, LogLevel
 
 from ...admission import Kind, RefusalLog
 from ...errors import WrongCluster
+from ...kv import Client, Right
 from ...node import ConsensusNode
 from ...web import Head
-from ..config._clients import NOBODY, Client, Clients, Right
+from ..config._clients import NOBODY, Clients
 from ._browsers import BrowserRules
 from ._http import ApiError, bad
 

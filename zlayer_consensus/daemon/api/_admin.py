@@ -12,12 +12,12 @@ from twisted.web.iweb import IRequest
 from ..._addresses import address_rule
 from ..._version import VERSION
 from ...errors import TargetMismatch
-from ...kv import KeyValueMachineBase
+from ...kv import KeyValueMachineBase, Right
 from ...node import ConsensusNode
 from ...raft import LogId
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
-from ..config._clients import Clients, Right
+from ..config._clients import Clients
 from ..process._gc import CollectorStats
 from ._access import principal_of
 from ._components import Components

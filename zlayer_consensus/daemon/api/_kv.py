@@ -11,22 +11,24 @@ from twisted.web.iweb import IRequest
 
 from ...errors import DeadlineExceeded, DomainError, SessionExpired
 from ...kv import (
+    ANYBODY,
+    Client,
     Compact,
     Delete,
     KeyValue,
     KeyValueMachine,
+    Page,
     Put,
     Range,
+    Right,
     Txn,
     decode_result,
     encode,
     frees_space,
     prefix_end,
 )
-from ...kv import RangeResult as _RangeResult
 from ...node import Applied, ConsensusNode
 from ...web import Head, HttpResponse, header_lines
-from ..config._clients import ANYBODY, Client, Right
 from ._access import Principal, principal_of
 from ._http import (
     NO_STORE,
@@ -195,7 +197,7 @@ class KeyValueApi:
         def read(machine: Any) -> tuple[Any, int]:
             return machine.range(start, end, limit=limit, revision=revision), machine.index
 
-        def show(found: tuple[_RangeResult, int]) -> bytes:
+        def show(found: tuple[Page, int]) -> bytes:
             page, index = found
             headers = {b"x-zlayer-revision": b"%d" % page.revision, b"x-zlayer-index": b"%d" % index}
             return reply(request, 200, encode_page(page), _JSON, headers)
@@ -244,6 +246,7 @@ def _check_rights(request: IRequest, txn: Txn) -> None:
     for compare in txn.compare:
         principal_of(request).need(Right.READ, compare.key, compare.key + b"\0")
     for operation in (*txn.success, *txn.failure):
+        assert not isinstance(operation, Txn)
         right = Right.READ if isinstance(operation, Range) else Right.WRITE
         principal_of(request).need(right, operation.key, operation.key + b"\0")
 

@@ -17,8 +17,8 @@ from twisted.web.resource import IResource
 from werkzeug.exceptions import MethodNotAllowed, NotFound
 
 from ...admission import Kind
+from ...kv import Right
 from ...web import Head, HttpResponse
-from ..config._clients import Right
 from ._access import Policy, Principal
 from ._admin import AdminApi
 from ._backup import BackupApi

@@ -16,6 +16,7 @@ from ...kv import (
     KeyValue,
     Operation,
     OperationResult,
+    Page,
     Put,
     PutResult,
     Range,
@@ -103,11 +104,11 @@ def _binary(value: Any, where: str) -> bytes:
 # for 30 ms, although base64 needs no escapes.
 
 
-def encode_page(page: RangeResult) -> bytes:
+def encode_page(page: Page) -> bytes:
     """Return a page of a range as JSON."""
     following = b"null" if page.next_key is None else b'"%b"' % base64.b64encode(page.next_key)
     kvs = b",".join(map(_encode_pair, page.kvs))
-    return b'{"revision":%d,"kvs":[%b],"more":%b,"next":%b}\n' % (page.revision, kvs, _flag(page.more), following)
+    return b'{"revision":%d,"kvs":[%b],"more":%b,"next":%b}\n' % (page.revision, kvs, _flag(page.next_key), following)
 
 
 def encode_txn_result(result: TxnResult) -> bytes:
@@ -121,6 +122,7 @@ def _encode_operation(result: OperationResult) -> bytes:
         return b'{"op":"put","create_revision":%d,"version":%d}' % (result.create_revision, result.version)
     if isinstance(result, DeleteResult):
         return b'{"op":"delete","deleted":%b}' % _flag(result.deleted)
+    assert isinstance(result, RangeResult)
     return b'{"op":"get","kv":%b}' % (_encode_pair(result.kvs[0]) if result.kvs else b"null")
 
 

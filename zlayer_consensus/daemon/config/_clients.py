@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable, Mapping
-from enum import Enum
+from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any, Final
 from urllib.parse import quote
@@ -14,7 +13,7 @@ import attrs
 from twisted.logger import Logger
 
 from ...errors import ConfigError
-from ...kv import prefix_end
+from ...kv import ANYBODY, Client, Right
 from ...tls import read_secret, stamp_of
 
 _TOKEN: Final = re.compile(rb"[A-Za-z0-9._~+/-]{16,256}=*", re.ASCII)
@@ -23,41 +22,6 @@ _BEARER: Final = b"bearer "
 _log = Logger("zlayer_consensus.daemon")
 
 
-class Right(Enum):
-    """What a client may do. The first two apply for keys with certain prefixes."""
-
-    READ = "read"
-    WRITE = "write"
-    ADMINISTER = "administer"
-
-    __hash__ = object.__hash__  # Enum's own is written in Python
-
-
-@attrs.frozen
-class Client:
-    """A client, and the prefixes of the keys for which it has each right. An empty prefix stands for everything."""
-
-    name: str
-    rights: Mapping[Right, tuple[bytes, ...]]
-
-    def may(self, right: Right, start: bytes = b"", end: bytes | None = None) -> bool:
-        """Return whether the client has a right for all keys from ``start`` to before ``end``, by default for all."""
-        for prefix in self.rights.get(right, ()):
-            if not prefix:
-                return True
-            if start.startswith(prefix):
-                bound = prefix_end(prefix)
-                if bound == b"\0" or (end is not None and end <= bound):  # no key comes after a prefix of 0xff
-                    return True
-        return False
-
-    def may_somewhere(self, right: Right) -> bool:
-        """Return whether the client has a right for any keys."""
-        return bool(self.rights.get(right))
-
-
-ANYBODY: Final = Client("anybody", dict.fromkeys(Right, (b"",)))
-"""Every client, if none is configured."""
 NOBODY: Final = Client("nobody", {})
 
 

@@ -20,11 +20,12 @@ import attrs
 from ..._addresses import address_rule
 from ...config import ConsensusConfig
 from ...errors import ConfigError, StorageError
+from ...kv import Client, Right
 from ...raft import default_name, name_rule
 from ...storage import Identity, RealFileSystem
 from ...storage.log.identity import read_identity
 from ._advertised import is_for_this_machine, mismatch, remote_and_loopback
-from ._clients import Client, Clients, Right
+from ._clients import Clients
 from ._model import (
     MISSING,
     BackupConfig,

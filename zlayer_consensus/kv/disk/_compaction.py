@@ -10,7 +10,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from ...errors import InvariantBroken
-from .._commands import RECORD_HEAD
+from .._model import RECORD_HEAD
 from .._store import Store
 from ._files import MAGIC, Scanned
 from ._log import ValueFile, ValueLog

@@ -15,7 +15,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
 
 from ...storage import StateFile
-from .._commands import RECORD_HEAD
+from .._model import RECORD_HEAD
 from ._files import MAGIC, Append, ValueLocation, record_bytes
 from ._storage import ValueStorage
 

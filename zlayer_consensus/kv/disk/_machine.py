@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
+from itertools import starmap
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredList, fail, succeed
@@ -11,6 +13,7 @@ from zope.interface import implementer
 
 from ...errors import ConfigError, ConsensusError, DomainError
 from ...storage import (
+    ApplyContext,
     IExecutor,
     IFileSystem,
     IStateDigest,
@@ -19,21 +22,10 @@ from ...storage import (
     StateFile,
     ThreadExecutor,
 )
-from .._commands import (
-    RECORD_HEAD,
-    Command,
-    Compare,
-    Comparison,
-    KeyValue,
-    Range,
-    RangeResult,
-    Target,
-    Txn,
-    UnknownCommand,
-    decode,
-)
-from .._machine import KeyValueMachineBase, holds
-from .._records import check_record, value_is
+from .._commands import VERSION, AsClient, UnknownCommand, decode
+from .._machine import Condition, KeyValueMachineBase, Page, holds
+from .._model import RECORD_HEAD, Command, Compare, Comparison, Delete, KeyValue, Put, Range, Target, parts_of
+from .._records import Pair, check_record, value_is
 from .._snapshot import INLINE, Snapshot, SnapshotLoader
 from .._store import HISTORY_BYTES, HISTORY_CHANGES, Store
 from ._compaction import Compactor
@@ -46,8 +38,8 @@ COMPACTION_BYTES = 8 << 20
 
 _BY_HASH: Final = frozenset((Comparison.EQUAL, Comparison.NOT_EQUAL))
 """Value comparisons that need no read, because the digest share in the record is a hash of the value."""
-_Pair = tuple[bytes, bytes]
-"""A key and its record."""
+_DRY_RUN: Final = ApplyContext(0, 0, 0, VERSION)
+"""The commands that read values use neither index nor time, and no version reads more of them than the newest."""
 
 
 @implementer(IStateMachineFiles, IStateDigest)
@@ -70,7 +62,7 @@ class FileKeyValueMachine(KeyValueMachineBase):
     :param read_executor: runs the reads that a caller waits for. The caller has to stop it.
     :param clock: paces compaction and the retries on a full disk; provides ``IReactorTime``.
     :param file_system: the file system to use; by default, the real one.
-    :param history_changes: number of changes to keep in the history, for reads at a past revision.
+    :param history_changes: number of changes to keep in the history, for watches and for reads at a past revision.
     :param history_bytes: maximum size of the history, counted as if the values were in memory.
     :param file_bytes: maximum size of a value file. A single larger value gets a file of its own.
     :param buffer_bytes: maximum size of the values that wait to be written. One command may exceed it.
@@ -124,13 +116,15 @@ class FileKeyValueMachine(KeyValueMachineBase):
         self._compactor = self._new_compactor()
         _ = self._storage.failed().addCallback(lambda _: self._compactor.stop())
         self._pinned: PinnedFiles | None = None
-        self._decoded: tuple[bytes, Command] | None = None
+        self._decoded: tuple[bytes, Command | AsClient] | None = None
         self._fetched: dict[bytes, bytes] = {}
         """The values that :meth:`prepare` has fetched, by record."""
         self._prefixes: dict[bytes, bytes] = {}
         """The prefixes of values that the command compares, by record."""
-        self._missing: list[_Pair] | None = None
+        self._missing: dict[Pair, None] | None = None
         """During a dry run: the keys and records whose values have to be read from disk."""
+        self._compared: dict[Pair, int] = {}
+        """During a dry run: those whose values are compared, each with the number of bytes that is needed."""
         self._closed = False
 
     def _thread(self, reactor: Any, name: str) -> IExecutor:
@@ -152,11 +146,11 @@ class FileKeyValueMachine(KeyValueMachineBase):
         """
         record = self._store.get(key, revision)
         pairs = [] if record is None else [(key, record)]
-        return self._log.load(pairs).addCallback(lambda values: next(_key_values(pairs, values), None))
+        return self.load(pairs).addCallback(lambda loaded: KeyValue.of(*loaded[0]) if loaded else None)
 
     def range(
         self, start: bytes = b"", end: bytes | None = None, *, limit: int = 0, revision: int = 0
-    ) -> Deferred[RangeResult]:
+    ) -> Deferred[Page]:
         """Return one page of the keys in [start, end), in order, as of this call or of a past revision.
 
         :param end: None means no upper bound.
@@ -166,11 +160,17 @@ class FileKeyValueMachine(KeyValueMachineBase):
         """
         pairs, next_key = self._store.page(start, end, limit, revision)
         shown = revision or self._store.revision
+        return self.load(pairs).addCallback(lambda loaded: Page(shown, tuple(starmap(KeyValue.of, loaded)), next_key))
 
-        def page(values: list[bytes]) -> RangeResult:
-            return RangeResult(shown, tuple(_key_values(pairs, values)), next_key is not None, next_key)
+    def load(self, pairs: Sequence[Pair]) -> Deferred[list[Pair]]:
+        """See :meth:`KeyValueMachineBase.load`. It fails as :meth:`get` does."""
 
-        return self._log.load(pairs).addCallback(page)
+        def join(values: list[bytes]) -> list[Pair]:
+            return [
+                (key, record[: RECORD_HEAD.size] + value) for (key, record), value in zip(pairs, values, strict=True)
+            ]
+
+        return self._log.load(pairs).addCallback(join)
 
     # --- before a command
 
@@ -184,17 +184,15 @@ class FileKeyValueMachine(KeyValueMachineBase):
         except (DomainError, UnknownCommand):
             return None
         self._decoded = command, decoded
-        if isinstance(decoded, Txn):
-            compared = self._compared(decoded)
-            if compared:
-                return self._fetch(list(compared), self._prefixes, list(compared.values()))
-            operations: Sequence[Any] = (*decoded.success, *decoded.failure)
-        else:
-            operations = (decoded,)
-        pairs = self._dry_run(decoded) if any(isinstance(each, Range) for each in operations) else []
-        return self._fetch(pairs, self._fetched) if pairs else None
+        inner = decoded.command if isinstance(decoded, AsClient) else decoded
+        if not any(map(_reads_values, parts_of(inner))):
+            return None
+        missing, compared = self._dry_run(decoded)
+        if compared:  # the branch, and so what else is missing, is known only once these are there
+            return self._fetch(list(compared), self._prefixes, list(compared.values()))
+        return self._fetch(list(missing), self._fetched) if missing else None
 
-    def _fetch(self, pairs: list[_Pair], into: dict[bytes, bytes], keep: Sequence[int] = ()) -> Deferred[None]:
+    def _fetch(self, pairs: list[Pair], into: dict[bytes, bytes], keep: Sequence[int] = ()) -> Deferred[None]:
         def fetched(values: list[bytes]) -> None:
             into.update(zip((record for _, record in pairs), values, strict=True))
 
@@ -207,56 +205,43 @@ class FileKeyValueMachine(KeyValueMachineBase):
             return fail(problem)
         return self._storage.writes.below(self._buffer_bytes)
 
-    def _compared(self, txn: Txn) -> dict[_Pair, int]:
-        """Return the values to read from disk to choose the branch, each with the number of bytes that is needed."""
-        needed: dict[_Pair, int] = {}
-        for each in txn.compare:
-            record = self._unread(each)
-            if record is not None:
-                pair = each.key, record
-                # One byte more than the operand shows whether the value is longer.
-                needed[pair] = max(needed.get(pair, 0), len(each.operand) + 1)  # type: ignore[arg-type]
-            elif not self._holds(each):
-                return {}  # one false comparison decides
-        return needed
-
-    def _unread(self, compare: Compare) -> bytes | None:
-        """Return the record if its value must be read from disk for a comparison, else None."""
-        if compare.target is not Target.VALUE or compare.comparison in _BY_HASH:
-            return None
-        record = self._store.get(compare.key)
-        return None if record is None or self._prefix(record) is not None else record
-
-    def _dry_run(self, command: Command) -> list[_Pair]:
-        """Run a command without its values, and roll it back; return the values that it would read from disk."""
-        missing: list[_Pair] = []
-        self._missing = missing
+    def _dry_run(self, command: Command | AsClient) -> tuple[dict[Pair, None], dict[Pair, int]]:
+        """Run a command without its values, and roll it back; return the values that it would read and compare."""
+        missing: dict[Pair, None] = {}
+        self._missing, self._compared = missing, {}
         self._log.trial = True
         counts = self.puts, self.deletes, self.ranges, self.txns
         try:
-            self._execute(command)
-        except DomainError:
-            return []
+            with suppress(DomainError):
+                self._execute(command, _DRY_RUN)
         finally:
             self._store.rollback()
             self.puts, self.deletes, self.ranges, self.txns = counts
             self._log.trial = False
             self._missing = None
-        return missing
+        return missing, self._compared
 
     def _in_memory(self, record: bytes) -> bytes | None:
         """Return a value if it is in memory, else None."""
         value = self._log.waiting(record)
         return self._fetched.get(record) if value is None else value
 
-    def _prefix(self, record: bytes) -> bytes | None:
-        """Return a value, or as much of it as the command compares, if that is in memory."""
+    def _prefix(self, compare: Compare, record: bytes) -> bytes | None:
+        """Return a value, or as much of it as a comparison needs, if that is in memory."""
         value = self._in_memory(record)
-        return self._prefixes.get(record) if value is None else value
+        if value is not None:
+            return value
+        prefix = self._prefixes.get(record)
+        needed = min(_compared_bytes(compare), self._log.size(record) - RECORD_HEAD.size)
+        return prefix if prefix is not None and len(prefix) >= needed else None
+
+    def _needs_disk(self, condition: Condition) -> bool:
+        compare, _, record = condition
+        return record is not None and _reads_values(compare) and self._prefix(compare, record) is None
 
     # --- KeyValueMachineBase
 
-    def _decode(self, command: bytes) -> Command:
+    def _decode(self, command: bytes) -> Command | AsClient:
         decoded, self._decoded = self._decoded, None
         return decoded[1] if decoded is not None and decoded[0] == command else decode(command)
 
@@ -264,29 +249,34 @@ class FileKeyValueMachine(KeyValueMachineBase):
         self._fetched.clear()
         self._prefixes.clear()
 
-    def _succeeds(self, txn: Txn) -> bool:
-        # Comparisons without disk reads come first: if one is false, prepare has not fetched values for the others.
-        return all(self._holds(each) for each in sorted(txn.compare, key=lambda each: self._unread(each) is not None))
+    def _all_hold(self, conditions: list[Condition]) -> bool:
+        # Comparisons without disk reads come first: if one is false, the values of the others are not needed.
+        return super()._all_hold(sorted(conditions, key=self._needs_disk))
 
     def _whole(self, key: bytes, record: bytes) -> bytes:
         value = self._in_memory(record)
         if value is None:
             if self._missing is not None:
                 if self._log.is_kept(record):  # values that the command itself puts will be in memory
-                    self._missing.append((key, record))
+                    self._missing[key, record] = None
                 return record
             # The command was applied without a call of prepare.
             value = self._storage.read_now(self._log.location(key, record))
         return record[: RECORD_HEAD.size] + value
 
-    def _value_holds(self, compare: Compare, record: bytes) -> bool:
+    def _value_holds(self, compare: Compare, key: bytes, record: bytes) -> bool:
+        operand = compare.operand
+        assert isinstance(operand, bytes)
         if compare.comparison in _BY_HASH:
-            equal = value_is(compare.key, record, compare.operand)  # type: ignore[arg-type]
+            equal = self._log.size(record) == RECORD_HEAD.size + len(operand) and value_is(key, record, operand)
             return equal is (compare.comparison is Comparison.EQUAL)
-        value = self._prefix(record)
+        value = self._prefix(compare, record)
         if value is None:
-            value = self._storage.read_now(self._log.location(compare.key, record))
-        return holds(compare.comparison, value, compare.operand)
+            if self._missing is not None:
+                self._compared[key, record] = max(self._compared.get((key, record), 0), _compared_bytes(compare))
+                return True  # so that the other comparisons name their values, too
+            value = self._storage.read_now(self._log.location(key, record))
+        return holds(compare.comparison, value, operand)
 
     # --- IStateMachineFiles
 
@@ -374,6 +364,16 @@ class _Reading:
         return self._log.keep(key, written[: RECORD_HEAD.size], written[RECORD_HEAD.size :])
 
 
-def _key_values(pairs: Sequence[_Pair], values: Sequence[bytes]) -> Iterator[KeyValue]:
-    for (key, record), value in zip(pairs, values, strict=True):
-        yield KeyValue.of(key, record[: RECORD_HEAD.size] + value)
+def _reads_values(part: Command | Compare) -> bool:
+    """Return whether a part of a command may need values from the disk."""
+    if isinstance(part, Put):
+        return part.prev_kv or part.ignore_value
+    if isinstance(part, Compare):
+        return part.target is Target.VALUE and part.comparison not in _BY_HASH
+    return isinstance(part, Range) or (isinstance(part, Delete) and part.prev_kv)
+
+
+def _compared_bytes(compare: Compare) -> int:
+    """Return how much of a value a comparison needs. One byte more than the operand shows whether it is longer."""
+    assert isinstance(compare.operand, bytes)
+    return len(compare.operand) + 1

@@ -1,0 +1,60 @@
+"""Clients of the store, and their rights."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import Final
+
+import attrs
+
+from ..errors import RequestRefused
+from ._model import TO_THE_END, prefix_end
+
+
+class Right(Enum):
+    """What a client may do. The first two apply for keys with certain prefixes."""
+
+    READ = "read"
+    WRITE = "write"
+    ADMINISTER = "administer"
+
+    __hash__ = object.__hash__  # Enum's own is written in Python
+
+
+_VERBS: Final = {
+    Right.READ: "read these keys",
+    Right.WRITE: "write these keys",
+    Right.ADMINISTER: "administer the cluster",
+}
+
+
+@attrs.frozen
+class Client:
+    """A client, and the prefixes of the keys for which it has each right. An empty prefix stands for everything."""
+
+    name: str
+    rights: Mapping[Right, tuple[bytes, ...]]
+
+    def may(self, right: Right, start: bytes = b"", end: bytes | None = None) -> bool:
+        """Return whether the client has a right for all keys from ``start`` to before ``end``, by default for all."""
+        for prefix in self.rights.get(right, ()):
+            if not prefix:
+                return True
+            if start.startswith(prefix):
+                bound = prefix_end(prefix)
+                if bound == TO_THE_END or (end is not None and end <= bound):  # no key comes after a prefix of 0xff
+                    return True
+        return False
+
+    def may_somewhere(self, right: Right) -> bool:
+        """Return whether the client has a right for any keys."""
+        return bool(self.rights.get(right))
+
+    def forbidden(self, right: Right) -> RequestRefused:
+        """Return the error for a request that needs a right which the client lacks."""
+        return RequestRefused("forbidden", f"the client {self.name} may not {_VERBS[right]}", {"right": right.value})
+
+
+ANYBODY: Final = Client("anybody", dict.fromkeys(Right, (b"",)))
+"""Every client of a cluster that has none configured. Its sessions and leases have no owner."""

@@ -1,0 +1,279 @@
+"""The one way in which clients use the store: it checks their rights, proposes commands and serves reads."""
+
+from __future__ import annotations
+
+from operator import itemgetter
+from typing import Any, Final
+
+import attrs
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.interfaces import IReactorTime
+
+from .._clock import monotonic
+from ..admission import Turns
+from ..errors import ConsensusError, DeadlineExceeded, SessionExpired
+from ..node import Applied, ConsensusNode
+from ._commands import AsClient, decode_result, encode, frees_space
+from ._machine import KeyValueMachineBase
+from ._model import (
+    Command,
+    Compact,
+    Compare,
+    Delete,
+    Grant,
+    KeepAlive,
+    LeaseResult,
+    Put,
+    Range,
+    RangeResult,
+    Result,
+    Revoke,
+    TimeToLive,
+    Txn,
+    Watch,
+    bounds,
+    parts_of,
+)
+from ._reads import OnPart, RangeRead, Reader
+from ._rights import ANYBODY, Client, Right
+from ._validation import validate
+from ._watches import Watcher, Watches
+
+_DEFAULT_TIMEOUT: Final = 5.0
+
+
+class KeyValueService:
+    """Serves the key-value store of one node. Every protocol only translates to this class.
+
+    All methods take the client on whose behalf they act, and report every error through their Deferred. If the client
+    lacks a right, they fail with :exc:`~zlayer_consensus.errors.RequestRefused` and the reason ``forbidden``. An
+    invalid request fails with a :exc:`~zlayer_consensus.errors.DomainError`; see :func:`validate`.
+
+    :param node: a node that runs the store. It need not have started.
+    :param clock: the reactor, or the node's test clock.
+    :param turns: the event loop's time budget, which large reads and watches share with the node's other clients.
+    :param timeout: seconds after which a read from the disk fails, unless a call sets another.
+    :raises TypeError: if the node runs another application.
+    """
+
+    def __init__(
+        self, node: ConsensusNode, clock: IReactorTime, turns: Turns | None = None, timeout: float = _DEFAULT_TIMEOUT
+    ) -> None:
+        if not isinstance(node.machine, KeyValueMachineBase):
+            raise TypeError(f"the node runs {type(node.machine).__qualname__}, not the key-value store")
+        self._node = node
+        self._clock = monotonic(clock)
+        self._timeout = timeout
+        self._reader = Reader(node, self._clock, turns or Turns(self._clock), timeout)
+        self._watches = Watches(self._reader)
+        self._has_caught_up = False
+        self._ready = node.wait.ready()
+        _ = self._ready.addCallbacks(self._caught_up, lambda _: None)
+
+    @property
+    def watches(self) -> int:
+        """The number of open watches."""
+        return self._watches.count
+
+    @property
+    def watch_events(self) -> int:
+        """How many events the watches have reported."""
+        return self._watches.events
+
+    @property
+    def compacted_watches(self) -> int:
+        """How many watches have ended because the history no longer covered them."""
+        return self._watches.compacted
+
+    # Commands
+
+    def execute(
+        self,
+        client: Client,
+        command: Command,
+        *,
+        session: int = 0,
+        sequence: int = 0,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> Deferred[Applied[Result]]:
+        """Replicate a command; fires with its result and the index of its entry, once it is durable on a majority.
+
+        A transaction needs the rights for both of its branches. A lease belongs to the client that was granted it.
+        Only that client, or one that may administer, can keep it alive, revoke it or attach keys to it.
+
+        The keyword arguments and the errors are those of :meth:`ConsensusNode.propose
+        <zlayer_consensus.node.ConsensusNode.propose>`. The session of another client counts as expired. A
+        :class:`KeepAlive` and a :class:`TimeToLive` ignore the session, so their results are never from an earlier
+        attempt.
+
+        :raises DomainError: if the store refuses the command, which then has changed nothing.
+        """
+        try:
+            data = encode(_on_behalf(client, command))
+            for part in parts_of(command) if isinstance(command, Txn) else (command,):
+                _check_rights(client, part)
+        except (ConsensusError, TypeError) as error:
+            return fail(error)
+        if isinstance(command, KeepAlive | TimeToLive):
+            session = sequence = 0
+
+        def propose(seconds: float | None) -> Deferred[Applied[Any]]:
+            return self._node.propose_with_index(
+                data,
+                session=session,
+                sequence=sequence,
+                timeout=seconds,
+                forward=forward,
+                frees_space=frees_space(command),
+            )
+
+        if session and client is not ANYBODY:
+            applied = self._check_session(client, session, timeout, forward).addCallback(propose)
+        else:
+            applied = propose(timeout)
+        return applied.addCallback(_decoded, client)
+
+    def _check_session(
+        self, client: Client, session: int, timeout: float | None, forward: bool | None
+    ) -> Deferred[float | None]:
+        """Check that a session belongs to a client; fires with what is left of the timeout."""
+        started, waited = self._clock.seconds(), False
+
+        def check(owner: str | None) -> float | None:
+            if owner != client.name:
+                raise SessionExpired(session)
+            if not waited:
+                return timeout
+            seconds = timeout or self._timeout
+            left = started + seconds - self._clock.seconds()
+            if left <= 0:
+                raise DeadlineExceeded("the check of the session", seconds)
+            return left
+
+        checking = self._node.session_owner(session, timeout=timeout, forward=forward)
+        waited = not checking.called
+        return checking.addCallback(check)
+
+    # Reads
+
+    def range(
+        self,
+        client: Client,
+        request: Range,
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+        forward: bool | None = None,
+        on_part: OnPart | None = None,
+    ) -> Deferred[Applied[RangeResult]]:
+        """Read a range of any size at one revision; fires with the result and the log index of the state.
+
+        A large range is read in slices. Its revision must stay in the history until the last one is read. Cancelling
+        the Deferred ends the read.
+
+        :param stale: read this node's state, without a leader. Otherwise the read is linearizable.
+        :param timeout: seconds for each wait: for the leader, and for the disk.
+        :param forward: False lets only the leader read.
+        :param on_part: called with the keys that were read so far, each time that there are 1000 of them or 1 MiB. The
+            result then has only the keys after the last such part, and only its ``more`` counts. If the function
+            returns an awaitable, the read waits for it.
+        :raises DomainError: with the reason ``compacted`` or ``future_revision``.
+        :raises Overloaded: if the sorted reads of this node need more than 64 MiB together.
+        :raises NotLeader, DeadlineExceeded: as :meth:`ConsensusNode.read_state
+            <zlayer_consensus.node.ConsensusNode.read_state>` does.
+        """
+        try:
+            validate(request)
+            _check_rights(client, request)
+        except (ConsensusError, TypeError) as error:
+            return fail(error)
+
+        def read(machine: KeyValueMachineBase) -> tuple[Deferred[Applied[RangeResult]]]:
+            reading = RangeRead(self._reader, machine, request, client.name, timeout)
+            return (Deferred.fromCoroutine(reading.run(on_part)),)  # read_state does not wait for a Deferred
+
+        return self._node.read_state(read, timeout, linearizable=not stale, forward=forward).addCallback(itemgetter(0))
+
+    def leases(self, *, timeout: float | None = None, forward: bool | None = None) -> Deferred[tuple[int, list[int]]]:
+        """Fires with the revision, and the ids of all leases in no particular order. The read is linearizable.
+
+        Every client may ask: knowing an id gives no right to the lease.
+        """
+        return self._node.read_state(
+            lambda machine: (machine.revision, machine.store.leases.ids()), timeout, forward=forward
+        )
+
+    def catch_up(self, timeout: float | None = None) -> Deferred[None]:
+        """Wait until this node has once been up to date since it started; that needs a leader only the first time.
+
+        A node rebuilds its state after a restart. After this call, a stale read shows no older state than it has
+        shown before the restart.
+
+        :raises NotLeader, DeadlineExceeded: as a linearizable read does.
+        """
+        if self._has_caught_up:
+            return succeed(None)
+        return self._node.ensure_linearizable(timeout).addCallback(self._caught_up)
+
+    def _caught_up(self, _result: object) -> None:
+        if not self._has_caught_up:
+            self._has_caught_up = True
+            self._ready.cancel()
+
+    def watch(self, client: Client, request: Watch, *, timeout: float | None = None) -> Deferred[Watcher]:
+        """Open a watch on this node's state; fires with the :class:`Watcher` from which to read the events.
+
+        This waits for :meth:`catch_up`. A start revision that is compacted fails the first read, not this call.
+        """
+        try:
+            validate(request)
+            _need(client, Right.READ, request)
+        except (ConsensusError, TypeError) as error:
+            return fail(error)
+
+        def start(_result: None) -> Deferred[Watcher]:
+            return self._node.read_state(
+                lambda machine: self._watches.open(machine, request, client.name), timeout, linearizable=False
+            )
+
+        return self.catch_up(timeout).addCallback(start)
+
+
+def _need(client: Client, right: Right, part: Range | Compare | Delete | Put | Watch) -> None:
+    if not client.may(right, *bounds(part.key, b"" if isinstance(part, Put) else part.range_end)):
+        raise client.forbidden(right)
+
+
+def _check_rights(client: Client, part: Command | Compare) -> None:
+    if isinstance(part, Put | Delete):
+        _need(client, Right.WRITE, part)
+        if part.prev_kv:
+            _need(client, Right.READ, part)
+    elif isinstance(part, Range | Compare):
+        _need(client, Right.READ, part)
+    elif isinstance(part, Compact):
+        if not client.may(Right.ADMINISTER):
+            raise client.forbidden(Right.ADMINISTER)
+    elif isinstance(part, Grant | KeepAlive | Revoke) and not (
+        client.may_somewhere(Right.WRITE) or client.may(Right.ADMINISTER)
+    ):
+        raise client.forbidden(Right.WRITE)
+
+
+def _on_behalf(client: Client, command: Command) -> Command | AsClient:
+    """Add the client's name to a command that needs it. Only ``apply`` knows the owner of a lease at that entry."""
+    if client is ANYBODY:
+        return command
+    if isinstance(command, Grant):
+        return AsClient(client.name, command)
+    uses_lease = any(isinstance(each, Put | KeepAlive | Revoke) and each.lease for each in parts_of(command))
+    return AsClient(client.name, command) if uses_lease and not client.may(Right.ADMINISTER) else command
+
+
+def _decoded(applied: Applied[Any], client: Client) -> Applied[Result]:
+    result = decode_result(applied.result)
+    if isinstance(result, LeaseResult) and result.keys:
+        readable = tuple(key for key in result.keys if client.may(Right.READ, *bounds(key, b"")))
+        result = attrs.evolve(result, keys=readable)
+    return Applied(applied.index, result)

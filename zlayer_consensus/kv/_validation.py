@@ -1,0 +1,178 @@
+"""The limits on a command that do not depend on the state. The proposer and every replica check them."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from typing import Final
+
+from ..errors import DomainError
+from ._model import (
+    MAX_KEY_BYTES,
+    MAX_TTL,
+    MAX_TXN_DEPTH,
+    MAX_TXN_OPERATIONS,
+    MAX_TXN_TOTAL,
+    Command,
+    Compact,
+    Compare,
+    Delete,
+    Grant,
+    Operation,
+    Put,
+    Range,
+    Target,
+    Txn,
+    Watch,
+    bounds,
+    parts_of,
+)
+
+_MAX_INT: Final = (1 << 63) - 1
+_MIN_INT: Final = -(1 << 63)
+_REVISION_FIELDS: Final = (
+    "revision",
+    "min_mod_revision",
+    "max_mod_revision",
+    "min_create_revision",
+    "max_create_revision",
+)
+
+_Changed = tuple[set[bytes], list[Delete]]
+"""The keys that operations may put, and the deletions among them."""
+
+
+def validate(request: Command | Watch) -> None:
+    """Check the limits that every replica applies.
+
+    :raises DomainError: if a limit is exceeded, with the reason ``empty_key``, ``key_too_long``, ``invalid_limit``,
+        ``invalid_revision``, ``invalid_range``, ``invalid_compare``, ``too_many_operations``, ``duplicate_key``,
+        ``value_provided``, ``lease_provided``, ``invalid_lease`` or ``invalid_ttl``.
+    :raises TypeError: if a key or a value is not bytes.
+    """
+    if isinstance(request, Txn):
+        _validate_size(request)
+        for part in parts_of(request):
+            if not isinstance(part, Txn):
+                _validate_part(part)
+        _changed_by(request, 1)
+    elif isinstance(request, Watch):
+        _validate_bounds(request.key, request.range_end)
+        _validate_number(request.start_revision, 0, "invalid_revision", "start_revision")
+        start, end = bounds(request.key, request.range_end)
+        if end is not None and end <= start:
+            raise DomainError("invalid_range", "the range of a watch must not be empty")
+    else:
+        _validate_part(request)
+
+
+def _validate_part(part: Command | Compare) -> None:
+    if isinstance(part, Put):
+        _validate_put(part)
+    elif isinstance(part, Range):
+        _validate_bounds(part.key, part.range_end)
+        _validate_number(part.limit, 0, "invalid_limit", "the limit")
+        for name in _REVISION_FIELDS:
+            _validate_number(getattr(part, name), 0, "invalid_revision", name)
+    elif isinstance(part, Delete):
+        _validate_bounds(part.key, part.range_end)
+    elif isinstance(part, Compare):
+        _validate_bounds(part.key, part.range_end)
+        if part.target is not Target.VALUE:
+            _validate_number(part.operand, _MIN_INT, "invalid_compare", f"the operand of {part.target.name.lower()}")
+        elif not isinstance(part.operand, bytes):
+            raise DomainError("invalid_compare", "the operand of value must be bytes")
+    elif isinstance(part, Compact):
+        _validate_number(part.revision, 1, "invalid_revision", "the revision")
+    elif isinstance(part, Grant):
+        _validate_number(part.lease, 0, "invalid_lease", "the id of a lease")
+        if type(part.ttl) is not int or not _MIN_INT <= part.ttl <= MAX_TTL:
+            raise DomainError("invalid_ttl", f"the time to live must be a whole number of seconds up to {MAX_TTL}")
+    elif not isinstance(part, Txn):
+        _validate_number(part.lease, _MIN_INT, "invalid_lease", "the id of a lease")
+
+
+def _validate_put(put: Put) -> None:
+    _validate_key(put.key)
+    if not isinstance(put.value, bytes):
+        raise TypeError("the value must be bytes")
+    if put.ignore_value and put.value:
+        raise DomainError("value_provided", "a put with ignore_value must not have a value")
+    if put.lease != 0:
+        if put.ignore_lease:
+            raise DomainError("lease_provided", "a put with ignore_lease must not have a lease")
+        _validate_number(put.lease, _MIN_INT, "invalid_lease", "the id of a lease")
+
+
+def _validate_number(number: object, least: int, reason: str, name: str) -> None:
+    if type(number) is not int or not least <= number <= _MAX_INT:
+        shown = "-2^63" if least == _MIN_INT else least
+        raise DomainError(reason, f"{name} must be an integer from {shown} to 2^63 - 1")
+
+
+def _validate_bounds(key: bytes, range_end: bytes) -> None:
+    if range_end == b"":
+        _validate_key(key)
+    else:
+        # One byte more, because a range continues at the last key with a NUL after it.
+        for each in (key, range_end):
+            _validate_length(each, MAX_KEY_BYTES + 1)
+
+
+def _validate_key(key: bytes) -> None:
+    _validate_length(key, MAX_KEY_BYTES)
+    if not key:
+        raise DomainError("empty_key", "the key must not be empty")
+
+
+def _validate_length(key: bytes, limit: int) -> None:
+    if not isinstance(key, bytes):
+        raise TypeError("the key must be bytes")
+    if len(key) > limit:
+        details = {"size": len(key), "limit": MAX_KEY_BYTES}
+        raise DomainError("key_too_long", f"the key has {len(key)} bytes, the limit is {MAX_KEY_BYTES}", details)
+
+
+def _validate_size(txn: Txn) -> None:
+    for number, part in enumerate(parts_of(txn)):
+        if isinstance(part, Txn):
+            for name in ("compare", "success", "failure"):
+                count = len(getattr(part, name))
+                if count > MAX_TXN_OPERATIONS:
+                    message = f"{name} has {count} items, the limit is {MAX_TXN_OPERATIONS}"
+                    details = {"field": name, "count": count, "limit": MAX_TXN_OPERATIONS}
+                    raise DomainError("too_many_operations", message, details)
+        if number > MAX_TXN_TOTAL:
+            message = f"a transaction has at most {MAX_TXN_TOTAL} comparisons and operations, nested ones included"
+            raise DomainError("too_many_operations", message, {"limit": MAX_TXN_TOTAL})
+
+
+def _changed_by(operation: Operation, depth: int) -> _Changed:
+    """Return what an operation may change, and refuse it if it may change a key twice.
+
+    The history has one event per key and revision, as in etcd.
+    """
+    if isinstance(operation, Put):
+        return {operation.key}, []
+    if not isinstance(operation, Txn):
+        return set(), [operation] if isinstance(operation, Delete) else []
+    if depth > MAX_TXN_DEPTH:
+        message = f"transactions are nested at most {MAX_TXN_DEPTH} levels deep"
+        raise DomainError("too_many_operations", message, {"limit": MAX_TXN_DEPTH})
+    # Only one of the branches runs, so they may overlap.
+    success, failure = (_together(branch, depth) for branch in (operation.success, operation.failure))
+    return success[0] | failure[0], success[1] + failure[1]
+
+
+def _together(branch: tuple[Operation, ...], depth: int) -> _Changed:
+    changes = [_changed_by(operation, depth + 1) for operation in branch]
+    puts = sorted((key, number) for number, (keys, _) in enumerate(changes) for key in keys)
+    keys = {key for key, _ in puts}
+    if len(keys) < len(puts):
+        raise DomainError("duplicate_key", "a transaction puts the same key twice")
+    for number, (_, deletes) in enumerate(changes):
+        for delete in deletes:
+            start, end = bounds(delete.key, delete.range_end)
+            covered = puts[bisect_left(puts, (start,)) : None if end is None else bisect_left(puts, (end,))]
+            if any(other != number for _, other in covered):
+                raise DomainError("duplicate_key", "a transaction puts and deletes the same key")
+    return keys, [delete for _, deletes in changes for delete in deletes]
