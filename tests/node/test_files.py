@@ -309,7 +309,7 @@ class TransferTests(FilesCase):
                     pass
                 raise AssertionError("it was given a state without its files")
 
-        machine = Anything({}, lambda state, command: None)
+        machine = Anything({}, lambda state, command: None, next_timer=lambda _: None, on_timer=lambda *_: None)
         del machine.state_shape  # else its types would give it away
         stopped = self.restart(self.node.node_id, machine=machine).when_stopped()
         self.cluster.network.heal()

@@ -9,7 +9,6 @@ import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
 
-from .._clock import monotonic
 from ..admission import Turns
 from ..errors import ConsensusError, DeadlineExceeded, SessionExpired
 from ..node import Applied, ConsensusNode
@@ -62,7 +61,7 @@ class KeyValueService:
         if not isinstance(node.machine, KeyValueMachineBase):
             raise TypeError(f"the node runs {type(node.machine).__qualname__}, not the key-value store")
         self._node = node
-        self._clock = monotonic(clock)
+        self._clock = node.clock
         self._timeout = timeout
         self._reader = Reader(node, self._clock, turns or Turns(self._clock), timeout)
         self._watches = Watches(self._reader)

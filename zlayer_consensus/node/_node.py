@@ -142,6 +142,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         # With the clock of a test or a simulation, the results must not depend on real processor time.
         loop_work = time.thread_time if IReactorThreads.providedBy(clock) else None
         clock = monotonic(clock)
+        self.clock: IReactorTime = clock
+        """The node's clock. With a reactor, its ``seconds`` is monotonic, so it suits timeouts and deadlines."""
         events = EventLog()
         log = Logger(namespace="zlayer_consensus.node", observer=events)
         self._me = LocalMember(node_id, name or "", address, client_address, config.cluster_name)
