@@ -279,6 +279,17 @@ class RestoreCommandTests(CliTestCase):
             self.assertEqual([1, 4], snapshot["membership"]["voters"])
         self.assertEqual(["node-1", "node-4"], sorted(os.listdir(self.out)))
 
+    def test_the_first_entry_has_the_time_of_the_restore(self) -> None:
+        with mock.patch("time.time", lambda: 1_800_000_000.5):
+            self.assertNotIn("clock", self.restore("--member", "1=a:7001,a:8001").output)
+        [entry] = self.of_kind("entry", "dump", self.out / "node-1")
+        self.assertEqual((1_800_000_000_500, "63" * 16), (entry["time_ms"], entry["recovery"]["old_cluster"]))
+        self.assertIn("RESTORE from a backup", self.run_program("log", "dump", self.out / "node-1").stdout)
+
+    def test_a_clock_that_is_behind_the_backup(self) -> None:
+        with mock.patch("time.time", lambda: 1_600_000_000.0):
+            self.assertIn("clock is behind", self.restore("--member", "1=a:7001,a:8001").output)
+
     def test_another_name(self) -> None:
         self.restore("--member", "1=a:7001,a:8001", "--cluster-name", "another")
         origin = _cbor.loads(_identity_of(self.out / "node-1")["origin"])

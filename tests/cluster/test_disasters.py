@@ -287,7 +287,7 @@ class LostMajorityTests(DisasterTestCase):
         for node_id in survivors:
             cluster.kill(node_id, signal.SIGSTOP)
         unknown = [f"unknown-{n}" for n in range(5)]
-        await self.put(cluster, leader, unknown)
+        lost_revision = await self.put(cluster, leader, unknown)
         for node_id in lost:
             cluster.kill(node_id)
         for node_id in survivors:
@@ -312,7 +312,8 @@ class LostMajorityTests(DisasterTestCase):
         self.assertEqual([], await self.missing(cluster, one, known))
         self.assertEqual(unknown, await self.missing(cluster, one, unknown))
         revision = await self.put(cluster, one, ["after"])
-        self.assertEqual(status["store"]["revision"] + 1, revision)
+        self.assertGreater(revision, lost_revision)
+        self.assertEqual(410, (await cluster.request(one, "GET", f"/v1/kv/after?revision={lost_revision}"))[0])
         after = await self.agree(cluster, survivors)
         self.assertEqual(
             (plan["new_cluster"], survivors), (after["cluster_id"], [each["id"] for each in after["members"]])
@@ -387,7 +388,7 @@ class BackupTests(DisasterTestCase):
             self.later += 1
 
     async def test_a_new_cluster_from_a_backup(self) -> None:
-        """Everything that was acknowledged before is in it; revisions go on; the old nodes cannot talk to it."""
+        """Everything that was acknowledged before is in it; no revision repeats; the old nodes cannot talk to it."""
         old = await self.cluster(3)
         before = [f"before-{n}" for n in range(20)]
         await self.put(old, 1, before[:10])
@@ -420,10 +421,11 @@ class BackupTests(DisasterTestCase):
         self.assertEqual(restored[0]["cluster_id"], status["cluster_id"])
         self.assertNotEqual(taken["cluster_id"], status["cluster_id"])
         self.assertEqual([before[0]], await self.missing(new, 2, before))
-        self.assertGreaterEqual(status["store"]["revision"], revision)
+        self.assertGreater(status["store"]["revision"], await self.put(old, leader, ["lost"]))
+        self.assertEqual(410, (await new.request(1, "GET", f"/v1/kv/{before[1]}?revision={revision}"))[0])
         # What was written meanwhile is in it up to some write, without a hole.
-        in_it = status["store"]["revision"] - revision
-        self.assertLessEqual(in_it, self.later + 1)
+        in_it = status["store"]["keys"] - len(before[1:])
+        self.assertIn(in_it, range(1, self.later + 1))
         self.assertEqual([], await self.missing(new, 3, [f"later-{n}" for n in range(in_it)]))
         self.assertEqual(status["store"]["revision"] + 1, await self.put(new, 1, ["after"]))
         await self.strangers(old, new)

@@ -62,6 +62,8 @@ _LEASES_PER_TIMER: Final = 256
 """Maximum number of leases that one timer entry ends."""
 _INDEX_BITS: Final = 20
 """The bits of the log index in the id of a lease. The others have the wall time, as indexes repeat after a restore."""
+_MAX_SKIPPED_REVISION: Final = (1 << 53) - (1 << 48)
+"""A time in the year 2246. Even after a restore with a wrong clock, revisions are exact as floating-point numbers."""
 _MAX_ID: Final = (1 << 63) - 1
 
 
@@ -225,6 +227,16 @@ class KeyValueMachineBase:
         self.expired_leases += len(ended)
         self.index = context.index
         return ended
+
+    def on_new_cluster(self, context: ApplyContext) -> None:
+        """Skip the revisions that the old cluster may have issued, and compact the history; see :ref:`new-cluster`.
+
+        No cluster creates a million revisions a second, so the time in microseconds is above all of them.
+        """
+        # Not guarded by context.version: nodes of version 1 lack the toolkit level of a new cluster, and the old
+        # cluster may have issued fencing tokens after a backup of version 1.
+        self._store.skip_to(min(context.time_ms * 1000, _MAX_SKIPPED_REVISION))
+        self.index = context.index
 
     def load(self, pairs: Sequence[Pair]) -> Deferred[list[Pair]]:
         """Return keys and records of the store with their values included. Call it before the store changes again."""

@@ -1,0 +1,122 @@
+"""After a restore or a recovery, no revision is issued twice, and no watch misses an event without knowing it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.disasters import back_up, recover, restore
+from tests.kits.kv_files import make_machine
+from tests.kits.node_cluster import DiskCluster
+from zlayer_consensus import ConsensusNode, DomainError
+from zlayer_consensus.kv import (
+    ANYBODY,
+    APPLICATION,
+    TYPES,
+    Command,
+    Grant,
+    KeyValueMachine,
+    KeyValueService,
+    Put,
+    Watch,
+    Watcher,
+    command_version,
+    decode_result,
+    encode,
+)
+from zlayer_consensus.storage import FileStateMachine, InlineExecutor
+
+NOW_MS = 1_800_000_000_000
+NOW_US = NOW_MS * 1000
+
+
+class InMemoryTests(SynchronousTestCase):
+    def make_cluster(self) -> DiskCluster:
+        return DiskCluster(self, application=lambda: (KeyValueMachine(),))
+
+    def setUp(self) -> None:
+        self.cluster = self.make_cluster()
+        self.cluster.types, self.cluster.command_version = TYPES, command_version
+        self.cluster.version = APPLICATION.version
+
+    def execute(self, command: Command) -> Any:
+        return decode_result(self.cluster.result(self.cluster.leader().propose(encode(command))))
+
+    def put(self) -> int:
+        return int(self.execute(Put(b"key", b"value")).revision)
+
+    def watch(self, node: ConsensusNode, start_revision: int = 0) -> Watcher:
+        service = KeyValueService(node, self.cluster.clock)
+        return self.cluster.result(service.watch(ANYBODY, Watch(b"key", start_revision=start_revision)))
+
+    def start(self, *ids: int) -> list[ConsensusNode]:
+        return [self.cluster.make(node_id) for node_id in ids]
+
+    def test_restore(self) -> None:
+        leader = self.cluster.begin(1, 2, 3)
+        saved = self.put()
+        backup = back_up(self.cluster, leader)
+        lost = [self.put() for _ in range(3)]
+        restore(self.cluster, backup, 1, 2, 3, time_ms=NOW_MS)
+        nodes = self.start(1, 2, 3)
+        self.assertEqual({(each.machine.revision, each.machine.compacted_revision) for each in nodes}, {(NOW_US,) * 2})
+        self.assertEqual(self.put(), NOW_US + 1)
+        for revision in (saved, saved + 1, lost[-1] + 1):
+            self.assertEqual(self.cluster.error(self.watch(nodes[0], revision).read(), DomainError).reason, "compacted")
+        [event] = self.cluster.result(self.watch(nodes[0], NOW_US + 1).read()).events
+        self.assertEqual((event.kv.create_revision, event.kv.version), (saved, 2))
+
+    def test_recover_twice_with_a_clock_that_goes_back(self) -> None:
+        self.cluster.begin(1, 2, 3, 4, 5)
+        self.put()
+        self.cluster.settle()
+        recover(self.cluster, 1, 2, time_ms=NOW_MS)
+        self.start(1, 2)
+        self.assertEqual(self.put(), NOW_US + 1)
+        self.cluster.settle()
+        recover(self.cluster, 2, time_ms=1)
+        [node] = self.start(2)
+        self.assertEqual((self.put(), node.machine.compacted_revision), (NOW_US + 3, NOW_US + 2))
+
+    def test_a_clock_in_the_far_future(self) -> None:
+        restore(self.cluster, back_up(self.cluster, self.cluster.begin(1)), 1, time_ms=(1 << 63) - 1)
+        self.start(1)
+        self.assertTrue(NOW_US < self.put() < (1 << 53) - 10**14)
+
+    def test_a_backup_of_version_1(self) -> None:
+        """The revision rises while the cluster still works at version 1, and a snapshot of that version keeps it."""
+        self.cluster.version = 1
+        leader = self.cluster.begin(1, 2, 3)
+        self.put()
+        restore(self.cluster, back_up(self.cluster, leader), 1, 2, time_ms=NOW_MS)
+        self.cluster.version = APPLICATION.version
+        self.cluster.result(self.cluster.make(1).trigger("snapshot"))
+        self.cluster.power_failure(1)
+        from_snapshot, from_log = (node.machine for node in self.start(1, 2))
+        self.assertEqual((from_snapshot.revision, from_snapshot.state_digest()), (NOW_US, from_log.state_digest()))
+
+    def test_leases_continue_with_their_remaining_time(self) -> None:
+        leader = self.cluster.begin(1)
+        self.execute(Put(b"lock", b"", lease=self.execute(Grant(20)).lease))
+        self.cluster.run(10, step=0.1)
+        self.put()
+        restore(self.cluster, back_up(self.cluster, leader), 1, time_ms=NOW_MS)
+        self.cluster.run(100, step=10)
+        [node] = self.start(1)
+        self.cluster.run(9, step=0.1)
+        self.assertEqual(node.machine.leases, 1)
+        self.cluster.run(6, step=0.1)
+        self.assertEqual((node.machine.leases, node.machine.revision), (0, NOW_US + 1))
+
+
+class _FilesCluster(DiskCluster):
+    def state_machine(self, node_id: int) -> FileStateMachine:
+        disk = self.disks[node_id]
+        machine = make_machine(disk, self.clock, directory="/data/values")
+        return FileStateMachine("/data", machine, executor=InlineExecutor(), file_system=disk)
+
+
+class OnDiskTests(InMemoryTests):
+    def make_cluster(self) -> DiskCluster:
+        return _FilesCluster(self)
