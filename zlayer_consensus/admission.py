@@ -11,6 +11,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, Protocol
 
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger, LogLevel
 
 __all__ = ["TURN_SECONDS", "Admission", "Holder", "Kind", "RefusalLog", "Turns"]
@@ -31,6 +32,8 @@ class Kind(Enum):
     """Operators' requests, which must get through even when the node is overloaded."""
     DATA = "data"
     """Reads and writes of clients, and everything else."""
+    WATCH = "watch"
+    """Streams of changes, which have no end. Each takes a slot of :attr:`DATA`, too, but they cannot take them all."""
 
     __hash__ = object.__hash__  # Enum's own is written in Python
 
@@ -100,6 +103,12 @@ class Turns:
         if self._end is None:
             _ = self.over  # starts the clock, and so schedules the next turn
 
+    def wait(self, caller: str = "") -> Deferred[None]:
+        """Return a Deferred that fires in a later turn; see :meth:`later`."""
+        waiting: Deferred[None] = Deferred()
+        self.later(lambda: None if waiting.called else waiting.callback(None), caller=caller)
+        return waiting
+
     def _next(self) -> None:
         """Start a new turn, and run queued work, alternating between urgent and other work."""
         self._end = None
@@ -144,12 +153,16 @@ class Admission:
         if free <= 0:
             self.refused += 1
             return False
+        if kind is Kind.WATCH and not self.enter(Kind.DATA):
+            return False
         if kind in self._slots:
             self._slots[kind] = free - 1
         return True
 
     def leave(self, kind: Kind) -> None:
         """Release a slot."""
+        if kind is Kind.WATCH:
+            self.leave(Kind.DATA)
         if kind in self._slots:
             self._slots[kind] += 1
 

@@ -76,7 +76,8 @@ class ConsensusConfig:
     :param snapshot_chunk_bytes: bytes of a snapshot in one message.
     :param proposal_timeout: seconds after which a proposal fails with an unknown outcome, unless the caller sets a
         timeout.
-    :param max_proposal_bytes: maximum bytes of an encoded request.
+    :param max_proposal_bytes: maximum bytes of an encoded request. The default has room for a value of 1.5 MiB with
+        its key.
     :param max_pending_proposals: maximum number of proposals that may wait at this node; more are refused with
         ``Overloaded``.
     :param max_pending_bytes: maximum bytes of waiting proposals; more are refused with ``Overloaded``.
@@ -126,7 +127,7 @@ class ConsensusConfig:
     snapshot_timeout: float = attrs.field(default=60.0, validator=_number(0.001, 86_400))
     snapshot_chunk_bytes: int = attrs.field(default=256 << 10, validator=_number(1, 1 << 20))
     proposal_timeout: float = attrs.field(default=5.0, validator=_number(0.001, 3600))
-    max_proposal_bytes: int = attrs.field(default=1 << 20, validator=_number(1, 16 << 20))
+    max_proposal_bytes: int = attrs.field(default=1544 << 10, validator=_number(1, 16 << 20))
     max_pending_proposals: int = attrs.field(default=20_000, validator=_number(1, 10_000_000))
     max_pending_bytes: int = attrs.field(default=64 << 20, validator=_number(1, 1 << 40))
     max_pending_reads: int = attrs.field(default=20_000, validator=_number(1, 10_000_000))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 from twisted.internet.defer import Deferred, fail, maybeDeferred, succeed
+from twisted.internet.task import Clock
 
 from zlayer_consensus.errors import (
     DomainError,
@@ -53,6 +55,9 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
     def __init__(self, machine: Any = None) -> None:
         self.machine = KeyValueMachine() if machine is None else machine
         self.node_id = 1
+        self.clock = Clock()
+        self.term = self.applied_term = 3
+        self.wait = SimpleNamespace(ready=Deferred)
         self.leader_id: int | None = 1
         self.membership = Membership.initial(member(each) for each in (1, 2, 3))
         self.hold = False
@@ -213,6 +218,12 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
             return maybeDeferred(read, self.machine)
         self.calls.append(("read", timeout, forward))
         return self._do(lambda: read(self.machine), forward)
+
+    def ensure_linearizable(self, timeout: float | None = None, *, forward: bool | None = None) -> Deferred[int]:
+        return self._do(lambda: self.applied, forward)
+
+    def when_stopped(self) -> Deferred[BaseException | None]:
+        return Deferred()
 
     def _change(self, forward: bool | None, *changes: Any) -> Deferred[Membership]:
         def act() -> Membership:

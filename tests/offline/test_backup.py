@@ -28,8 +28,8 @@ from tests.kits.node_cluster import NodeTestCase
 from tests.kits.repair import damage_of
 from tests.kits.snapshots import save
 from zlayer_consensus._encoding import _cbor
-from zlayer_consensus.daemon.api._backup import _Outflow
 from zlayer_consensus.daemon.api._resource import client_resource
+from zlayer_consensus.daemon.api._streams import Outflow
 from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, StorageFailed, StorageFull
 from zlayer_consensus.node import InitialMember, encode_members
 from zlayer_consensus.node.state._recovery import recover
@@ -388,7 +388,7 @@ class Buffer:
 class OutflowTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.buffer, self.clock = Buffer(), Clock()
-        self.outflow = _Outflow(self.buffer, self.clock)
+        self.outflow = Outflow(self.buffer, self.clock)
 
     def write(self, data: bytes) -> Deferred[None]:
         return Deferred.fromCoroutine(self.outflow.write(data))

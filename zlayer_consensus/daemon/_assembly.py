@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.web.resource import Resource
 
@@ -18,13 +18,15 @@ from ..web import Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lin
 from ._application import application_resource
 from .api._components import Components
 from .api._errors import ErrorResponses
-from .api._http import to_json
+from .api._http import ApiError
 from .api._page import PageResource
 from .config._clients import Clients
 from .config._model import NodeConfig
 
 if TYPE_CHECKING:
     from .api._resource import ClientResource
+
+_RECOVERING: Final = b'{"status":"recovering","health":"false","reason":"RECOVERING"}\n'
 
 
 def make_stores(config: NodeConfig, application: Application, reactor: Any) -> tuple[FileLogStore, FileStateMachine]:
@@ -107,11 +109,13 @@ def client_root(
     clients: Clients,
     reactor: Any,
     components: Components,
+    turns: Turns,
 ) -> ClientResource:
     """Return the resource of the clients' listener, with the application's own under ``/app``.
 
     :param clients: the clients that the node knows.
     :param components: the other components that status and metrics report on.
+    :param turns: divides the time of the event loop among everything that clients cause.
     """
     from .api._resource import client_resource
 
@@ -127,6 +131,7 @@ def client_root(
         allowed_hosts=[*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses if address)],
         clients=clients,
         pages=application_resource(application, node, config.sources.of("node.application")),
+        turns=turns,
     )
 
 
@@ -134,15 +139,12 @@ class Recovering(Resource):
     """Serves all requests until recovery is done. The web page works, and asks users to wait."""
 
     isLeaf = True
-    _LIVE = HttpResponse(200, header_lines({b"content-type": b"application/json"}), b'{"status":"recovering"}\n')
-    _WAIT = HttpResponse(
-        503,
-        header_lines({b"content-type": b"application/json", b"retry-after": b"1"}),
-        to_json({"code": "recovering", "message": "the node is recovering its data", "attributes": {}}),
-    )
+    _LIVE = HttpResponse(200, header_lines({b"content-type": b"application/json"}), _RECOVERING)
+    _WAIT = ApiError(503, "recovering", "the node is recovering its data", {b"retry-after": b"1"})
 
     def __init__(self, errors: ErrorResponses) -> None:
         super().__init__()
+        self._errors = errors
         self._page = PageResource(errors)
 
     def render(self, request: Any) -> bytes:
@@ -150,10 +152,13 @@ class Recovering(Resource):
         if request.postpath[:1] == [b"ui"] or request.postpath == [b""]:
             request.prepath.append(request.postpath.pop(0))
             return self._page.render(request)
-        return (self._LIVE if request.postpath == [b"health"] else self._WAIT).set_up(request)
+        if request.postpath == [b"health"]:
+            return self._LIVE.set_up(request)
+        head = Head.of(request)._replace(segments=tuple(request.postpath))
+        return self._errors.response(self._WAIT, head).set_up(request)
 
     def route(self, head: Head) -> Route:
         """Never read a body, and never refuse one because of its size."""
         if head.method in (b"GET", b"HEAD", b"OPTIONS"):
             return Route(kind=Kind.PROBE if head.segments == (b"health",) else Kind.DATA)
-        return Route(sys.maxsize, refuse=lambda: self._WAIT)
+        return Route(sys.maxsize, refuse=partial(self._errors.response, self._WAIT, head))

@@ -24,6 +24,7 @@ from ..admission import Turns
 from ..application import Application
 from ..config import ConsensusConfig
 from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed
+from ..kv import KeyValueMachineBase, KeyValueService
 from ..node import ConsensusNode, InitialMember
 from ..storage import RealFileSystem, ThreadExecutor
 from ..storage.log.identity import read_identity
@@ -140,13 +141,17 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._reactor = reactor
         # An embedded node leaves half of the descriptors to its host.
         limits = connection_limits(descriptor_limit(reactor) // 2 if owned is None else owned.descriptors)
-        turns = Turns(reactor)
+        turns = self._turns = Turns(reactor)
         self._transport = make_transport(config, reactor, limits.peers)
         log_store, snapshots = make_stores(config, application, reactor)
         self.node: ConsensusNode[Request, Response, State] = build_node(
             config, application, (log_store, snapshots), self._transport.network, reactor, turns
         )
         """The node. You can subscribe to it and wait for it before the start. The service starts and stops it."""
+        self.store: KeyValueService | None = None
+        """Reads, writes and watches the key-value store within this process; None with another application."""
+        if isinstance(self.node.machine, KeyValueMachineBase):
+            self.store = KeyValueService(self.node, reactor, turns, config.consensus.effective_proposal_timeout)
         self.error: BaseException | None = None
         """The error that stops the service, or None."""
 
@@ -170,6 +175,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             syncs={"log": log_store.syncs, "snapshots": snapshots.syncs},
             traffic=self._transport.traffic,
             backups=self._backups,
+            store=self.store,
             quota_bytes=config.storage.quota_bytes,
         )
 
@@ -259,7 +265,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
         # Before the node starts, because the imports take 0.1 s, which would delay heartbeats.
-        root = client_root(node, self._application, config, clients, self._reactor, self._components)
+        root = client_root(node, self._application, config, clients, self._reactor, self._components, self._turns)
         await node.start()
         if clients:
             clients.refresh()

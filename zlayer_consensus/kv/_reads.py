@@ -47,9 +47,7 @@ class Reader:
 
     def turn(self, caller: str) -> Deferred[None]:
         """Wait for a later turn of the event loop. Different callers take turns."""
-        waiting: Deferred[None] = Deferred()
-        self._turns.later(lambda: None if waiting.called else waiting.callback(None), caller=caller)
-        return waiting
+        return self._turns.wait(caller)
 
     def in_time(self, loading: Deferred[_T], timeout: float | None) -> Deferred[_T]:
         """Fail a read from the disk with :exc:`DeadlineExceeded` if it takes too long."""

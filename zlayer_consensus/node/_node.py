@@ -933,6 +933,16 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._store.machine
 
     @property
+    def term(self) -> int:
+        """This node's current term; 0 before it has started."""
+        return 0 if self._parts is None else self._parts.core.term
+
+    @property
+    def applied_term(self) -> int:
+        """The term of the last entry that this node has applied; 0 if there is none."""
+        return 0 if self._parts is None else self._parts.applied.term
+
+    @property
     def leader_id(self) -> int | None:
         """The id of the last known leader, or None. Another node may lead by now."""
         return None if self._parts is None else self._parts.core.leader_id

@@ -10,6 +10,7 @@ from ._headers import (
     Head as Head,
     HttpResponse as HttpResponse,
     RequestRefused as RequestRefused,
+    Response as Response,
     header_lines as header_lines,
 )
 from ._pool import (

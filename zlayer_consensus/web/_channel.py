@@ -10,6 +10,7 @@ from twisted.internet.interfaces import IAddress, IProtocol, ISSLTransport
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.http_headers import Headers
+from twisted.web.resource import Resource
 from twisted.web.server import Request
 
 from ._headers import Head, header_lines
@@ -48,9 +49,10 @@ class Channel:
         self._pushes = True
         self._pull_queued = False
 
-    def serve(self, body: bytes, version: bytes) -> None:
-        """Pass the request to the site's resource."""
+    def serve(self, body: bytes, version: bytes, resource: Resource | None = None) -> None:
+        """Pass the request to a resource, by default to that of the site."""
         request = self._request
+        request.chosen = resource
         for name, values in self.head.headers.items():
             request.requestHeaders.setRawHeaders(name, values)
         request.parseCookies()
@@ -140,6 +142,18 @@ class _Request(Request):
     """A request whose errors have the form that the site chooses."""
 
     channel: Any
+    chosen: Resource | None = None
+    """The resource that renders the response, if the route has chosen one."""
+
+    def process(self) -> None:
+        """Find the resource, unless it is chosen, and render it."""
+        if self.chosen is None:
+            super().process()
+            return
+        try:
+            self.render(self.chosen)
+        except Exception:
+            self.processingFailed(Failure())
 
     def processingFailed(self, reason: Failure) -> Failure:
         """Respond to an exception in the resource."""

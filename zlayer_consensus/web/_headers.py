@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IRequest
+from twisted.web.resource import Resource
 
 
 class Head(NamedTuple):
@@ -87,6 +88,10 @@ class HttpResponse(NamedTuple):
             name, _, value = line.partition(b": ")
             request.setHeader(name, value)
         return b"" if request.method == b"HEAD" else self.body
+
+
+Response = HttpResponse | Resource
+"""A complete response, or a resource that renders one in parts."""
 
 
 def header_lines(headers: Headers | Mapping[bytes, bytes]) -> bytes:

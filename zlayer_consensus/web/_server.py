@@ -29,13 +29,13 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web import server
 from twisted.web.http import RESPONSES, datetimeToString
-from twisted.web.resource import IResource
+from twisted.web.resource import IResource, Resource
 from zope.interface import implementer
 
 from ..admission import Kind, Turns
 from ._channel import Channel
 from ._congestion import use_bbr
-from ._headers import Head, HttpResponse, RequestRefused
+from ._headers import Head, HttpResponse, RequestRefused, Response
 from ._parser import MAX_HEAD_BYTES, RequestParser
 from ._site import LimitedSite, Route, SiteLimits
 
@@ -48,6 +48,7 @@ _MAX_DISCARDED_BYTES: Final = 4 << 20
 _HALF_CLOSED_SECONDS: Final = 10.0
 """Time for responses after the client has closed its side. We cannot tell whether it is waiting or gone."""
 _CLOSING_SECONDS: Final = 15.0
+_KEEPALIVE_SECONDS: Final = 60
 _NO_ROUTE: Final = Route()
 
 _log = Logger()
@@ -141,7 +142,7 @@ class Connection(Protocol):
         self._is_stream = False
         """Whether a response without a declared length has started."""
         self._channel: Channel | None = None
-        self._result: Deferred[HttpResponse] | None = None
+        self._result: Deferred[Any] | None = None
 
     # Events of the transport
 
@@ -284,7 +285,8 @@ class Connection(Protocol):
         kind = self._route.kind
         if self._route.refuse is None and kind is not Kind.PROBE:
             if not site.admission.enter(kind):
-                raise RequestRefused(503, "too many requests wait here already")
+                reason = "too many watches are open" if kind is Kind.WATCH else "too many requests wait"
+                raise RequestRefused(503, f"{reason} here already")
             self._slot = kind
         self.state, self._body, self._started_at = State.READY, body, self._clock.seconds()
 
@@ -296,7 +298,7 @@ class Connection(Protocol):
         self.queued = True
         # Anybody can send requests that need no slot, so a new connection may evict them while they wait.
         self.site.mark(self, busy=self._slot is not None)
-        urgent = self._route.refuse is None and self._route.kind is not Kind.DATA
+        urgent = self._route.refuse is None and self._route.kind in (Kind.PROBE, Kind.ADMINISTRATION)
         self.site.admission.turns.later(partial(self._take_turn, may_execute=True), urgent, self.network)
 
     def _take_turn(self, may_execute: bool) -> None:
@@ -313,7 +315,7 @@ class Connection(Protocol):
         if self._parser.head_memory <= _ORDINARY_HEAD_MEMORY:
             self._parser.head_memory = 0
         if route.refuse is not None:
-            self._respond(route.refuse())
+            self._respond(route.refuse(), head)
         elif route.serve is None:
             self._channel = Channel(self, head)
             self._channel.serve(body, self._parser.version)
@@ -322,10 +324,14 @@ class Connection(Protocol):
                 self._result = route.serve(body)
             except Exception:  # render_error distinguishes refusals from bugs
                 self._result = fail()
-            _ = self._result.addBoth(self._respond)
+            _ = self._result.addBoth(self._respond, head)
 
-    def _respond(self, result: HttpResponse | Failure) -> None:
-        if self.state is State.RESPONDING:
+    def _respond(self, result: Response | Failure, head: Head) -> None:
+        if isinstance(result, Resource):
+            # Also if the connection is closing: only the channel notifies the resource of that.
+            self._channel = Channel(self, head)
+            self._channel.serve(b"", self._parser.version, result)
+        elif self.state is State.RESPONDING:
             if isinstance(result, Failure):
                 result = self.site.render_error(result.value, self._head)
             self._send(result)
@@ -358,6 +364,8 @@ class Connection(Protocol):
             be finished within this turn.
         """
         self._is_stream = is_stream
+        if self._route.kind is Kind.WATCH:
+            _probe_when_idle(self.transport)
         if is_stream and self._half_closed is not None:
             self._clock.callLater(0, self._abort_stream)
         self.write(b"%b%b\r\n" % (self._status_line(status, reason), headers))
@@ -538,6 +546,14 @@ def _acknowledge(transport: Any) -> None:
     """
     with suppress(AttributeError, OSError):  # another system, or a unix socket
         _socket_of(transport).setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+
+
+def _probe_when_idle(transport: Any) -> None:
+    """Turn on TCP keepalive. A silent stream has no timeout, so a client that has vanished would keep its slot."""
+    with suppress(AttributeError, OSError):  # another system, or a unix socket
+        connection = _socket_of(transport)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_SECONDS)
 
 
 def _socket_of(transport: Any) -> Any:

@@ -22,7 +22,7 @@ from twisted.web.server import Site
 
 from .._histogram import Histogram
 from ..admission import Admission, Kind, RefusalLog, Turns
-from ._headers import Head, HttpResponse, RequestRefused, header_lines
+from ._headers import Head, HttpResponse, RequestRefused, Response, header_lines
 
 _PARSING_SECONDS: Final = 0.005
 """How long requests that have to wait may be parsed in one turn of the event loop."""
@@ -40,6 +40,7 @@ class SiteLimits:
     :param connections: maximum number of connections. Beyond it, a new connection replaces the oldest one that never
         sent a complete request, or else the one that has been idle the longest. If all are busy, it is refused.
     :param reserved: how many of these connections are unavailable to data requests, which get 503 beyond the rest.
+        Watches may take three quarters of that rest.
     :param memory: maximum bytes buffered for all connections together: incomplete or waiting requests, and unread
         responses. Beyond it, the connection that has held memory the longest is refused or disconnected. Connections
         that buffer up to 1 KiB are not counted.
@@ -68,7 +69,8 @@ class SiteLimits:
 
     def slots(self) -> dict[Kind, int]:
         """Return how many requests of each kind may be in progress at a time."""
-        return {Kind.DATA: self.connections - self.reserved, Kind.ADMINISTRATION: max(1, self.reserved // 2)}
+        data = self.connections - self.reserved
+        return {Kind.DATA: data, Kind.WATCH: data * 3 // 4, Kind.ADMINISTRATION: max(1, self.reserved // 2)}
 
 
 class Route(NamedTuple):
@@ -78,7 +80,7 @@ class Route(NamedTuple):
     :param kind: the kind of slot that the request takes.
     :param label: what the request does, as one of a few words for the metrics.
     :param serve: gets the body and returns the response, in place of twisted.web and the site's resource. The Deferred
-        is cancelled if the client disconnects.
+        is cancelled if the client disconnects. To stream the response, it fires with a resource that renders it.
     :param refuse: returns the response, if the request is refused. Such a request takes no slot. If its body has not
         arrived yet, it is not read, and the connection is closed.
     """
@@ -86,7 +88,7 @@ class Route(NamedTuple):
     body_limit: int = 0
     kind: Kind = Kind.DATA
     label: str = "other"
-    serve: Callable[[bytes], Deferred[HttpResponse]] | None = None
+    serve: Callable[[bytes], Deferred[HttpResponse] | Deferred[Response]] | None = None
     refuse: Callable[[], HttpResponse] | None = None
 
 

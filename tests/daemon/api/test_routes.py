@@ -83,8 +83,8 @@ class DeclarationTests(RouteCase):
     def test_bodies(self) -> None:
         """A path that needs none takes none."""
         for start, limit in (
-            (b"PUT /v1/kv/key", 1 << 20),
-            (b"PUT /%761/kv/key", 1 << 20),
+            (b"PUT /v1/kv/key", 1544 << 10),
+            (b"PUT /%761/kv/key", 1544 << 10),
             (b"POST /v1/txn?timeout=1", 2 << 20),
             (b"POST /v1/sessions", 16 << 10),
             (b"POST /v1/members/9/promote", 16 << 10),

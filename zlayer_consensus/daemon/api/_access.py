@@ -13,22 +13,18 @@ from typing import Any, Final
 import attrs
 from cryptography.x509.oid import NameOID
 from twisted.logger import Logger, LogLevel
+from twisted.python.failure import Failure
 
 from ...admission import Kind, RefusalLog
-from ...errors import WrongCluster
+from ...errors import DomainError, RequestRefused, WrongCluster
 from ...kv import Client, Right
 from ...node import ConsensusNode
 from ...web import Head
 from ..config._clients import NOBODY, Clients
 from ._browsers import BrowserRules
-from ._http import ApiError, bad
+from ._http import ApiError, bad, is_etcd
 
 _CLUSTER_ID: Final = re.compile(rb"[0-9a-f]{32}")
-_VERBS: Final = {
-    Right.READ: "read these keys",
-    Right.WRITE: "write these keys",
-    Right.ADMINISTER: "administer the cluster",
-}
 
 
 @attrs.define
@@ -58,8 +54,17 @@ class Principal:
             raise self._forbidden(right)
 
     def _forbidden(self, right: Right) -> ApiError:
-        message = f"the client {self.client.name} may not {_VERBS[right]}"
-        return self.refused(ApiError(403, "forbidden", message, right=right.value))
+        return self._refuse(self.client.forbidden(right))
+
+    def _refuse(self, error: RequestRefused | DomainError) -> ApiError:
+        return self.refused(ApiError(403, error.reason, error.message, **error.details))
+
+    def log_forbidden(self, failure: Failure) -> Failure:
+        """An errback for calls of the key-value service, which logs it if the client lacks a right."""
+        error = failure.value
+        if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":
+            return Failure(self._refuse(error))
+        return failure
 
 
 @attrs.frozen
@@ -74,6 +79,7 @@ class Policy:
     :param some_keys: whether it is enough to have the right for some keys. The route then has to check each key with
         :meth:`Principal.need`.
     :param proposes_body: whether a body may also have the size of a proposal, if that is more.
+    :param in_base64: whether the body has that proposal in base64, and so may be larger by a third, and by ``body``.
     :param for_members_pages: whether the web pages of other members may send requests.
     """
 
@@ -84,7 +90,14 @@ class Policy:
     public: bool = False
     some_keys: bool = False
     proposes_body: bool = False
+    in_base64: bool = False
     for_members_pages: bool = False
+
+    def body_limit(self, max_proposal_bytes: int) -> int:
+        """Return the longest body in bytes."""
+        if not self.proposes_body:
+            return self.body
+        return self.body + max_proposal_bytes * 4 // 3 if self.in_base64 else max(self.body, max_proposal_bytes)
 
 
 class Gate:
@@ -126,7 +139,7 @@ class Gate:
             raise refused(error) from None
         if policy.public:
             return Principal(NOBODY, refused)
-        client = self._identify(head)
+        client = self.identify(head)
         if client is None:
             message = (
                 "this request needs a known client's token, in the header Authorization: Bearer, or its certificate"
@@ -145,18 +158,45 @@ class Gate:
             self._open[request] = head, principal.client
             _ = request.notifyFinish().addBoth(self._ended, request)
 
+    def follow_stream(self, head: Head, principal: Principal, request: Any) -> None:
+        """:meth:`follow` a request whose response is starting, some time after it was admitted."""
+        if request not in self._open:
+            self.follow(request, head, principal)
+            self._abort_if_revoked(request)
+
+    def check_password(self, principal: Principal, name: str, password: str) -> None:
+        """Check that a password is a token of the client with this name.
+
+        :raises ApiError: 400 if the node has no clients; 401.
+        """
+        if not self._clients:
+            raise ApiError(400, "authentication_disabled", "this node names no clients, and needs no token")
+        client = self._clients.identify(b"Bearer " + password.encode("ascii", "replace"), str)
+        if client is None or client.name != name:
+            message = "the password is not a token of the client with this name"
+            raise principal.refused(ApiError(401, "authentication_failed", message))
+
     def _ended(self, _result: object, request: Any) -> None:
         del self._open[request]
 
     def _abort_revoked(self) -> None:
         self.revocations += 1
-        for request, (head, client) in list(self._open.items()):
-            if request in self._open and self._identify(head) is not client:
+        for request in list(self._open):
+            self._abort_if_revoked(request)
+
+    def _abort_if_revoked(self, request: Any) -> None:
+        if request in self._open:
+            head, client = self._open[request]
+            if self.identify(head) is not client:
                 self._log.warn("Aborted a request of client {name}, whose token is revoked", name=client.name)
                 request.channel.transport.abortConnection()
 
-    def _identify(self, head: Head) -> Client | None:
-        return self._clients.identify(head.header(b"authorization"), lambda: _certified(head.transport))
+    def identify(self, head: Head) -> Client | None:
+        """Return the client of a request, or None if it is unknown."""
+        authorization = head.header(b"authorization")
+        if authorization is not None and b" " not in authorization and is_etcd(head):
+            authorization = b"Bearer " + authorization  # clients of etcd send only the token
+        return self._clients.identify(authorization, lambda: _certified(head.transport))
 
     def _check_cluster(self, wanted: bytes, policy: Policy) -> None:
         """Refuse a request for another cluster, without telling an unauthenticated client the id of this one."""

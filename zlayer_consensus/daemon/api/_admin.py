@@ -49,11 +49,15 @@ class AdminApi:
     # --- status
 
     def health(self, request: IRequest) -> bytes:
-        """Serve ``GET /health``: 200 unless the node has stopped."""
-        Options(request.uri, ())
+        """Serve ``GET /health``: 200 unless the node has stopped. The body has etcd's fields, too.
+
+        Unlike in etcd, the status stays 200 without a leader: supervisors restart a node that fails this check.
+        """
+        alone = Options(request.uri, ("serializable", "exclude")).choice("serializable", ("true", "false")) == "true"
         if self._node.metrics().stopped:
             raise ApiError(503, "node_stopped", "the node has stopped")
-        return reply_json(request, {"status": "live"})
+        reason = "" if alone or self._node.leader_id is not None else "RAFT NO LEADER"
+        return reply_json(request, {"status": "live", "health": "false" if reason else "true", "reason": reason})
 
     def ready(self, request: IRequest) -> bytes:
         """Serve ``GET /ready``: 200 if this node has caught up, so that another may be stopped."""

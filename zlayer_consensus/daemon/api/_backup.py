@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.interfaces import IPushProducer
+from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 from twisted.web.iweb import IRequest
-from zope.interface import implementer
 
 from ...errors import Overloaded
 from ...node import ConsensusNode
@@ -17,9 +15,8 @@ from ...storage import ISnapshotReader
 from .._backups import copy_backup, header_of
 from ._access import principal_of
 from ._http import Options
+from ._streams import Outflow
 
-_STALL_TIMEOUT: Final = 60.0
-"""Seconds without progress after which the client is disconnected, since the snapshot cannot be removed meanwhile."""
 _OPTIONS: Final = ("consistency", "forward", "timeout")
 _log = Logger()
 
@@ -57,13 +54,13 @@ class BackupApi:
             self._served.remove(client)
         return b""
 
-    async def _send(self, request: IRequest, reader: ISnapshotReader, stale_of: int | None) -> None:
+    async def _send(self, request: Any, reader: ISnapshotReader, stale_of: int | None) -> None:
         manifest, header = reader.manifest, header_of(self._node, self._machine, reader, stale_of)
         size = len(encode_backup_head(header)) + manifest.size + BACKUP_DIGEST_BYTES
         request.setHeader(b"content-type", b"application/octet-stream")
         request.setHeader(b"content-length", b"%d" % size)
         request.setHeader(b"x-zlayer-index", b"%d" % manifest.point.last.index)
-        outflow = _Outflow(request, self._clock)
+        outflow = Outflow(request, self._clock)
         try:
             await copy_backup(header, reader.read, outflow.write)
         except CancelledError:  # the client has disconnected
@@ -71,60 +68,8 @@ class BackupApi:
         except Exception as error:
             # The response has started, so an incomplete body is the only way to signal the error.
             _log.error("a backup was aborted, and the client has an incomplete file: {error}", error=error)
-            await outflow.abort()
+            gone = request.notifyFinish().addErrback(lambda _: None)
+            request.channel.transport.abortConnection()
+            await gone
         finally:
             outflow.close()
-
-
-@implementer(IPushProducer)
-class _Outflow:
-    """Writes the body of a response, and waits while the socket's buffer is full."""
-
-    def __init__(self, request: Any, clock: Any) -> None:
-        self._request = request
-        self._clock = clock
-        self._waiting: Deferred[None] | None = None
-        self._paused = False
-        request.registerProducer(self, True)
-
-    async def write(self, data: bytes) -> None:
-        """Write some bytes, after waiting for room in the buffer.
-
-        :raises TimeoutError: if the client reads nothing for too long.
-        """
-        if self._paused:
-            self._waiting = Deferred()
-            late = TimeoutError(f"the client has read nothing for {_STALL_TIMEOUT:g} s")
-            await self._waiting.addTimeout(
-                _STALL_TIMEOUT, self._clock, onTimeoutCancel=lambda _result, _seconds: _fail(late)
-            )
-        self._request.write(data)
-
-    def pauseProducing(self) -> None:
-        """Wait before the next write: the buffer is full."""
-        self._paused = True
-
-    def resumeProducing(self) -> None:
-        """Resume writing: the buffer is empty."""
-        self._paused = False
-        waiting, self._waiting = self._waiting, None
-        if waiting is not None:
-            waiting.callback(None)
-
-    def stopProducing(self) -> None:
-        """Do nothing: when the client disconnects, the request cancels the backup."""
-
-    async def abort(self) -> None:
-        """Abort the connection, and wait until the request has ended."""
-        gone = self._request.notifyFinish().addErrback(lambda _: None)
-        self._request.channel.transport.abortConnection()
-        await gone
-
-    def close(self) -> None:
-        """Unregister from the request."""
-        if self._request.channel is not None:  # otherwise the connection is closed already
-            self._request.unregisterProducer()
-
-
-def _fail(error: Exception) -> None:
-    raise error

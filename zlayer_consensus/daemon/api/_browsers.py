@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from ...node import ConsensusNode
 from ...web import Head
-from ._http import ApiError
+from ._http import ApiError, is_etcd
 
 _JSON: Final = b"application/json"
 
@@ -57,7 +57,10 @@ class BrowserRules:
             raise _foreign()
         # Old browsers send forms without an Origin, but no form has this type. PUT and DELETE need no such rule:
         # no form sends them, and for a script the browser asks with OPTIONS first (CORS), which nothing here permits.
-        if head.method != b"POST" or head.segments[0] != b"v1":
+        if head.method != b"POST":
+            return
+        # Clients of etcd send any content type, so there the rule applies only to those that call themselves browsers.
+        if head.segments[0] != b"v1" and not (is_etcd(head) and (header(b"user-agent") or b"").startswith(b"Mozilla/")):
             return
         if _media_type(header(b"content-type")) != _JSON:
             message = "a POST request needs the header Content-Type: application/json, even without a body"

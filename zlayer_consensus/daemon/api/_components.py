@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from ..._histogram import Histogram
+from ...kv import KeyValueService
 from ...network import Traffic
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
@@ -30,6 +31,7 @@ class Components:
     :param syncs: the durations of syncs, by ``log`` and ``snapshots``.
     :param traffic: the bytes to and from each peer.
     :param backups: takes backups on a schedule.
+    :param store: the service of the key-value store, if the node runs that.
     :param quota_bytes: the quota of the key-value store.
     """
 
@@ -40,4 +42,5 @@ class Components:
     syncs: Mapping[str, Histogram] = attrs.field(factory=dict)
     traffic: Traffic | None = None
     backups: ScheduledBackups | None = None
+    store: KeyValueService | None = None
     quota_bytes: int = StorageConfig().quota_bytes

@@ -1,4 +1,4 @@
-"""Maps errors to HTTP: a status, and a JSON body with a stable code, a message and attributes."""
+"""Maps errors to HTTP: a status, and a JSON body with a stable code, a message and attributes; or etcd's form of it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, BinaryIO, Final
 
-from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.internet.defer import Deferred, fail, maybeDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
@@ -14,9 +14,10 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 from ... import errors
+from ...etcd import translate_error
 from ...node import ConsensusNode
-from ...web import Head, HttpResponse, RequestRefused, header_lines
-from ._http import ApiError, Headers, to_json
+from ...web import Head, HttpResponse, RequestRefused, Response, header_lines
+from ._http import ApiError, is_etcd, to_json, wants_native
 
 _log = Logger()
 
@@ -34,8 +35,19 @@ _REFUSED: Final = {
     "invalid_compare": 400,
     "invalid_command": 400,
     "duplicate_key": 400,
+    "value_provided": 400,
+    "lease_provided": 400,
+    "invalid_lease": 400,
+    "invalid_ttl": 400,
+    "too_many_values": 413,
+    "too_many_lease_keys": 413,
+    "forbidden": 403,
+    "key_not_found": 404,
+    "lease_not_found": 404,
 }
-"""HTTP statuses for the key-value store's refusals, by reason."""
+"""HTTP statuses for the key-value store's refusals, by reason. Others, such as ``lease_exists``, get 409."""
+_ETCD_STREAMS: Final = ((b"watch",), (b"lease", b"keepalive"))
+"""The paths that are streams in etcd. Their errors have a form of their own."""
 _SITE_CODES: Final = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
 """Error codes for the site's refusals, by status. All other statuses have the code ``invalid_http``."""
 
@@ -54,13 +66,23 @@ class ErrorResponses:
 
     def reply(self, request: IRequest, error: BaseException | None) -> bytes:
         """Set up the response for an error, and return its body."""
-        return self.response(error, Head.of(request)).set_up(request)
+        return _native(self._describe(error, Head.of(request))).set_up(request)
 
     def response(self, error: BaseException | None, head: Head | None) -> HttpResponse:
         """Return the response for an error.
 
-        :param head: the head of the request, which is logged if the error is a bug.
+        :param head: the head of the request, with the segments below the node's root. It selects the form of the
+            response, and is logged if the error is a bug.
         """
+        described = self._describe(error, head)
+        if head is None or not is_etcd(head) or wants_native(head):
+            return _native(described)
+        has_token = bool(head.header(b"authorization"))
+        translated = translate_error(described.status, described.code, described.message, has_token=has_token)
+        body = translated.body(of_stream=head.segments[1:] in _ETCD_STREAMS)
+        return HttpResponse(translated.status, _header_lines(described), body)
+
+    def _describe(self, error: BaseException | None, head: Head | None) -> ApiError:
         if isinstance(error, RequestRefused):
             headers = {b"retry-after": b"1"} if error.status == 503 else {}
             code = _SITE_CODES.get(error.status, "invalid_http")
@@ -70,35 +92,45 @@ class ErrorResponses:
             _log.failure("{target!r} failed", Failure(error), target=target.decode("latin-1"))
             error = errors.InternalError()
         self.counts[error.code] += 1
-        return _response_for(error, self._node)
+        return error if isinstance(error, ApiError) else _api_error(error, self._node)
 
-    def resource(self, error: Exception) -> Resource:
-        """Return a resource that responds to every request with one error."""
-        return DirectResource(lambda _content: succeed(self.response(error, None)), self)
+    def resource(self, error: Exception, head: Head | None = None) -> Resource:
+        """Return a resource that responds to every request with one error; see :class:`DirectResource`."""
+        return DirectResource(lambda _content: fail(error), self, head)
 
 
 class DirectResource(Resource):
-    """Serves requests with a function that gets the body as a file, and returns a complete response.
+    """Serves requests with a function that gets the body as a file, and returns the response.
 
     If the client disconnects, its Deferred is cancelled. That stops waiting, but does not undo the operation.
+
+    :param head: the head of the request, for errors. By default, this resource is taken to be the node's root.
     """
 
     isLeaf = True
 
-    def __init__(self, serve: Callable[[BinaryIO], Deferred[HttpResponse]], responses: ErrorResponses) -> None:
+    def __init__(
+        self, serve: Callable[[BinaryIO], Deferred[Response]], responses: ErrorResponses, head: Head | None
+    ) -> None:
         super().__init__()
         self._serve = serve
         self._responses = responses
+        self._head = head
 
     def render(self, request: Any) -> int:
         """Serve a request."""
 
-        def finish(result: HttpResponse | Failure) -> None:
-            if request.channel is not None:  # otherwise the client has disconnected
-                if isinstance(result, Failure):
-                    result = self._responses.response(result.value, Head.of(request))
-                request.write(result.set_up(request))
-                request.finish()
+        def finish(result: Response | Failure) -> None:
+            if request.channel is None:  # the client has disconnected
+                return
+            if isinstance(result, Resource):
+                request.render(result)
+                return
+            if isinstance(result, Failure):
+                head = self._head or Head.of(request)._replace(segments=tuple(request.postpath))
+                result = self._responses.response(result.value, head)
+            request.write(result.set_up(request))
+            request.finish()
 
         waiting = maybeDeferred(self._serve, request.content)
         request.notifyFinish().addErrback(lambda _: waiting.cancel())
@@ -106,35 +138,39 @@ class DirectResource(Resource):
         return NOT_DONE_YET
 
 
-def _response_for(error: ApiError | errors.ConsensusError, node: ConsensusNode | None) -> HttpResponse:
-    if isinstance(error, ApiError):
-        return _response(error.status, error.code, error.message, error.attributes, error.headers)
+def _api_error(error: errors.ConsensusError, node: ConsensusNode | None) -> ApiError:
     if isinstance(error, errors.NotLeader):
         return _not_leader(node, error)
-    if isinstance(error, errors.DomainError):
+    if isinstance(error, errors.DomainError | errors.RequestRefused):
         status = _REFUSED.get(error.reason, error.http_status)
-        return _response(status, error.reason, str(error), error.details)
+        return _with_attributes(ApiError(status, error.reason, str(error)), error.details)
     headers = {b"retry-after": b"1"} if error.http_status in (429, 503) else {}
-    return _response(error.http_status, error.code, str(error), error.attributes(), headers)
+    return _with_attributes(ApiError(error.http_status, error.code, str(error), headers), error.attributes())
 
 
-def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> HttpResponse:
+def _with_attributes(error: ApiError, attributes: Mapping[str, Any]) -> ApiError:
+    """Add attributes whose names may be any, such as ``status``."""
+    error.attributes.update(attributes)
+    return error
+
+
+def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> ApiError:
     # The address comes from the configuration, never from another node's message (A-30).
     leader = None if node is None else node.leader_member()
     if leader is None:
-        attributes: dict[str, object] = {"leader_id": None, "leader_client_address": ""}
         message = "no leader is known at the moment; this request has done nothing"
-        return _response(503, "no_leader", message, attributes, {b"retry-after": b"1"})
+        return ApiError(503, "no_leader", message, {b"retry-after": b"1"}, leader_id=None, leader_client_address="")
     address = leader.client_address
     attributes = {"leader_id": leader.node_id, "leader_client_address": address}
     headers = {b"x-leader-addr": address.encode("ascii", "backslashreplace")} if address else {}
     message = f"this node is not the leader; node {leader.node_id} leads"
-    return _response(error.http_status, error.code, message, attributes, headers)
+    return ApiError(error.http_status, error.code, message, headers, **attributes)
 
 
-def _response(
-    status: int, code: str, message: str, attributes: Mapping[str, Any], headers: Headers | None = None
-) -> HttpResponse:
-    value = {"code": code, "message": message, "attributes": dict(attributes)}
-    lines = header_lines({b"content-type": b"application/json", **(headers or {})})
-    return HttpResponse(status, lines, to_json(value))
+def _native(error: ApiError) -> HttpResponse:
+    value = {"code": error.code, "message": error.message, "attributes": error.attributes}
+    return HttpResponse(error.status, _header_lines(error), to_json(value))
+
+
+def _header_lines(error: ApiError) -> bytes:
+    return header_lines({b"content-type": b"application/json", **error.headers})

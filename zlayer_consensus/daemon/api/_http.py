@@ -6,14 +6,18 @@ import base64
 import json
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from twisted.web.http import parse_qs
 from twisted.web.iweb import IRequest
 
+from ...web import Head
+
 Headers = Mapping[bytes, bytes]
 
+ETCD_PREFIXES: Final = (b"v3", b"v3beta", b"v3alpha")
+"""The first segments of the paths of etcd's protocol. All three have the same routes."""
 NO_STORE: Final = {b"Cache-Control": b"no-store"}
 """Without this header, a caching proxy may serve a linearizable read with an old value."""
 MAX_JSON_BYTES: Final = 2 << 20
@@ -29,7 +33,7 @@ _BROKEN_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
 class ApiError(Exception):
-    """The request was refused before it reached the node, so nothing has happened.
+    """An error response. If a route raises it, the request has not reached the node, so nothing has happened.
 
     :param code: a stable error code, for programs.
     :param message: one sentence, for people.
@@ -139,6 +143,51 @@ class Options:
         """Whether a follower may forward the request to the leader, or None for the node's configuration."""
         value = self.choice("forward", ("yes", "no"))
         return None if value is None else value == "yes"
+
+
+def read_options(head: Head) -> dict[str, Any]:
+    """Return the options ``timeout`` and ``forward`` as keyword arguments, for a request that has no others.
+
+    :raises ApiError: 400.
+    """
+    if b"?" not in head.target:
+        return {}
+    options = Options(head.target, ("forward", "timeout"))
+    return {"timeout": options.timeout, "forward": options.forward}
+
+
+def write_options(head: Head) -> dict[str, Any]:
+    """Return a request's options for a proposal, as keyword arguments: session, sequence, timeout, forward.
+
+    :raises ApiError: 400.
+    """
+    keywords = read_options(head)
+    session, sequence = head.values(b"x-zlayer-session"), head.values(b"x-zlayer-sequence")
+    if session or sequence:
+        keywords["session"] = _header_number("X-ZLayer-Session", session)
+        keywords["sequence"] = _header_number("X-ZLayer-Sequence", sequence)
+    return keywords
+
+
+def _header_number(name: str, values: Sequence[bytes]) -> int:
+    if not values:
+        raise bad(name, "X-ZLayer-Session and X-ZLayer-Sequence must be given together", "invalid_header")
+    if len(values) != 1:
+        raise bad(name, f"{name} is given {len(values)} times", "invalid_header")
+    value = values[0]
+    if not _NUMBER.fullmatch(value) or not 0 < int(value) < 1 << 63:
+        raise bad(name, f"{name} is a number from 1 to 2^63 - 1", "invalid_header")
+    return int(value)
+
+
+def is_etcd(head: Head) -> bool:
+    """Return whether a request is for etcd's protocol."""
+    return bool(head.segments) and head.segments[0] in ETCD_PREFIXES
+
+
+def wants_native(head: Head) -> bool:
+    """Return whether a request for etcd's protocol asks for the errors of ``/v1``, and for additional fields."""
+    return head.header(b"x-zlayer-errors") == b"native"
 
 
 def bad(field: str, message: str, code: str = "invalid_option") -> ApiError:

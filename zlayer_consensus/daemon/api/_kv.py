@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred
@@ -42,6 +41,7 @@ from ._http import (
     reply,
     reply_json,
     to_json,
+    write_options,
 )
 from ._txn import encode_page, encode_txn_result, parse_txn
 
@@ -50,9 +50,7 @@ T = TypeVar("T")
 _NO_KEY: Final = to_json({"code": "key_not_found", "message": "there is no such key", "attributes": {}})
 _JSON: Final = b"application/json"
 _OCTETS: Final = b"application/octet-stream"
-_WRITE_OPTIONS: Final = ("forward", "timeout")
 _READ_OPTIONS: Final = ("consistency", "forward", "revision", "timeout")
-_SEQUENCE: Final = re.compile(rb"[0-9]{1,19}", re.ASCII)
 
 
 def _numbered(content_type: bytes, *names: bytes, is_read: bool = True) -> bytes:
@@ -65,33 +63,6 @@ _KEY_NUMBERS: Final = (b"Revision", b"Create-Revision", b"Mod-Revision", b"Versi
 _KEY_HEADERS: Final = _numbered(_OCTETS, *_KEY_NUMBERS)
 _PUT_HEADERS: Final = _numbered(_JSON, *_KEY_NUMBERS, is_read=False)
 _NO_KEY_HEADERS: Final = _numbered(_JSON, b"Revision", b"Index")
-
-
-def write_options(head: Head) -> dict[str, Any]:
-    """Return a request's options for a proposal, as keyword arguments: session, sequence, timeout, forward.
-
-    :raises ApiError: 400.
-    """
-    keywords: dict[str, Any] = {}
-    if b"?" in head.target:
-        options = Options(head.target, _WRITE_OPTIONS)
-        keywords = {"timeout": options.timeout, "forward": options.forward}
-    session, sequence = head.values(b"x-zlayer-session"), head.values(b"x-zlayer-sequence")
-    if session or sequence:
-        keywords["session"] = _header_number("X-ZLayer-Session", session)
-        keywords["sequence"] = _header_number("X-ZLayer-Sequence", sequence)
-    return keywords
-
-
-def _header_number(name: str, values: Sequence[bytes]) -> int:
-    if not values:
-        raise bad(name, "X-ZLayer-Session and X-ZLayer-Sequence must be given together", "invalid_header")
-    if len(values) != 1:
-        raise bad(name, f"{name} is given {len(values)} times", "invalid_header")
-    value = values[0]
-    if not _SEQUENCE.fullmatch(value) or not 0 < int(value) < 1 << 63:
-        raise bad(name, f"{name} is a number from 1 to 2^63 - 1", "invalid_header")
-    return int(value)
 
 
 class KeyValueApi:

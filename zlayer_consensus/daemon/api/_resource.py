@@ -4,22 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import attrs
 from twisted.internet.defer import Deferred
 from twisted.web.resource import IResource, Resource
 
+from ...admission import Turns
 from ...config import ConsensusConfig
-from ...kv import KeyValueMachineBase
+from ...kv import KeyValueMachineBase, KeyValueService, Right
 from ...node import ConsensusNode
-from ...web import Head, HttpResponse, LimitedSite, Route
+from ...web import Head, LimitedSite, Response, Route
 from ..config._clients import Clients
 from ._access import Gate, Principal
 from ._admin import AdminApi
 from ._backup import BackupApi
 from ._components import Components
 from ._errors import DirectResource, ErrorResponses
+from ._etcd import EtcdApi
 from ._events import EventsApi
 from ._http import ApiError
 from ._kv import KeyValueApi
@@ -42,6 +44,7 @@ def client_resource(
     allowed_hosts: Iterable[str] = (),
     clients: Clients | None = None,
     pages: IResource | None = None,
+    turns: Turns | None = None,
 ) -> ClientResource:
     """Return the resource of the client listener; see "HTTP interface" in the documentation.
 
@@ -55,6 +58,7 @@ def client_resource(
     :param allowed_hosts: DNS names at which clients reach this node, besides those of members and of this machine.
     :param clients: the clients that the node knows; None if everybody may do anything.
     :param pages: the application's own resource, for ``/app``.
+    :param turns: the event loop's time budget for the node's clients; by default the resource has its own.
     """
     # Klein imports the reactor, and a program that only imports this package may not have installed its own yet.
     from ._routes import Routes
@@ -62,19 +66,22 @@ def client_resource(
     if clock is None:
         from twisted.internet import reactor as clock
 
-    store = None
-    if isinstance(machine, KeyValueMachineBase):
-        store = KeyValueApi(node, machine, clock, read_timeout)
     components = components or Components()
     errors = components.errors or ErrorResponses(node)
-    components = attrs.evolve(components, errors=errors)
     clients = Clients() if clients is None else clients
+    gate, turns = Gate(node, clients, allowed_hosts, clock.seconds), turns or Turns(clock)
+    store, keys, v3 = components.store, None, None
+    if isinstance(machine, KeyValueMachineBase):
+        store = store or KeyValueService(node, clock, turns, read_timeout)
+        keys = KeyValueApi(node, machine, clock, read_timeout)
+        v3 = EtcdApi(node, store, gate, errors, clock, turns, components.certificates.keys())
+    components = attrs.evolve(components, errors=errors, store=store)
     admin = AdminApi(node, machine, components, clients)
     metrics = MetricsApi(NodeCollector(node, machine, components), clock)
     site = components.site
     watch = EventsApi(node, clock) if site is None else EventsApi(node, clock, site.limits.reserved // 4)
-    routes = Routes(errors, admin, metrics, BackupApi(node, machine, clock), watch, store, pages)
-    return ClientResource(routes, Gate(node, clients, allowed_hosts, clock.seconds), errors, max_proposal_bytes)
+    routes = Routes(errors, admin, metrics, BackupApi(node, machine, clock), watch, keys, v3, pages)
+    return ClientResource(routes, gate, errors, max_proposal_bytes)
 
 
 class ClientResource(Resource):
@@ -97,14 +104,21 @@ class ClientResource(Resource):
         try:
             principal = self._gate.admit(head, endpoint.policy)
         except ApiError as error:
-            return self._errors.resource(error)
+            return self._errors.resource(error, head)
         request.setComponent(Principal, principal)
         self._gate.follow(request, head, principal)
         if endpoint.resource is not None:
             return endpoint.resource(self._routes, request)
-        serve = endpoint.serve
+        serve, limit = endpoint.serve, endpoint.policy.body_limit(self._max_proposal_bytes)
         assert serve is not None
-        return DirectResource(lambda content: serve(self._routes, head, principal, content.read()), self._errors)
+
+        def respond(content: BinaryIO) -> Deferred[Response]:
+            body = content.read()
+            if endpoint.policy.body and len(body) > limit:  # in another program's site; parsing it would take long
+                raise ApiError(413, "body_too_large", f"the body has more than {limit} bytes", limit=limit)
+            return serve(self._routes, head, principal, body)
+
+        return DirectResource(respond, self._errors, head)
 
     def serve_at(self, site: LimitedSite) -> None:
         """Have a site serve this resource, and apply the policies before it reads a body."""
@@ -115,11 +129,13 @@ class ClientResource(Resource):
         """Return how a site has to treat a request; see :meth:`LimitedSite.serve`."""
         endpoint = self._routes.find(head)
         policy = endpoint.policy
-        limit = max(policy.body, self._max_proposal_bytes) if policy.proposes_body else policy.body
+        limit = policy.body_limit(self._max_proposal_bytes)
         try:
             principal = self._gate.admit(head, policy)
         except ApiError as error:
             return Route(limit, policy.kind, policy.label, refuse=partial(self._errors.response, error, head))
+        if policy.in_base64 and not principal.client.may_somewhere(Right.WRITE):
+            limit = policy.body  # a transaction that only reads
         if endpoint.serve is None:
             return Route(limit, policy.kind, policy.label)
         serve = partial(self._serve, endpoint, head, principal, self._gate.revocations)
@@ -127,7 +143,7 @@ class ClientResource(Resource):
 
     def _serve(
         self, endpoint: Endpoint, head: Head, principal: Principal, revocations: int, body: bytes
-    ) -> Deferred[HttpResponse]:
+    ) -> Deferred[Response]:
         if revocations != self._gate.revocations:  # while the request was arriving or waiting
             principal = self._gate.admit(head, endpoint.policy)
         assert endpoint.serve is not None

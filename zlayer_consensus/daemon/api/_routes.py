@@ -6,6 +6,7 @@ Each route is one method of :class:`Routes`, whose decorator gives its methods, 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import product
 from typing import Any, Final, NamedTuple, TypeVar
 
 import attrs
@@ -16,15 +17,17 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import IResource
 from werkzeug.exceptions import MethodNotAllowed, NotFound
 
+from ... import etcd
 from ...admission import Kind
 from ...kv import Right
-from ...web import Head, HttpResponse
+from ...web import Head, HttpResponse, Response
 from ._access import Policy, Principal
 from ._admin import AdminApi
 from ._backup import BackupApi
 from ._errors import ErrorResponses
+from ._etcd import EtcdApi
 from ._events import EventsApi
-from ._http import MAX_JSON_BYTES, ApiError
+from ._http import ETCD_PREFIXES, MAX_JSON_BYTES, ApiError
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi
 from ._page import PageResource
@@ -33,11 +36,15 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 _SMALL: Final = 16 << 10
 """Longest JSON body of a request that has few fields, in bytes."""
+_TINY: Final = 1 << 10
+"""Longest body of a request that needs no token, or no slot."""
 _HEALTH: Final = Policy(None, Kind.PROBE, "probe", public=True)
 _STATUS: Final = Policy(None, Kind.PROBE, "probe")
 _ADMINISTER: Final = Policy(Right.ADMINISTER, Kind.ADMINISTRATION, "administration", _SMALL)
 _PAGE: Final = Policy(None, Kind.DATA, "ui", _SMALL, public=True)
 _UNKNOWN: Final = Policy(None, Kind.DATA, "other", _SMALL)
+_LEASE: Final = Policy(None, Kind.DATA, "lease", _SMALL)
+_TXN: Final = Policy(None, Kind.DATA, "txn", 256 << 10, proposes_body=True, in_base64=True)
 _OTHERS: Final = "*"
 """Stands for all methods that have no route of their own."""
 _REST: Final = b"..."
@@ -50,7 +57,7 @@ class Endpoint(NamedTuple):
     """What serves a request, and under which policy. Exactly one of the two functions is set."""
 
     policy: Policy
-    serve: Callable[[Routes, Head, Principal, bytes], Deferred[HttpResponse]] | None = None
+    serve: Callable[[Routes, Head, Principal, bytes], Deferred[Response]] | None = None
     resource: Callable[[Routes, Any], IResource] | None = None
 
 
@@ -80,6 +87,17 @@ def _direct(methods: str, path: str, policy: Policy) -> Callable[[_F], _F]:
     return lambda function: _add(methods, path, Endpoint(policy, serve=function), function)
 
 
+def _v3(paths: str, policy: Policy) -> Callable[[_F], _F]:
+    """Serve paths of etcd's protocol directly, below each of its prefixes."""
+
+    def declare(function: _F) -> _F:
+        for prefix, path in product(ETCD_PREFIXES, paths.split()):
+            _direct("POST", f"/{prefix.decode()}/{path}", policy)(function)
+        return function
+
+    return declare
+
+
 def _child(methods: str, path: str, policy: Policy) -> Callable[[_F], _F]:
     """Serve a path with the resource that the function returns; also all paths below it, unless it is the root."""
 
@@ -101,7 +119,7 @@ def _add(methods: str, path: str, endpoint: Endpoint, function: _F) -> _F:
 class Routes:
     """Maps paths to methods.
 
-    :param store: the key-value interface, or None if the node runs another application.
+    :param store, v3: the two interfaces of the key-value store, or None if the node runs another application.
     :param pages: the application's own resource, if it has one.
     """
 
@@ -115,6 +133,7 @@ class Routes:
         backup: BackupApi,
         watch: EventsApi,
         store: KeyValueApi | None,
+        v3: EtcdApi | None,
         pages: IResource | None,
     ) -> None:
         self._errors = errors
@@ -123,6 +142,7 @@ class Routes:
         self._backup = backup
         self._watch = watch
         self._store = store
+        self._v3 = v3
         self._pages = errors.resource(_not_found()) if pages is None else pages
         self._ui = PageResource(errors)
         self._klein: IResource = self.app.resource()
@@ -166,6 +186,66 @@ class Routes:
     @_direct("DELETE", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "delete", some_keys=True))
     def _delete(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
         return self._key_values().delete(head, principal)
+
+    @_v3("kv/range", Policy(None, Kind.DATA, "range", _SMALL))
+    def _v3_range(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+        return self._etcd().range(head, principal, body)
+
+    @_v3("kv/put", attrs.evolve(_TXN, right=Right.WRITE, some_keys=True, label="put"))
+    def _v3_put(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().execute(head, principal, etcd.parse_put(body), etcd.Encoder.operation)
+
+    @_v3("kv/deleterange", Policy(Right.WRITE, Kind.DATA, "delete", _SMALL, some_keys=True))
+    def _v3_delete(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().execute(head, principal, etcd.parse_delete(body), etcd.Encoder.operation)
+
+    @_v3("kv/txn", _TXN)
+    def _v3_txn(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().execute(head, principal, etcd.parse_txn(body), etcd.Encoder.operation)
+
+    @_v3("kv/compaction", _ADMINISTER)
+    def _v3_compact(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().execute(head, principal, etcd.parse_compaction(body), etcd.Encoder.compaction)
+
+    @_v3("lease/grant", _LEASE)
+    def _v3_grant(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().execute(head, principal, etcd.parse_grant(body), etcd.Encoder.grant)
+
+    @_v3("lease/keepalive", _LEASE)
+    def _v3_keep_alive(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().execute(head, principal, etcd.parse_keep_alive(body), etcd.Encoder.keep_alive)
+
+    @_v3("lease/revoke kv/lease/revoke", _LEASE)
+    def _v3_revoke(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().execute(head, principal, etcd.parse_revoke(body), etcd.Encoder.revoke)
+
+    @_v3("lease/timetolive kv/lease/timetolive", _LEASE)
+    def _v3_time_to_live(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().execute(head, principal, etcd.parse_time_to_live(body), etcd.Encoder.time_to_live)
+
+    @_v3("lease/leases kv/lease/leases", _LEASE)
+    def _v3_leases(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+        return self._etcd().leases(head, principal, body)
+
+    @_v3("watch", Policy(Right.READ, Kind.WATCH, "watch", _SMALL, some_keys=True))
+    def _v3_watch(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+        return self._etcd().watch(head, principal, body)
+
+    @_v3("cluster/member/list", attrs.evolve(_HEALTH, body=_TINY))
+    def _v3_members(self, head: Head, _principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().members(head, body)
+
+    @_v3("maintenance/status", attrs.evolve(_STATUS, body=_TINY))
+    def _v3_status(self, head: Head, _principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().status(head, body)
+
+    @_v3("auth/authenticate", Policy(None, Kind.DATA, "other", _TINY, public=True))
+    def _v3_authenticate(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().authenticate(head, principal, body)
+
+    @_direct("GET HEAD", "/version", _HEALTH)
+    def _version(self, _head: Head, _principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
+        return self._etcd().version()
 
     # The application's paths do not name keys, so they need the right for all keys.
     @_child("GET HEAD OPTIONS", "/app", Policy(Right.READ, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
@@ -267,8 +347,13 @@ class Routes:
 
     def _key_values(self) -> KeyValueApi:
         if self._store is None:
-            raise ApiError(404, "not_found", "this node does not run the key-value store")
+            raise _no_store()
         return self._store
+
+    def _etcd(self) -> EtcdApi:
+        if self._v3 is None:
+            raise _no_store()
+        return self._v3
 
     @app.handle_errors(Exception)
     def _failed(self, request: IRequest, failure: Failure) -> bytes:
@@ -281,6 +366,10 @@ def _refusal(error: ApiError) -> Endpoint:
 
 def _not_found() -> ApiError:
     return ApiError(404, "not_found", "there is nothing at this path")
+
+
+def _no_store() -> ApiError:
+    return ApiError(404, "not_found", "this node does not run the key-value store")
 
 
 def _not_allowed(methods: Iterable[str]) -> ApiError:

@@ -1,0 +1,239 @@
+"""etcd's v3 protocol over HTTP. Each request is translated into a call of the key-value service."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+
+from ... import etcd
+from ...admission import RefusalLog, Turns
+from ...errors import ConsensusError, DomainError
+from ...kv import Changes, Command, KeyValueService, RangeResult
+from ...node import Applied, ConsensusNode
+from ...raft import Member
+from ...web import Head, HttpResponse, Response
+from ._access import Gate, Principal
+from ._errors import ErrorResponses
+from ._http import ApiError, read_options, to_json, wants_native, write_options
+from ._streams import JSON_HEADERS, STALL_TIMEOUT, Stream
+
+_VERSIONS: Final = to_json({"etcdserver": etcd.SERVER_VERSION, "etcdcluster": etcd.CLUSTER_VERSION})
+
+_log = Logger()
+
+
+class EtcdApi:
+    """Serves ``/v3`` for one node.
+
+    :param turns: the event loop's time budget for clients.
+    :param secure: the listeners that use TLS, of ``peer`` and ``client``.
+    """
+
+    def __init__(
+        self,
+        node: ConsensusNode,
+        store: KeyValueService,
+        gate: Gate,
+        errors: ErrorResponses,
+        clock: IReactorTime,
+        turns: Turns,
+        secure: Collection[str],
+    ) -> None:
+        self._node = node
+        self._store = store
+        self._gate = gate
+        self._errors = errors
+        self._clock = clock
+        self._turns = turns
+        self._secure = secure
+        self._aborts = RefusalLog(_log, clock.seconds)
+
+    def _encoder(self, head: Head, *, stale: bool = False) -> etcd.Encoder:
+        """Return the encoder for a response at this moment.
+
+        :param stale: whether the response shows this node's own state. It then has the term of that state. Patroni
+            distrusts a node whose term is lower than one it has seen. A lagging node learns the new term before it
+            gets the entries, so with its current term it would pass off old data as new.
+        """
+        node = self._node
+        return etcd.Encoder(
+            node.cluster_id, node.node_id, node.applied_term if stale else node.term, wants_native(head)
+        )
+
+    def _stream(self, head: Head, principal: Principal, timeout: float | None = STALL_TIMEOUT) -> Stream:
+        on_start = partial(self._gate.follow_stream, head, principal)
+        return Stream(self._clock, on_start, partial(self._aborted, head), timeout)
+
+    def _aborted(self, head: Head, error: BaseException | None) -> None:
+        if not isinstance(error, TimeoutError):
+            self._errors.response(error, head)  # counts the error, and logs a bug
+        text = "Aborted a long response to {client}, who has to ask again: {reason}"
+        self._aborts.log(text, client=head.caller, reason=str(error))
+
+    # Keys and leases
+
+    def execute(
+        self, head: Head, principal: Principal, command: Command, encode: Callable[[etcd.Encoder, Any], bytes]
+    ) -> Deferred[HttpResponse]:
+        """Serve a request that is one command.
+
+        :param encode: the method of the encoder for its result.
+        """
+
+        def respond(applied: Applied[Any]) -> HttpResponse:
+            return HttpResponse(200, JSON_HEADERS, encode(self._encoder(head), applied.result))
+
+        executing = self._store.execute(principal.client, command, **write_options(head))
+        return executing.addCallbacks(respond, principal.log_forbidden)
+
+    def range(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+        """Serve ``kv/range``. Only a large response is sent in chunks."""
+        (request, stale), options = etcd.parse_range(body), read_options(head)
+        stream = self._stream(head, principal)
+        stale_encoder: etcd.Encoder | None = None
+
+        def on_part(part: RangeResult) -> Awaitable[None]:
+            encoder = stale_encoder or self._encoder(head)
+            return stream.write(encoder.range_part(part, is_first=not stream.started))
+
+        def read(_caught_up: None = None) -> Deferred[Applied[RangeResult]]:
+            nonlocal stale_encoder
+            if stale:  # before the read, so that the term is not newer than the data
+                stale_encoder = self._encoder(head, stale=True)
+            return self._store.range(principal.client, request, stale=stale, on_part=on_part, **options)
+
+        def finish(applied: Applied[RangeResult]) -> bytes:
+            encoder = stale_encoder or self._encoder(head)
+            return encoder.range_end(applied.result) if stream.started else encoder.operation(applied.result)
+
+        reading = self._store.catch_up(options.get("timeout")).addCallback(read) if stale else read()
+        return stream.respond(reading.addCallbacks(finish, principal.log_forbidden))
+
+    def leases(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+        """Serve ``lease/leases``."""
+        etcd.parse_empty(body)
+        options, stream = read_options(head), self._stream(head, principal)
+
+        async def write() -> bytes:
+            revision, ids = await self._store.leases(**options)
+            for part, is_last in self._encoder(head).leases(revision, ids):
+                if is_last:
+                    break
+                await stream.write(part)
+                await self._turns.wait(principal.client.name)
+            return part
+
+        return stream.respond(Deferred.fromCoroutine(write()))
+
+    # Watches
+
+    def watch(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
+        """Serve ``watch``, until the client disconnects or the watch fails."""
+        request, timeout = etcd.parse_watch(body), read_options(head).get("timeout")
+        stream = self._stream(head, principal, timeout=None)
+        watching = Deferred.fromCoroutine(self._watch(head, principal, request, timeout, stream))
+        return stream.respond(watching.addErrback(principal.log_forbidden))
+
+    async def _watch(
+        self, head: Head, principal: Principal, request: etcd.WatchRequest, timeout: float | None, stream: Stream
+    ) -> bytes:
+        """Write the messages of a watch, and return the last one."""
+        encoder, watch_id = partial(self._encoder, head, stale=True), request.watch_id
+
+        def send(changes: Changes) -> Awaitable[None]:
+            return stream.write(encoder().watch_changes(changes, watch_id))
+
+        try:
+            watcher = await self._store.watch(principal.client, request.watch, timeout=timeout)
+        except DomainError as error:
+            if error.reason != "invalid_range" or wants_native(head):
+                raise
+            await stream.write(encoder().watch_of_nothing(await self._revision(timeout)))
+            return b""
+        try:
+            await stream.write(encoder().watch_created(watcher.revision, watch_id))
+            while True:
+                await send(await watcher.read())  # no variable holds the events while the client is slow
+        except ConsensusError as error:
+            if isinstance(error, DomainError) and error.reason == "compacted":
+                return encoder().watch_compacted(error.details["oldest"], watch_id)
+            # Clients of etcd take the end of the response as the sign to watch again.
+            return b'{"error":%b}\n' % self._errors.response(error, head).body.strip() if wants_native(head) else b""
+        finally:
+            watcher.close()
+
+    def _revision(self, timeout: float | None) -> Deferred[int]:
+        return self._node.read_state(lambda machine: machine.revision, timeout, linearizable=False)
+
+    # The cluster
+
+    def version(self) -> Deferred[HttpResponse]:
+        """Serve ``GET /version``."""
+        return _json(_VERSIONS)
+
+    def members(self, head: Head, body: bytes) -> Deferred[HttpResponse]:
+        """Serve ``cluster/member/list``.
+
+        Patroni asks for the list before it authenticates. So an unknown client gets the URLs for clients, and nothing
+        else.
+        """
+        etcd.parse_empty(body)
+        metrics = self._node.metrics()
+        members = [member for _, member in sorted(metrics.membership.members.items())]
+        if not members:
+            raise ApiError(503, "not_ready", metrics.not_ready, {b"retry-after": b"1"})
+        if self._gate.identify(head) is None:
+            urls = [self._urls("client", each.client_address) for each in members if each.client_address]
+            return _json(to_json({"header": {}, "members": [{"clientURLs": each} for each in urls]}))
+        return _json(self._encoder(head).message({"members": [self._member(each) for each in members]}))
+
+    def _member(self, member: Member) -> dict[str, object]:
+        return {
+            "ID": member.node_id,
+            "name": member.name,
+            "peerURLs": self._urls("peer", member.peer_address),
+            "clientURLs": self._urls("client", member.client_address),
+            "isLearner": member.node_id in self._node.learner_ids,
+        }
+
+    def _urls(self, listener: str, address: str) -> list[str]:
+        return [f"{'https' if listener in self._secure else 'http'}://{address}"] if address else []
+
+    def status(self, head: Head, body: bytes) -> Deferred[HttpResponse]:
+        """Serve ``maintenance/status``."""
+        etcd.parse_empty(body)
+
+        def read(machine: Any) -> HttpResponse:
+            metrics = self._node.metrics()
+            fields = {
+                "version": etcd.SERVER_VERSION,
+                "dbSize": max(1, machine.memory_bytes),  # clients expect the field, also of an empty store
+                "leader": metrics.leader_id,
+                "raftIndex": metrics.commit_index,
+                "raftTerm": metrics.term,
+                "raftAppliedIndex": metrics.last_applied,
+                "errors": [] if metrics.leader_id else ["etcdserver: no leader"],
+                "dbSizeInUse": max(1, machine.memory_bytes),
+                "isLearner": metrics.node_id in self._node.learner_ids,
+            }
+            return HttpResponse(200, JSON_HEADERS, self._encoder(head).message(fields, machine.revision))
+
+        return self._node.read_state(read, read_options(head).get("timeout"), linearizable=False)
+
+    def authenticate(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        """Serve ``auth/authenticate``.
+
+        The password is the client's token, and is returned as it is. So it works at every node, and after restarts.
+        """
+        name, password = etcd.parse_authenticate(body)
+        self._gate.check_password(principal, name, password)
+        return _json(self._encoder(head).message({"token": password.strip()}))
+
+
+def _json(body: bytes) -> Deferred[HttpResponse]:
+    return succeed(HttpResponse(200, JSON_HEADERS, body))
