@@ -29,6 +29,7 @@ from tests.kits.cli import (
 )
 from tests.kits.log_store import result
 from zlayer_consensus import Application
+from zlayer_consensus.kv import AsClient, Grant, KeepAlive, Put, Txn, encode
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite
 from zlayer_consensus.types import declare_raft_types
 
@@ -204,6 +205,18 @@ class DumpTests(CliTestCase):
         self.assertIn("value-4", self.run_log("dump", self.data, "--payload", "decoded").output)
         self.assertIn("value-4", self.run_log("dump", self.data, "--application", "kv").output)
         self.run_log("dump", self.data, "--application", "kv", "--payload", "masked", exit_code=2)
+
+    def test_commands_with_leases_are_masked_and_decoded(self) -> None:
+        nested = Txn(success=(Txn(success=(Put(b"key", b"secret", lease=7),)),))
+        commands: tuple[Any, ...] = (AsClient("anna", Grant(30)), KeepAlive(7), nested)
+        with log_in(self.data) as log:
+            write(log, *(Entry.make(n, 1, EntryKind.COMMAND, encode(each), 5) for n, each in enumerate(commands, 1)))
+        masked = self.run_log("dump", self.data).output
+        self.assertNotRegex(masked, "anna|secret")
+        grant, keep_alive, txn = (e["payload"] for e in self.of_kind("entry", "dump", self.data, "--application", "kv"))
+        self.assertEqual((grant["name"], grant["command"]), ("anna", {"type": "Grant", "ttl": 30, "lease": 0}))
+        self.assertEqual(keep_alive, {"type": "KeepAlive", "lease": 7})
+        self.assertEqual(txn["success"][0]["success"][0]["value"], {"utf8": "secret"})
 
     def test_text_cannot_move_the_cursor(self) -> None:
         """A-34: what a client sent must not act on the terminal of who looks."""

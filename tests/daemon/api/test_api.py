@@ -554,6 +554,8 @@ class StatusTests(ApiTestCase):
                 "revision": 2,
                 "compacted_revision": 1,
                 "keys": 1,
+                "leases": 0,
+                "watches": 0,
                 "memory_bytes": self.node.machine.memory_bytes,
                 "quota_bytes": 1 << 30,
             },

@@ -32,7 +32,8 @@ from zlayer_consensus.daemon.api._http import ApiError
 from zlayer_consensus.daemon.api._metrics import MetricsApi, NodeCollector
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.process._gc import CollectorStats
-from zlayer_consensus.kv import KeyValueMachine
+from zlayer_consensus.errors import DomainError
+from zlayer_consensus.kv import ANYBODY, Compact, Grant, KeyValueMachine, KeyValueService, Put, Watch
 from zlayer_consensus.network import Traffic
 from zlayer_consensus.node import DigestMetrics, LoopMetrics, ScrubMetrics
 from zlayer_consensus.node._metrics import CallMetrics
@@ -83,9 +84,9 @@ class ClusterTests(SynchronousTestCase):
         self.lead = self.cluster.begin(1, 2, 3)
         self.others = [node.metrics().node_id for node in self.cluster.followers()]
         self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 400, self.lead._node.turns)
-        client_resource(
-            self.lead, self.lead.machine, self.cluster.clock, components=Components(site=self.site)
-        ).serve_at(self.site)
+        self.store = KeyValueService(self.lead, self.cluster.clock)
+        components = Components(site=self.site, store=self.store)
+        client_resource(self.lead, self.lead.machine, self.cluster.clock, components=components).serve_at(self.site)
 
     def ask(self, line: bytes, body: bytes = b"") -> bytes:
         """Send a request on a connection of its own, and return the answer."""
@@ -129,6 +130,33 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(after.value(count, operation="get", outcome="refused"), 1)
         self.assertEqual(after.value(count, operation="range", outcome="ok"), 1)
         self.assertGreater(after.value("etcd_network_client_grpc_received_bytes_total"), 300)
+
+    def test_watches_and_leases(self) -> None:
+        """The metrics, the status and the stream of the web page show them."""
+        store, result = self.store, self.cluster.result
+        watcher = result(store.watch(ANYBODY, Watch(b"key")))
+        result(store.execute(ANYBODY, Grant(2, lease=7)))
+        result(store.execute(ANYBODY, Grant(600)))
+        result(store.execute(ANYBODY, Put(b"key", lease=7)))
+        self.assertEqual(self.scrape().value("zconsensus_leases"), 2)
+        self.cluster.run(3.0)
+        self.assertEqual(len(result(watcher.read()).events), 2)
+        result(store.execute(ANYBODY, Compact(3)))
+        late = result(store.watch(ANYBODY, Watch(b"key", start_revision=2))).read()
+        scraped = self.scrape()
+        self.failureResultOf(late, DomainError)
+        expected = {
+            "zconsensus_leases": 1,
+            "etcd_debugging_server_lease_expired_total": 1,
+            "etcd_debugging_mvcc_watcher_total": 1,
+            "etcd_debugging_mvcc_events_total": 2,
+            "zconsensus_watches_compacted_total": 1,
+        }
+        self.assertEqual({name: scraped.value(name) for name in expected}, expected)
+        for path in (b"/v1/status", b"/v1/cluster"):
+            self.assertIn(b'"keys":0,"leases":1,"watches":1,', self.ask(b"GET " + path))
+        watcher.close()
+        self.assertEqual(self.scrape().value("etcd_debugging_mvcc_watcher_total"), 0)
 
     def test_a_removed_member_has_no_series(self) -> None:
         """Also if it is dead, so that the leader keeps trying to tell it."""
@@ -195,6 +223,7 @@ def families() -> list[Metric]:
             syncs={"log": times, "snapshots": times},
             traffic=Traffic(),
             backups=backups,
+            store=KeyValueService(node, clock),
         ),
     )
     return [*collector.collect(), *MetricsApi(collector, clock)._process.collect()]

@@ -13,7 +13,7 @@ from ..._addresses import address_rule
 from ..._version import VERSION
 from ...errors import TargetMismatch
 from ...kv import KeyValueMachineBase, Right
-from ...node import ConsensusNode
+from ...node import ConsensusNode, Metrics
 from ...raft import LogId
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
@@ -128,15 +128,23 @@ class AdminApi:
             "certificates": {name: _certificate(tls) for name, tls in self._components.certificates.items()},
             "backup": _backup(self._components.backups),
         }
-        if store is not None:
-            value["store"] = {
-                "revision": store.revision,
-                "compacted_revision": store.compacted_revision,
-                "keys": len(store),
-                "memory_bytes": store.memory_bytes,
-                "quota_bytes": self._components.quota_bytes,
-            }
-        return reply_json(request, value)
+        return reply_json(request, value | self.store_status(metrics))
+
+    def store_status(self, metrics: Metrics) -> dict[str, Any]:
+        """Return the field ``store`` of the status; no field with another application, or while it is replaced."""
+        machine, service = self._machine, self._components.store
+        if service is None or metrics.replacing:
+            return {}
+        store = {
+            "revision": machine.revision,
+            "compacted_revision": machine.compacted_revision,
+            "keys": len(machine),
+            "leases": machine.leases,
+            "watches": service.watches,
+            "memory_bytes": machine.memory_bytes,
+            "quota_bytes": self._components.quota_bytes,
+        }
+        return {"store": store}
 
     def members(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/members``."""

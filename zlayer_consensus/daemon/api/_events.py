@@ -7,7 +7,7 @@ polls only while a client is watching.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import attrs
@@ -19,7 +19,7 @@ from zope.interface import implementer
 
 from ...errors import IncarnationMismatch, Overloaded
 from ...network import StatusReply
-from ...node import ConsensusNode
+from ...node import ConsensusNode, Metrics
 from ._http import Options, reply_json, to_json
 
 _INTERVAL: Final = 1.0
@@ -39,10 +39,18 @@ class EventsApi:
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
     :param clock: an ``IReactorTime``.
+    :param store_status: returns the fields that describe this node's store. Members do not report theirs.
     :param slots: maximum number of concurrent watchers.
     """
 
-    def __init__(self, node: ConsensusNode, clock: Any, slots: int = _MAX_WATCHERS) -> None:
+    def __init__(
+        self,
+        node: ConsensusNode,
+        clock: Any,
+        store_status: Callable[[Metrics], dict[str, Any]],
+        slots: int = _MAX_WATCHERS,
+    ) -> None:
+        self._store_status = store_status
         self._node = node
         self._clock = clock
         self._slots = max(1, min(slots, _MAX_WATCHERS))
@@ -158,7 +166,8 @@ class EventsApi:
                 watcher.events = self._count
 
     def _state(self, members: Mapping[int, _MemberState]) -> dict[str, Any]:
-        now, membership = self._clock.seconds(), self._node.metrics().membership
+        now, metrics = self._clock.seconds(), self._node.metrics()
+        membership = metrics.membership
         return {
             "cluster": self._node.cluster_name,
             "cluster_id": self._node.cluster_id.hex(),
@@ -166,6 +175,7 @@ class EventsApi:
             "seconds": round(now, 3),
             "quorums": [sorted(voters) for voters in (membership.outgoing, membership.voters) if voters],
             "members": [self._member(node_id, known, now) for node_id, known in members.items()],
+            **self._store_status(metrics),
         }
 
     def _member(self, node_id: int, known: _MemberState, now: float) -> dict[str, Any]:

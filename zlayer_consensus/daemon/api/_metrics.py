@@ -21,7 +21,7 @@ from twisted.web.iweb import IRequest
 
 from ..._histogram import BOUNDS, Histogram
 from ..._version import VERSION
-from ...kv import KeyValueMachineBase
+from ...kv import KeyValueMachineBase, KeyValueService
 from ...network import Traffic
 from ...node import ConsensusNode, Metrics
 from ...raft import Role
@@ -118,6 +118,8 @@ class NodeCollector:
         if isinstance(self._machine, KeyValueMachineBase) and not now.replacing:
             yield from _store(self._machine, now, self._components.site)
             yield from _quota(self._machine, self._components.quota_bytes)
+        if self._components.store is not None:
+            yield from _watches(self._components.store)
         if self._components.site is not None:
             yield from _requests(self._components.site)
         if self._components.errors is not None:
@@ -439,6 +441,22 @@ def _store(machine: KeyValueMachineBase, m: Metrics, site: LimitedSite | None) -
     yield _gauge("etcd_debugging_mvcc_current_revision", "The revision of the store.", machine.revision)
     yield _gauge(
         "etcd_debugging_mvcc_compact_revision", "The oldest revision that can be read.", machine.compacted_revision
+    )
+    yield _gauge("zconsensus_leases", "The number of leases in the store.", machine.leases)
+    yield _counter(
+        "etcd_debugging_server_lease_expired_total",
+        "Leases that ended because nobody kept them alive. Every node counts those in the entries that it applies.",
+        machine.expired_leases,
+    )
+
+
+def _watches(store: KeyValueService) -> Iterator[Metric]:
+    yield _gauge("etcd_debugging_mvcc_watcher_total", "Watches that are open at the node.", store.watches)
+    yield _counter("etcd_debugging_mvcc_events_total", "Events that the node has sent to watches.", store.watch_events)
+    yield _counter(
+        "zconsensus_watches_compacted_total",
+        "Watches that ended because the history no longer had their next revision. Their clients have missed events.",
+        store.compacted_watches,
     )
 
 

@@ -79,7 +79,8 @@ def client_resource(
     admin = AdminApi(node, machine, components, clients)
     metrics = MetricsApi(NodeCollector(node, machine, components), clock)
     site = components.site
-    watch = EventsApi(node, clock) if site is None else EventsApi(node, clock, site.limits.reserved // 4)
+    slots = () if site is None else (site.limits.reserved // 4,)
+    watch = EventsApi(node, clock, admin.store_status, *slots)
     routes = Routes(errors, admin, metrics, BackupApi(node, machine, clock), watch, keys, v3, pages)
     return ClientResource(routes, gate, errors, max_proposal_bytes)
 

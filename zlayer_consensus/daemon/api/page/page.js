@@ -197,6 +197,15 @@ function since({ age, silence }) {
   return age < 90 ? `for ${Math.round(age)} s` : `for ${Math.round(age / 60)} min`;
 }
 
+// The store, as the node that serves the stream has it.
+
+function showStore({ store, node }) {
+  find("store").hidden = !store;
+  if (!store) return;
+  for (const name of ["keys", "revision", "leases", "watches"]) write(find(name), number.format(store[name] ?? 0));
+  write(find("watches-title"), `Watches at ${names.get(node)}`);
+}
+
 // The events.
 
 let events = [];
@@ -261,6 +270,7 @@ const login = follow({
     find("plots").hidden = !data.members.some((each) => each.votes); // a node alone has nothing to plot
     plot(data);
     showMembers(data);
+    showStore(data);
   },
   live(address) {
     find("login").hidden = true;
