@@ -181,9 +181,6 @@ class PageTests(ProcessesTestCase):
         leader = self.leader()
         self.assertEqual(self.text("members").count("follower"), 2)
         self.assertEqual(" ".join(self.text("store").split()), "Store Keys 0 Revision 1 Leases 0 Watches at node-1 0")
-            self.text("store").split(),
-            ["Store", "Keys", "0", "Revision", "1", "Leases", "0", "Watches", "at", "node-1", "0"],
-        )
         # A slow start has more events than the page shows at first.
         self.browser.execute_script("document.getElementById('more-events').click()")
         self.until(lambda: f"node-{leader} is leader in term" in self.text("events"))
