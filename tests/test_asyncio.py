@@ -15,11 +15,12 @@ from typing import Any
 from aiohttp.test_utils import TestClient as HttpClient
 from aiohttp.test_utils import TestServer as HttpServer
 from twisted.internet import reactor as global_reactor
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
 from tests.daemon.test_node_service import COUNTER, FAST, members
-from zlayer_consensus.client import ClientTls, ConsensusClient
+from zlayer_consensus.client import ClientTls, ConsensusClient, KeyValueClient, LocalClient
 from zlayer_consensus.tls import CertificateAuthority
 
 from . import DOCS
@@ -85,6 +86,48 @@ class AsyncioTests(SynchronousTestCase):
                 client = ConsensusClient(reactor, [cluster[0].client_address], tls=trust)
                 self.assertTrue((await client.status().asFuture(loop)).plain["ready"])
                 await client.close().asFuture(loop)
+
+        self.run_loop(story())
+
+    def test_locks_and_watches(self) -> None:
+        """In tasks, and in a coroutine of Twisted that a task starts."""
+        cluster, example = members(1), runpy.run_path(str(DOCS / "examples" / "embedded_store.py"))
+        example["main"].__globals__["print"] = lambda *_, **__: None
+
+        async def count(client: KeyValueClient) -> None:
+            loop = asyncio.get_running_loop()
+            async with client.lock(b"x"):
+                last = await client.get(b"count").asFuture(loop)
+                await asyncio.sleep(0.01)
+                await client.put(b"count", (last.value if last else b"") + b"|").asFuture(loop)
+
+        async def count_in_twisted(client: KeyValueClient) -> None:
+            async with client.lock(b"x"):
+                last = await client.get(b"count")
+                await client.put(b"count", (last.value if last else b"") + b"|")
+
+        async def story() -> None:
+            loop = asyncio.get_running_loop()
+            async with zc.asyncio_reactor() as reactor:
+                example["main"].__globals__["reactor"] = reactor
+                service = zc.node_service(1, cluster, self.directory, example["store"], reactor=reactor, config=FAST)
+                service.startService()
+                reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
+                remote, local = (
+                    ConsensusClient(reactor, [cluster[0].client_address]),
+                    LocalClient(service.node, reactor),
+                )
+                await service.node.wait.ready().asFuture(loop)
+                async for event in remote.watch(b"last", start_revision=1):
+                    self.assertEqual(event.kv.value, b"node 1", "the application's main has run")
+                    break
+                async with local.lock(b"x"):
+                    with self.assertRaises(TimeoutError):
+                        await asyncio.wait_for(count(remote), 0.2)
+                in_twisted = Deferred.fromCoroutine(count_in_twisted(remote)).asFuture(loop)
+                await asyncio.gather(in_twisted, *map(count, (remote, local, remote, local)))
+                self.assertEqual([each.value async for each in remote.scan()], [b"|||||", b"node 1"])
+                await remote.close().asFuture(loop)
 
         self.run_loop(story())
 

@@ -9,7 +9,7 @@ import inspect
 import re
 import textwrap
 from collections import defaultdict
-from collections.abc import Generator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from types import CodeType
 from typing import Any
 from unittest.mock import create_autospec, mock_open
@@ -66,6 +66,9 @@ class Anything:
 
     def __iter__(self) -> Iterator[Anything]:
         return iter((Anything(), Anything()))
+
+    async def __aiter__(self) -> AsyncIterator[Anything]:
+        yield Anything()
 
     def __await__(self) -> Generator[None, None, Anything]:
         return self

@@ -869,6 +869,42 @@ class ClientClosed(ConsensusError):
         super().__init__("the client was closed")
 
 
+class LeaseLost(ConsensusError):
+    """A client can no longer rely on its lease. The keys of the lease are deleted, or soon will be.
+
+    :param lease: the id of the lease.
+    """
+
+    code = "lease_lost"
+    http_status = 409
+    may_have_happened = False
+    travels = False
+    exit_code = ExitCode.UNAVAILABLE
+
+    def __init__(self, lease: int, reason: str) -> None:
+        super().__init__(f"the lease {lease} is lost: {reason}")
+        self.lease = lease
+        self.reason = reason
+
+
+class LockLost(ConsensusError):
+    """A client has lost a lock, its place in the queue for one, or its leadership. Another client may have it now.
+
+    :param name: the name of the lock or the election.
+    """
+
+    code = "lock_lost"
+    http_status = 409
+    may_have_happened = False
+    travels = False
+    exit_code = ExitCode.UNAVAILABLE
+
+    def __init__(self, name: str, reason: str) -> None:
+        super().__init__(f"the lock {name} is lost: {reason}")
+        self.name = name
+        self.reason = reason
+
+
 # Errors of a request to another node
 
 

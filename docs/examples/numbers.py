@@ -4,14 +4,15 @@ import sys
 
 from twisted.internet.task import react
 
-from zlayer_consensus.client import Compare, ConsensusClient, Put
+from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus.kv import Compare, Comparison, Put, Target
 
 
 async def next_number(client):
     while True:
         last = await client.get(b"number")
         number, revision = (int(last.value) + 1, last.mod_revision) if last else (1, 0)
-        unchanged = Compare(b"number", "mod_revision", "equal", revision)
+        unchanged = Compare(b"number", Target.MOD_REVISION, Comparison.EQUAL, revision)
         if (await client.txn([unchanged], [Put(b"number", b"%d" % number)])).succeeded:
             return number
 

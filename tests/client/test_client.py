@@ -15,17 +15,7 @@ from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
 from tests.kits.fake_node import FakeNode
-from zlayer_consensus.client import (
-    Compare,
-    ConsensusClient,
-    Delete,
-    Deleted,
-    Get,
-    KeyValue,
-    LogPosition,
-    Put,
-    Written,
-)
+from zlayer_consensus.client import ConsensusClient, LogPosition
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.api._resource import client_resource
@@ -141,54 +131,6 @@ class ClientTestCase(SynchronousTestCase):
 
     def addresses(self) -> list[str]:
         return [address for address, _ in self.cluster.asked]
-
-
-class KeyTests(ClientTestCase):
-    def test_put_get_delete(self) -> None:
-        self.assertEqual(self.result(self.client.put(b"colour", b"red")), Written(2, 2, 1))
-        self.assertEqual(self.result(self.client.put(b"colour", b"blue")), Written(3, 2, 2))
-        self.assertEqual(self.result(self.client.get(b"colour")), KeyValue(b"colour", b"blue", 2, 3, 2))
-        self.assertEqual(self.result(self.client.get(b"colour", revision=2)).value, b"red")
-        self.assertEqual(self.result(self.client.delete(b"colour")), Deleted(True, 4))
-        self.assertEqual(self.result(self.client.delete(b"colour")), Deleted(False, 4))
-        self.assertIsNone(self.result(self.client.get(b"colour")))
-
-    def test_any_key_and_value(self) -> None:
-        for key in (bytes(range(256)), b"..", b"/", b"a//b", b"%2F", b"?x=1", b"\xff"):
-            self.result(self.client.put(key, key[::-1]))
-            self.assertEqual(self.result(self.client.get(key)).value, key[::-1])
-            self.assertEqual(self.result(self.client.range(key)).kvs[0].value, key[::-1])
-
-    def test_pages(self) -> None:
-        keys = [b"k%04d" % each for each in range(1100)]
-        for at in range(0, len(keys), 100):
-            self.result(self.client.txn(success=[Put(key, b"") for key in keys[at : at + 100]]))
-        page = self.result(self.client.range(b"k", limit=2))
-        self.assertEqual(([each.key for each in page.kvs], page.next), (keys[:2], keys[2]))
-
-        async def scan(start: bytes, end: bytes) -> list[bytes]:
-            return [each.key async for each in self.client.scan(start=start, end=end)]
-
-        self.assertEqual(self.result(Deferred.fromCoroutine(scan(b"", b""))), keys)
-        self.assertEqual(self.result(Deferred.fromCoroutine(scan(b"k0005", b"k0007"))), keys[5:7])
-
-    def test_transactions(self) -> None:
-        create: Any = [Compare(b"a", "version", "equal", 0)], [Put(b"a", b"1"), Get(b"a")], [Get(b"a"), Delete(b"a")]
-        first = self.result(self.client.txn(*create))
-        self.assertEqual(first, (True, 2, (Written(2, 2, 1), KeyValue(b"a", b"1", 2, 2, 1))))
-        second = self.result(self.client.txn(*create))
-        self.assertEqual(second, (False, 3, (KeyValue(b"a", b"1", 2, 2, 1), Deleted(True, 3))))
-        value = self.result(self.client.txn([Compare(b"a", "value", "equal", b"1")], [], [Get(b"a")]))
-        self.assertEqual(value, (False, 3, (None,)))
-
-    def test_refusals_say_why(self) -> None:
-        error = self.error(RequestRefused, self.client.get(b"a", revision=9))
-        self.assertEqual((error.reason, error.details), ("future_revision", {"revision": 1}))
-        self.assertIn("revision 9 does not exist yet", str(error))
-        self.result(self.client.put(b"a", b""))
-        self.result(self.client.put(b"a", b""))
-        self.assertEqual(self.result(self.client.compact(3)), 3)
-        self.assertEqual(self.error(RequestRefused, self.client.get(b"a", revision=2)).reason, "compacted")
 
 
 class ClusterTests(ClientTestCase):

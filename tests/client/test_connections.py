@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from base64 import b64encode
 from typing import Any
 
 from twisted.internet import reactor as _reactor
@@ -64,8 +65,8 @@ class SlowLinkTests(SynchronousTestCase):
     def test_upload(self) -> None:
         writing = self.upload(60)
         self.assertGreater(self.reactor.seconds(), 10)
-        self.assertTrue(self.transport.value().endswith(b"\r\n\r\n" + self.VALUE))
-        self.respond(b'{"revision": 2, "create_revision": 2, "version": 1}')
+        self.assertTrue(self.transport.value().endswith(b'"%b"}' % b64encode(self.VALUE)))
+        self.respond(b'{"header": {"revision": "2"}}')
         self.assertEqual(self.successResultOf(writing).revision, 2)
 
     def test_timeout_holds_although_bytes_move(self) -> None:
@@ -77,12 +78,13 @@ class SlowLinkTests(SynchronousTestCase):
     def test_download(self) -> None:
         reading: Deferred[Any] = self.client.get(b"a")
         self.accept()
-        numbers = b"".join(b"X-ZLayer-%b: 1\r\n" % name for name in (b"Create-Revision", b"Mod-Revision", b"Version"))
-        self.protocol.dataReceived(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n%b\r\n" % numbers)
+        start, end = b'{"header": {"revision": "2"}, "kvs": [{"key": "YQ==", "value": "', b'"}]}'
+        self.protocol.dataReceived(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(start + end) + 40, start))
         for _ in range(10):
             self.reactor.advance(2)
-            self.protocol.dataReceived(b"v")
-        self.assertEqual(self.successResultOf(reading).value, b"v" * 10)
+            self.protocol.dataReceived(b64encode(b"vvv"))
+        self.protocol.dataReceived(end)
+        self.assertEqual(self.successResultOf(reading).value, b"v" * 30)
 
     def test_redirect_of_a_proxy_is_no_result(self) -> None:
         reading = self.client.get(b"a", timeout=0.05)

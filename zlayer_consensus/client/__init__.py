@@ -1,53 +1,47 @@
-"""A client for clusters that run the key-value store: :class:`ConsensusClient`. It talks to nodes over HTTP.
+"""The key-value store for Python programs: keys, transactions, watches, leases, locks and elections.
 
-``_client``
-    the client, with a method for each request.
-``_members``
-    finds the leader, chooses the member for each request, and retries.
+:class:`KeyValueClient` is the interface. :class:`ConsensusClient` implements it over HTTP, and :class:`LocalClient` on
+a node in the same process. Requests and results have the types of :mod:`zlayer_consensus.kv`.
+
+``_base``, ``_backend``
+    the interface, and the few primitives on which it is written.
+``_watch``, ``_lease``, ``_lock``, ``_waiting``
+    watches, leases, locks and elections. They take time only from the client's clock, so they can be simulated.
 ``_sessions``
     numbers the writes, so that none is applied twice.
-``_caller``
-    connections, and a single request to a single node.
-``_responses``
-    responses, and the errors in them.
+``_local``
+    the primitives in process.
+``_client``, ``_json``, ``_stream``
+    the primitives over HTTP, and the administration of a cluster.
+``_members``
+    finds the leader, chooses the member for each request, and retries.
+``_caller``, ``_responses``
+    connections, a single request to a single node, and the errors in its response.
 ``_types``
-    the types of arguments and results.
+    the types for members and their status.
 """
 
 from ..tls import ClientTls
+from ._base import KeyValueClient
 from ._client import ConsensusClient
-from ._types import (
-    Compare,
-    Delete,
-    Deleted,
-    Get,
-    KeyValue,
-    LogPosition,
-    Member,
-    Membership,
-    Page,
-    Peer,
-    Put,
-    Status,
-    TxnResult,
-    Written,
-)
+from ._lease import Lease
+from ._local import LocalClient
+from ._lock import Election, Lock
+from ._types import LogPosition, Member, Membership, Peer, Status
+from ._watch import WatchStream
 
 __all__ = [
     "ClientTls",
-    "Compare",
     "ConsensusClient",
-    "Delete",
-    "Deleted",
-    "Get",
-    "KeyValue",
+    "Election",
+    "KeyValueClient",
+    "Lease",
+    "LocalClient",
+    "Lock",
     "LogPosition",
     "Member",
     "Membership",
-    "Page",
     "Peer",
-    "Put",
     "Status",
-    "TxnResult",
-    "Written",
+    "WatchStream",
 ]

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import attrs
 from treq.client import HTTPClient
-from twisted.internet.defer import CancelledError, Deferred, fail
+from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.error import ConnectingCancelledError
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
@@ -54,6 +54,9 @@ class Request:
     :param target: path and query, already percent-encoded.
     :param waits: whether the node may wait for the cluster before it responds, and so takes a ``timeout``.
     :param is_long: whether a healthy node may be silent for minutes before it responds.
+    :param silence: seconds of silence that end the first attempt, if the request is more urgent than others.
+    :param stream: for a response without an end: returns a protocol for its body, given the node's URL. The request is
+        then complete with the head of a successful response.
     """
 
     method: str
@@ -62,6 +65,8 @@ class Request:
     headers: Mapping[str, str] = attrs.field(factory=dict)
     waits: bool = False
     is_long: bool = False
+    silence: float | None = None
+    stream: Callable[[str], Protocol] | None = None
 
     def limited(self, seconds: float) -> Request:
         """Return the request with a timeout that makes the node respond within ``seconds``."""
@@ -219,6 +224,10 @@ class _Exchange:
         self._response.cancel()
 
     def _read(self, response: IResponse) -> Deferred[Response]:
+        if self._request.stream is not None and response.code == 200:
+            protocol = self._request.stream(self._url)
+            response.deliverBody(protocol)
+            return succeed(Response(response.code, response.headers, b"", protocol))
         parts: list[bytes] = []
 
         def received(data: bytes) -> None:

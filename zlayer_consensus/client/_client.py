@@ -1,51 +1,38 @@
-"""The client itself: a method for each request that nodes serve."""
+"""The client that talks to nodes over HTTP."""
 
 from __future__ import annotations
 
 import json
 import re
-from base64 import b64decode
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from copy import copy
 from typing import Any, Final
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from ..errors import RequestRefused
+from ..kv import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
 from ..tls import ClientTls
+from ._backend import SILENCE_TIMEOUT, OpenWatch
+from ._base import KeyValueClient
 from ._caller import Caller, Request
+from ._json import PATHS, request_of, result_of, watch_request_of
 from ._members import STATUS, Members, Retry
 from ._responses import Response
 from ._sessions import Sessions
-from ._types import (
-    Compare,
-    Delete,
-    Deleted,
-    Get,
-    KeyValue,
-    LogPosition,
-    Membership,
-    Page,
-    Put,
-    Status,
-    TxnResult,
-    Written,
-    structure,
-)
+from ._stream import HttpWatch
+from ._types import LogPosition, Membership, Status, structure
 
 _JSON: Final = {"Content-Type": "application/json"}
+_V3: Final = {**_JSON, "X-ZLayer-Errors": "native"}
 
 
-class ConsensusClient:
-    """A client of a cluster that runs the key-value store.
+class ConsensusClient(KeyValueClient):
+    """A :class:`KeyValueClient` that uses a cluster over HTTP, and can also administer it.
 
-    The client finds and follows the leader, and fails over to another member when one fails. Each method returns a
-    Deferred that fires within its ``timeout``. A write is applied at most once; if the client cannot determine whether
-    it was applied, it fails with :exc:`~zlayer_consensus.errors.OutcomeUnknown`. Cancelling a Deferred stops waiting,
-    but a write may still be applied.
+    The client finds and follows the leader, and fails over to another member when one fails.
 
     Errors are those of :doc:`errors`, with the text and attributes that the node gave them. A request that a node
     refuses for another reason fails with :exc:`~zlayer_consensus.errors.RequestRefused`. If no member responds, the
@@ -57,7 +44,7 @@ class ConsensusClient:
     :param discover: whether to use the addresses that the members advertise, too. Turn it off behind a proxy or tunnel.
     :param cluster_id: the cluster's id, as ``zconsensus status`` shows it. By default, the client takes it from the
         first of ``addresses`` that responds. It never changes, and nodes of other clusters refuse the requests.
-    :param clock: for all timeouts and pauses. The default is the reactor, whose time is the wall clock's.
+    :param clock: for all timeouts, pauses and leases. The default is the reactor, with monotonic time.
     :param tls: for ``https``, which is then the default. The nodes' certificates are checked.
     :param token: the client's token, if the nodes ask for one.
     :param timeout: the default timeout of each call, in seconds.
@@ -82,8 +69,7 @@ class ConsensusClient:
             raise ValueError("a cluster id has 32 hexadecimal digits in lower case")
         if not re.fullmatch("[!-~]*", token):
             raise ValueError("a token has only printable ASCII characters, and no spaces or line breaks")
-        self.clock: IReactorTime = IReactorTime(reactor) if clock is None else clock
-        self._timeout = timeout
+        super().__init__(IReactorTime(reactor) if clock is None else clock, timeout)
         self._scheme = "http" if tls is None else "https"
         self._caller = Caller(reactor, self.clock, tls, token, cluster_id, agent)
         self._members = Members(self._caller, self.clock, addresses, self._scheme, discover)
@@ -100,132 +86,45 @@ class ConsensusClient:
         Both clients share their connections and their cluster id, and closing one closes the other.
         """
         client = copy(self)
+        client._backend = self._backend.with_primitives(client._execute, client._range, client._open_watch)
         client._members = Members(self._caller, self.clock, [address], self._scheme, discover=False)
         client._sessions = Sessions(self.clock, client._register)
         return client
 
-    def close(self) -> Deferred[None]:
-        """End all calls at once, and close all connections. The client sends nothing after this.
+    # The key-value store
 
-        Calls in progress and later ones fail with :exc:`~zlayer_consensus.errors.ClientClosed`. A write that was sent
-        already fails with :exc:`~zlayer_consensus.errors.OutcomeUnknown`, because it may still happen.
-        """
-        return Deferred.fromCoroutine(self._caller.close())
+    async def _execute(self, command: Command, timeout: float, silence: float | None) -> Result:
+        path, body = PATHS[type(command)], json.dumps(request_of(command)).encode()
 
-    # Keys
+        def send(session: int, sequence: int, seconds: float) -> Coroutine[Any, Any, Response]:
+            headers = {**_V3, "X-ZLayer-Session": str(session), "X-ZLayer-Sequence": str(sequence)} if session else _V3
+            request = Request("POST", path, body, headers, waits=True, silence=silence)
+            return self._members.send(request, seconds, Retry.IN_SESSION if session else Retry.ALWAYS)
 
-    def get(
-        self, key: bytes, *, revision: int = 0, stale: bool = False, timeout: float | None = None
-    ) -> Deferred[KeyValue | None]:
-        """Read a key.
+        if isinstance(command, KeepAlive | TimeToLive):
+            return result_of(command, (await send(0, 0, timeout)).json)
+        return result_of(command, (await self._sessions.write(send, timeout)).json)
 
-        :param revision: read the key as of this revision; 0 for the newest.
-        :param stale: read the member's local state, which may be out of date but needs no leader. Otherwise the read
-            reflects every write that was acknowledged before it.
-        :return: None if there is no such key.
-        """
+    async def _range(self, request: Range, stale: bool, timeout: float) -> RangeResult:
+        body = json.dumps(request_of(request) | ({"serializable": True} if stale else {})).encode()
+        response = await self._members.send(Request("POST", PATHS[Range], body, _V3, waits=True), timeout, Retry.ALWAYS)
+        result = result_of(request, response.json)
+        assert isinstance(result, RangeResult)
+        return result
 
-        async def run() -> KeyValue | None:
-            query = _query(revision=revision or None, consistency="stale" if stale else None)
-            try:
-                response = await self._read(_key_path(key) + query, timeout, waits=not stale)
-            except RequestRefused as error:
-                if error.reason == "key_not_found":
-                    return None
-                raise
-            numbers = (response.number(f"X-ZLayer-{name}") for name in ("Create-Revision", "Mod-Revision", "Version"))
-            return KeyValue(key, response.body, *numbers)
+    async def _open_watch(self, request: Watch, timeout: float) -> OpenWatch:
+        def receiver(url: str) -> HttpWatch:
+            silence = request.progress_seconds + SILENCE_TIMEOUT
+            return HttpWatch(self.clock, url, silence, lambda: self._members.avoid(url))
 
-        return Deferred.fromCoroutine(run())
+        body = json.dumps(watch_request_of(request)).encode()
+        opening = Request("POST", "/v3/watch", body, _V3, waits=True, stream=receiver)
+        watch = (await self._members.send(opening, timeout, Retry.ALWAYS)).protocol
+        assert isinstance(watch, HttpWatch)
+        return watch
 
-    def put(self, key: bytes, value: bytes, *, timeout: float | None = None) -> Deferred[Written]:
-        """Set a key."""
-
-        async def run() -> Written:
-            result = (await self._write("PUT", _key_path(key), value, {}, timeout)).json
-            return Written(result["revision"], result["create_revision"], result["version"])
-
-        return Deferred.fromCoroutine(run())
-
-    def delete(self, key: bytes, *, timeout: float | None = None) -> Deferred[Deleted]:
-        """Delete a key."""
-
-        async def run() -> Deleted:
-            result = (await self._write("DELETE", _key_path(key), b"", {}, timeout)).json
-            return Deleted(result["deleted"], result["revision"])
-
-        return Deferred.fromCoroutine(run())
-
-    def range(
-        self,
-        prefix: bytes = b"",
-        *,
-        start: bytes = b"",
-        end: bytes = b"",
-        limit: int = 0,
-        revision: int = 0,
-        stale: bool = False,
-        timeout: float | None = None,
-    ) -> Deferred[Page]:
-        """Read a page of keys, in byte order. :meth:`scan` reads all of them.
-
-        :param prefix: only keys that start with this prefix.
-        :param start, end: only keys from ``start`` up to, but not including, ``end``. With a prefix, there is no end.
-        :param limit: the maximum number of keys in the page. A page never has more than 1000 keys, or more than about 1
-            MiB.
-        :param revision, stale: as for :meth:`get`.
-        """
-
-        async def run() -> Page:
-            query = _query(
-                prefix=prefix or None,
-                start=start or None,
-                end=end or None,
-                limit=limit or None,
-                revision=revision or None,
-                consistency="stale" if stale else None,
-            )
-            page = (await self._read("/v1/kv" + query, timeout, waits=not stale)).json
-            following = None if page["next"] is None else b64decode(page["next"])
-            return Page(tuple(map(_key_value, page["kvs"])), page["revision"], following)
-
-        return Deferred.fromCoroutine(run())
-
-    async def scan(
-        self, prefix: bytes = b"", *, start: bytes = b"", end: bytes = b"", revision: int = 0, stale: bool = False
-    ) -> AsyncIterator[KeyValue]:
-        """Iterate over all keys of a range, as of one revision. The parameters are those of :meth:`range`."""
-        while True:
-            page = await self.range(prefix, start=start, end=end, revision=revision, stale=stale)
-            for each in page.kvs:
-                yield each
-            if page.next is None:
-                return
-            start, revision = page.next, page.revision
-
-    def txn(
-        self,
-        compare: Sequence[Compare] = (),
-        success: Sequence[Put | Get | Delete] = (),
-        failure: Sequence[Put | Get | Delete] = (),
-        *,
-        timeout: float | None = None,
-    ) -> Deferred[TxnResult]:
-        """Atomically execute the operations of ``success`` in order if all comparisons hold, else of ``failure``."""
-
-        async def run() -> TxnResult:
-            lists = {"compare": compare, "success": success, "failure": failure}
-            body = {name: [each.plain() for each in items] for name, items in lists.items()}
-            result = (await self._write("POST", "/v1/txn", json.dumps(body).encode(), _JSON, timeout)).json
-            results = tuple(_operation_result(each, result["revision"]) for each in result["results"])
-            return TxnResult(result["succeeded"], result["revision"], results)
-
-        return Deferred.fromCoroutine(run())
-
-    def compact(self, revision: int, *, timeout: float | None = None) -> Deferred[int]:
-        """Remove the history before a revision; return the oldest revision that can still be read."""
-        result = self._post("/v1/compact", {"revision": revision}, timeout, Retry.ALWAYS)
-        return result.addCallback(lambda response: int(response["compacted_revision"]))
+    async def _disconnect(self) -> None:
+        await self._caller.close()
 
     # The cluster
 
@@ -382,22 +281,10 @@ class ConsensusClient:
     # Requests
 
     def _seconds(self, timeout: float | None) -> float:
-        return self._timeout if timeout is None else timeout
+        return self._backend.seconds(timeout)
 
-    async def _read(self, target: str, timeout: float | None, *, waits: bool = False) -> Response:
-        return await self._members.send(Request("GET", target, waits=waits), self._seconds(timeout), Retry.ALWAYS)
-
-    async def _write(
-        self, method: str, target: str, body: bytes, headers: Mapping[str, str], timeout: float | None
-    ) -> Response:
-        """Send a write in the session, so that it is applied at most once however often it is retried."""
-
-        def send(session: dict[str, str], seconds: float) -> Coroutine[Any, Any, Response]:
-            request = Request(method, target, body, {**headers, **session}, waits=True)
-            return self._members.send(request, seconds, Retry.IN_SESSION)
-
-        response: Response = await self._sessions.write(send, self._seconds(timeout))
-        return response
+    async def _read(self, target: str, timeout: float | None) -> Response:
+        return await self._members.send(Request("GET", target), self._seconds(timeout), Retry.ALWAYS)
 
     async def _register(self, seconds: float) -> int:
         request = Request("POST", "/v1/sessions", b"{}", _JSON, waits=True)
@@ -409,7 +296,6 @@ class ConsensusClient:
         path: str,
         value: Any,
         timeout: float | None,
-        retry: Retry = Retry.UNLESS_DONE,
         *,
         method: str = "POST",
         options: Mapping[str, str | None] | None = None,
@@ -419,32 +305,15 @@ class ConsensusClient:
         async def run() -> Any:
             body = None if value is None else json.dumps(value).encode()
             request = Request(method, path + _query(**(options or {})), body, _JSON, waits=True, is_long=True)
-            return (await self._members.send(request, self._seconds(timeout), retry)).json
+            return (await self._members.send(request, self._seconds(timeout), Retry.UNLESS_DONE)).json
 
         return Deferred.fromCoroutine(run())
-
-
-def _key_path(key: bytes) -> str:
-    return "/v1/kv/" + quote(key, safe="")
 
 
 def _query(**options: str | bytes | int | None) -> str:
     """Return the query with those options that are not None."""
     given = {name: value for name, value in options.items() if value is not None}
     return "?" + urlencode(given) if given else ""
-
-
-def _key_value(plain: Mapping[str, Any]) -> KeyValue:
-    revisions = plain["create_revision"], plain["mod_revision"], plain["version"]
-    return KeyValue(b64decode(plain["key"]), b64decode(plain["value"]), *revisions)
-
-
-def _operation_result(plain: Mapping[str, Any], revision: int) -> Written | KeyValue | Deleted | None:
-    if plain["op"] == "put":
-        return Written(revision, plain["create_revision"], plain["version"])
-    if plain["op"] == "delete":
-        return Deleted(plain["deleted"], revision)
-    return None if plain["kv"] is None else _key_value(plain["kv"])
 
 
 def _membership(plain: Any) -> Membership:

@@ -23,20 +23,28 @@ from ..errors import (
     WrongCluster,
 )
 from ..web import base_url, ready_url
+from ._backend import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
 from ._caller import Caller, Request, ResponseTruncated, reply_margin
 from ._responses import Response
 
-_SILENCE_TIMEOUT: Final = 3.0
-"""Seconds of silence after which the first attempt ends, and the next member is tried."""
-_FIRST_PAUSE: Final = 0.05
-_LONGEST_PAUSE: Final = 0.5
-"""Bounds of the seconds between rounds in which every member failed. An election takes a few such pauses."""
 _AVOID_SECONDS: Final = 5.0
 """Seconds for which an unresponsive member is used only as a last resort."""
 _DISCOVERY_INTERVAL: Final = 10.0
 """Seconds after which the next request triggers leader discovery again."""
-_RETRY_STATUSES: Final = frozenset({421, 429, 502, 503, 504})
-"""Statuses after which another attempt may succeed."""
+_STORE_REFUSALS: Final = frozenset(
+    {
+        "compacted",
+        "future_revision",
+        "key_not_found",
+        "lease_exists",
+        "lease_not_found",
+        "result_too_large",
+        "too_many_keys",
+        "too_many_lease_keys",
+        "too_many_leases",
+    }
+)
+"""Refusals that only applying a command produces. In a session, they are its result, whichever attempt applied it."""
 STATUS: Final = Request("GET", "/v1/status")
 
 
@@ -77,7 +85,7 @@ class Members:
         self._current = self._given[0]
         self._silent: dict[str, float] = {}
         """Unresponsive members, and the time until which each is avoided."""
-        self._silence = _SILENCE_TIMEOUT
+        self._silence = SILENCE_TIMEOUT
         """Seconds of silence that end a first attempt; more while the cluster is slow."""
         self._probes: dict[tuple[str, float], list[Deferred[Response]]] = {}
         """Concurrent status requests with the same member and silence timeout share one HTTP request."""
@@ -96,8 +104,9 @@ class Members:
         end = self._clock.seconds() + timeout
         # A write that is sent at the last moment would only turn a definite failure into an unknown outcome.
         last_start = end - reply_margin(timeout)
-        attempts = _Attempts(retry, self._silence)
-        pause = _FIRST_PAUSE
+        attempts = _Attempts(retry, request.silence or self._silence)
+        delays = pauses()
+        pause = next(delays)
         tried: set[str] = set()
         while True:
             if self._caller.closed:
@@ -108,7 +117,7 @@ class Members:
                 raise attempts.error(WrongCluster(self._caller.cluster_id))
             if not url and retry is not Retry.NEVER and last_start - started > max(pause, attempts.wait):
                 await self._caller.pause(max(pause, attempts.wait))
-                pause = min(2 * pause, _LONGEST_PAUSE)
+                pause = next(delays)
                 tried.clear()
                 continue
             if not url or started >= last_start:
@@ -121,21 +130,21 @@ class Members:
             except ResponseTruncated:
                 raise
             except PeerUnreachable as error:
-                self._avoid(url)
+                self.avoid(url)
                 attempts.unreachable(url, error)
                 continue
             finally:
                 # If the cluster is merely slow, the next attempt needs more time than this one had.
-                allowed = max(_SILENCE_TIMEOUT, 2 * (self._clock.seconds() - started))
+                allowed = max(request.silence or SILENCE_TIMEOUT, 2 * (self._clock.seconds() - started))
                 attempts.silence = max(attempts.silence, allowed)
             self._silent.pop(url, None)
-            if response.status not in _RETRY_STATUSES:
+            if response.status not in RETRY_STATUSES:
                 # Another request may have found the leader meanwhile.
                 if self._current in tried or self._current in self._silent:
                     self._current = url
                 self._follow()
             if response.status < 300:
-                if request.waits and not request.is_long:
+                if request.waits and not request.is_long and not request.silence:
                     self._silence = allowed
                 return response
             self._redirect(url, attempts.refused(url, response))
@@ -153,7 +162,7 @@ class Members:
                 return status
             if not self._caller.cluster_id:
                 raise PeerUnreachable(url, "the node belongs to no cluster yet", sent=False)
-            silence = math.inf if request.is_long else max(silence, 2 * _SILENCE_TIMEOUT)
+            silence = math.inf if request.is_long else max(silence, 2 * SILENCE_TIMEOUT)
         attempts.is_probing = False
         left = max(0.0, end - self._clock.seconds())
         silence = min(silence, left)
@@ -186,7 +195,8 @@ class Members:
             _ = self._caller.call(url, STATUS, silence).addCallback(check).addBoth(share)
         return status
 
-    def _avoid(self, url: str) -> None:
+    def avoid(self, url: str) -> None:
+        """Use a member only as a last resort for a while."""
         self._silent[url] = self._clock.seconds() + _AVOID_SECONDS
         if url == self._current:
             self._next_discovery = 0.0  # it may have been the leader
@@ -200,7 +210,7 @@ class Members:
     def _redirect(self, url: str, error: ConsensusError) -> None:
         """Switch to the leader that a non-forwarding node has named, and avoid nodes of other clusters."""
         if isinstance(error, WrongCluster):
-            self._avoid(url)
+            self.avoid(url)
         elif isinstance(error, NotLeader) and error.leader_client_address and self._discover:
             self._current = self._url(error.leader_client_address)
 
@@ -231,7 +241,7 @@ class Members:
             self._current = leader
 
     async def _status(self, url: str) -> Any:
-        response = await self._caller.call(url, STATUS, _SILENCE_TIMEOUT, _DISCOVERY_INTERVAL)
+        response = await self._caller.call(url, STATUS, SILENCE_TIMEOUT, _DISCOVERY_INTERVAL)
         return response.json if response.status == 200 else {"members": [], "leader_client_address": "", "role": ""}
 
 
@@ -280,11 +290,12 @@ class _Attempts:
         else:
             self._last = error
         self.wait = response.retry_after if response.status == 429 else 0.0
-        if isinstance(error, ResultUnavailable):
+        is_result = isinstance(error, RequestRefused) and error.reason in _STORE_REFUSALS
+        if is_result or isinstance(error, ResultUnavailable):
             raise error
         if error.may_have_happened:
             self._may_have_happened(error.reason if isinstance(error, OutcomeUnknown) else str(error))
-        if response.status not in _RETRY_STATUSES or (response.status == 421 and not isinstance(error, NotLeader)):
+        if response.status not in RETRY_STATUSES or (response.status == 421 and not isinstance(error, NotLeader)):
             raise self.error()
         return error
 

@@ -6,6 +6,7 @@ import json
 from typing import Any, Final
 
 import attrs
+from twisted.internet.protocol import Protocol
 from twisted.web.http_headers import Headers
 
 from ..errors import ConsensusError, NotLeader, RequestRefused, error_classes
@@ -15,11 +16,15 @@ _KINDS: Final = {**{kind.code: kind for kind in error_classes()}, "no_leader": N
 
 @attrs.frozen
 class Response:
-    """A complete HTTP response."""
+    """An HTTP response.
+
+    :param protocol: for a stream, the protocol that receives the body, which is then empty here.
+    """
 
     status: int
     headers: Headers
     body: bytes
+    protocol: Protocol | None = None
 
     @property
     def json(self) -> Any:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from ..errors import DeadlineExceeded, SessionExpired, SessionSequenceStale
 
+_T = TypeVar("_T")
 _WINDOW: Final = 64
 """Maximum span of sequence numbers from the oldest unfinished write to the newest. By default (``session_window``), the
 cluster keeps this many replies."""
@@ -41,10 +42,10 @@ class Sessions:
         self._session: _Session | None = None
         self._waiting: deque[Deferred[None]] = deque()
 
-    async def write(self, send: Callable[[dict[str, str], float], Awaitable[Any]], timeout: float) -> Any:
+    async def write(self, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> _T:
         """Send a write in the session.
 
-        :param send: sends the write with the given headers within a number of seconds, and may retry. It may raise
+        :param send: sends the write with a session and a sequence within some seconds, and may retry. It may raise
             :exc:`SessionExpired` or :exc:`SessionSequenceStale` only if the write was certainly not applied.
         :raises DeadlineExceeded: if the write was not sent in time.
         """
@@ -54,9 +55,8 @@ class Sessions:
             sequence = session.last = session.last + 1
             session.unfinished[sequence] = None
             self._wake()  # writes that were waiting for the registration
-            headers = {"X-ZLayer-Session": str(session.number), "X-ZLayer-Sequence": str(sequence)}
             try:
-                return await send(headers, end - self._clock.seconds())
+                return await send(session.number, sequence, end - self._clock.seconds())
             except SessionExpired:
                 if self._session is session:
                     self._session = None

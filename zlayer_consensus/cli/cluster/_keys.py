@@ -9,8 +9,9 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem
 
-from ...client import Compare, ConsensusClient, Delete, Deleted, Get, KeyValue, Put, Written
+from ...client import ConsensusClient
 from ...errors import ExitCode
+from ...kv import Compare, Comparison, Delete, DeleteResult, KeyValue, Put, PutResult, Range, RangeResult, Target
 from .._files import standard_input, standard_output
 from .._output import Output, amount, plain
 from ._remote import Remote, cluster_command, completions
@@ -43,7 +44,7 @@ class _Key(click.types.StringParamType):
         """Return the keys that start with ``incomplete``."""
 
         async def read(client: ConsensusClient) -> list[str]:
-            page = await client.range(os.fsencode(incomplete), limit=_COMPLETED, stale=True)
+            page = await client.range(os.fsencode(incomplete), limit=_COMPLETED, keys_only=True, stale=True)
             return [text_of(each.key) for each in page.kvs]
 
         return completions(ctx, read)
@@ -59,6 +60,10 @@ _STALE = click.option("--stale", is_flag=True, help="Read from one member, witho
 def _show(out: Output, kv: KeyValue) -> None:
     fields = {**kv._asdict(), "key": plain(kv.key), "value": plain(kv.value)}
     out.put("key", fields, lambda: f"{out.heading(text_of(kv.key))}  {text_of(kv.value)}")
+
+
+def _written(result: PutResult) -> dict[str, int]:
+    return {"revision": result.revision, "create_revision": result.create_revision, "version": result.version}
 
 
 @click.command("get")
@@ -111,7 +116,7 @@ def put_command(remote: Remote, out: Output, key: bytes, value: str | None) -> N
     data = standard_input().read() if value is None or value == "-" else os.fsencode(value)
     written = remote.ask(lambda client: client.put(key, data))
     text = f"{text_of(key)} {out.good('is set')}, revision {written.revision}"
-    out.put("put", {"key": plain(key), **written._asdict()}, text)
+    out.put("put", {"key": plain(key), **_written(written)}, text)
 
 
 @click.command("del")
@@ -128,9 +133,10 @@ def del_command(ctx: click.Context, remote: Remote, out: Output, keys: tuple[byt
         complete = True
         for key in keys:
             result = await client.delete(key)
-            complete = complete and result.deleted
+            complete = complete and bool(result.deleted)
             what = out.good("is deleted") if result.deleted else out.warning("does not exist")
-            out.put("delete", {"key": plain(key), **result._asdict()}, f"{text_of(key)} {what}")
+            fields = {"key": plain(key), "deleted": bool(result.deleted), "revision": result.revision}
+            out.put("delete", fields, f"{text_of(key)} {what}")
         return complete
 
     if not remote.ask(delete):
@@ -186,7 +192,7 @@ def range_command(
 # Transactions
 
 _TARGETS: Final = ("value", "version", "create_revision", "mod_revision")
-_COMPARISONS: Final = {"=": "equal", "!=": "not_equal", "<": "less", ">": "greater"}
+_COMPARISONS: Final = {"=": Comparison.EQUAL, "!=": Comparison.NOT_EQUAL, "<": Comparison.LESS, ">": Comparison.GREATER}
 
 
 def _condition(_ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...]) -> list[Compare]:
@@ -200,25 +206,24 @@ def _compare(text: str) -> Compare:
     for word, known in ((words[0], _TARGETS), (words[2], _COMPARISONS)):
         if word not in known:
             raise click.BadParameter(f"{text!r} has {word!r} instead of {', '.join(known)}")
-    target: Any = words[0]
-    result: Any = _COMPARISONS[words[2]]
-    if target == "value":
+    target, result = Target[words[0].upper()], _COMPARISONS[words[2]]
+    if target is Target.VALUE:
         return Compare(os.fsencode(words[1]), target, result, os.fsencode(words[3]))
     if not words[3].isdecimal():
-        raise click.BadParameter(f"{text!r} compares {target} with {words[3]!r}, which is not a number")
+        raise click.BadParameter(f"{text!r} compares {words[0]} with {words[3]!r}, which is not a number")
     return Compare(os.fsencode(words[1]), target, result, int(words[3]))
 
 
-def _operations(_ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...]) -> list[Put | Get | Delete]:
+def _operations(_ctx: click.Context, _param: click.Parameter, texts: tuple[str, ...]) -> list[Put | Range | Delete]:
     return [_operation(text) for text in texts]
 
 
-def _operation(text: str) -> Put | Get | Delete:
+def _operation(text: str) -> Put | Range | Delete:
     match [os.fsencode(word) for word in _words(text)]:
         case [b"put", key, value]:
             return Put(key, value)
         case [b"get", key]:
-            return Get(key)
+            return Range(key)
         case [b"del", key]:
             return Delete(key)
     raise click.BadParameter(f"{text!r} is not 'put KEY VALUE', 'get KEY' or 'del KEY'")
@@ -244,8 +249,8 @@ def txn_command(
     remote: Remote,
     out: Output,
     compare: list[Compare],
-    success: list[Put | Get | Delete],
-    failure: list[Put | Get | Delete],
+    success: list[Put | Range | Delete],
+    failure: list[Put | Range | Delete],
 ) -> None:
     """Run several operations atomically, depending on conditions.
 
@@ -268,14 +273,14 @@ def txn_command(
         (out.good if result.succeeded else out.warning)(held) if compare else "",
     )
     for operation, each in zip(success if result.succeeded else failure, result.results, strict=True):
-        if isinstance(each, KeyValue):
-            _show(out, each)
-        elif isinstance(each, Written):
-            fields = {"key": plain(operation.key), **each._asdict()}
+        if isinstance(each, RangeResult) and each.kvs:
+            _show(out, each.kvs[0])
+        elif isinstance(each, PutResult):
+            fields = {"key": plain(operation.key), **_written(each)}
             out.put("put", fields, f"{text_of(operation.key)} {out.good('is set')}")
         else:
-            gone = isinstance(each, Deleted) and each.deleted
+            gone = isinstance(each, DeleteResult) and each.deleted
             text = f"{text_of(operation.key)} {'is deleted' if gone else 'does not exist'}"
-            out.put("delete" if isinstance(each, Deleted) else "missing", {"key": plain(operation.key)}, text)
+            out.put("delete" if isinstance(each, DeleteResult) else "missing", {"key": plain(operation.key)}, text)
     if not result.succeeded:
         ctx.exit(ExitCode.HARMLESS)

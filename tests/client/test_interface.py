@@ -1,0 +1,507 @@
+"""What every KeyValueClient does. Each test runs in process, and over HTTP, with real nodes on a manual clock."""
+
+from __future__ import annotations
+
+import runpy
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred, gatherResults
+from twisted.internet.task import deferLater
+
+from tests import DOCS
+from tests.kits.store_clients import StoreTestCase
+from zlayer_consensus import kv
+from zlayer_consensus.client import KeyValueClient, Lock
+from zlayer_consensus.errors import ClientClosed, DeadlineExceeded, LeaseLost, LockLost, OutcomeUnknown, RequestRefused
+from zlayer_consensus.kv import (
+    Compare,
+    Comparison,
+    Delete,
+    DeleteResult,
+    KeyValue,
+    Put,
+    PutResult,
+    Range,
+    RangeResult,
+    Target,
+    Txn,
+    TxnResult,
+)
+
+
+def collect(items: Any) -> tuple[list[Any], Deferred[Any]]:
+    """Iterate in the background; return the list that receives the items, and the error that ends it, if any."""
+    found: list[Any] = []
+
+    async def run() -> None:
+        async for each in items:
+            found.append(each)
+
+    return found, Deferred.fromCoroutine(run()).addErrback(lambda failure: failure.value)
+
+
+class KeyTests(StoreTestCase):
+    def test_put_get_delete(self) -> None:
+        client = self.client
+        self.assertEqual(self.result(client.put(b"colour", b"red")), PutResult(2, 2, 1))
+        self.assertEqual(self.result(client.put(b"colour", b"")), PutResult(3, 2, 2))
+        self.assertEqual(self.result(client.get(b"colour")), KeyValue(b"colour", b"", 2, 3, 2))
+        self.assertEqual(self.result(client.get(b"colour", revision=2, stale=True)), (b"colour", b"red", 2, 2, 1, 0))
+        self.assertEqual(self.result(client.delete(b"colour")), DeleteResult(4, 1))
+        self.assertEqual(self.result(client.delete(b"colour")), DeleteResult(4, 0))
+        self.assertIsNone(self.result(client.get(b"colour")))
+        keys = sorted((bytes(range(256)), b"\0", b"/", b"a//b", b"%2F", b"\xff", b"\xff\xff"))
+        for key in keys:
+            self.result(client.put(key, key[::-1]))
+            self.assertEqual(self.result(client.range(key)).kvs[0].value, key[::-1])
+        self.assertEqual((self.keys(), self.keys(b"\xff")), (keys, keys[-2:]))
+
+    def test_many_keys(self) -> None:
+        keys = self.fill(2100)
+        self.result(self.client.put(b"l", b""))
+        self.assertEqual(self.keys(b"k"), keys)
+        page = self.result(self.client.range(b"k", start=b"k0005", end=b"z", limit=2))
+        self.assertEqual(([each.key for each in page.kvs], page.more, page.count), (keys[5:7], True, 2095))
+        self.assertEqual(self.result(self.client.range(b"k", end=b"\0")).kvs, ())
+        scanned, scanning = collect(self.client.scan(b"k"))
+        self.cluster.until(lambda: bool(scanned))
+        self.result(self.other.delete(keys[-1]))
+        self.assertIsNone(self.result(scanning))
+        self.assertEqual([each.value for each in scanned], keys, "all of one revision")
+        self.assertEqual(self.result(self.client.delete_prefix(b"k")).deleted, 2099)
+        self.assertEqual(self.keys(), [b"l"])
+
+    def test_transactions_and_options(self) -> None:
+        new = Compare(b"a", Target.VERSION, Comparison.EQUAL, 0)
+        nested = Txn((Compare(b"a", Target.VALUE, Comparison.LESS, b"2", b"b"),), (Delete(b"a", prev_kv=True),))
+        one = KeyValue(b"a", b"1", 2, 2, 1)
+        for expected in (
+            TxnResult(2, True, (PutResult(2, 2, 1), RangeResult(2, (one,)))),
+            TxnResult(3, False, (RangeResult(2, (one,)), TxnResult(3, True, (DeleteResult(3, 1, (one,)),)))),
+        ):
+            result = self.client.txn([new], [Put(b"a", b"1"), Range(b"a")], [Range(b"", kv.TO_THE_END), nested])
+            self.assertEqual(self.result(result), expected)
+        self.fill(3)
+        last = self.result(self.client.execute(Range(b"k", b"l", limit=1, descending=True, keys_only=True)))
+        self.assertEqual(last, RangeResult(4, (KeyValue(b"k0002", b"", 4, 4, 1),), True, 3))
+        self.assertEqual(self.result(self.client.execute(kv.Grant(30, 77))), kv.LeaseResult(4, 77, 30, 30))
+        self.result(self.client.execute(Put(b"k0000", lease=77, ignore_value=True)))
+        self.assertEqual(self.result(self.client.execute(kv.TimeToLive(77, True))).keys, (b"k0000",))
+        self.assertEqual(self.result(self.client.execute(kv.Revoke(77))), DeleteResult(6, 1))
+        for command in (kv.KeepAlive(77), kv.TimeToLive(77)):
+            self.assertEqual(self.result(self.client.execute(command)), kv.LeaseResult(6, 77, 0, -1))
+
+    def test_refusals(self) -> None:
+        error = self.error(RequestRefused, self.client.get(b"a", revision=9))
+        self.assertEqual((error.reason, error.details), ("future_revision", {"revision": 1}))
+        self.assertIn("revision 9 does not exist yet", str(error))
+        self.fill(200)
+        self.assertEqual(self.result(self.client.compact(3)), 3)
+        calls: dict[str, Deferred[Any]] = {
+            "compacted": self.client.get(b"a", revision=2),
+            "empty_key": self.client.put(b"", b""),
+            "lease_not_found": self.client.put(b"a", b"", lease=5),
+            "duplicate_key": self.client.txn(success=[Put(b"a"), Put(b"a")]),
+        }
+        for reason, call in calls.items():
+            self.assertEqual(self.error(RequestRefused, call).reason, reason)
+        text: Any = "text"
+        self.error(TypeError, self.client.put(text, b""))
+        self.error(TypeError, self.client.range(text))
+
+    def test_lost_results(self) -> None:
+        self.delay_results(Put, None, count=2)
+        self.assertEqual(self.result(self.client.put(b"a", b"")).version, 1)
+        self.delay_results(Put, None, count=1)
+        self.assertEqual(self.error(RequestRefused, self.client.put(b"a", b"", lease=5)).reason, "lease_not_found")
+        self.delay_results(Put, None)
+        self.error(OutcomeUnknown, self.client.put(b"a", b"", timeout=2), 2.1)
+        self.assertEqual(self.result(self.client.range(b"a")).kvs[0].version, 2)
+
+
+class WatchTests(StoreTestCase):
+    def test_events_after_the_start(self) -> None:
+        self.result(self.other.put(b"a/1", b"old"))
+        watch = self.result(self.client.watch(b"a/", prefix=True, prev_kv=True).start())
+        self.result(self.other.txn(success=[Put(b"a/2", b"new"), Put(b"b"), Delete(b"a/1")]))
+        put, deletion = self.result(watch.read())
+        self.assertEqual((put, watch.revision), (kv.Event(KeyValue(b"a/2", b"new", 3, 3, 1)), 3))
+        self.assertEqual((deletion.deleted, deletion.prev_kv), (True, KeyValue(b"a/1", b"old", 2, 2, 1)))
+        _, iterating = collect(watch)
+        self.error(RuntimeError, watch.read())
+        watch.close()
+        self.assertIsNone(self.successResultOf(iterating))
+
+    def test_no_gap_and_no_repetition(self) -> None:
+        """Connections are cut at any moment, also before the first event, and the leader is lost."""
+        events, _ = collect(self.result(self.client.watch(b"a", progress_seconds=0.1).start()))
+        later, _ = collect(self.client.watch(b"a", start_revision=12, progress_seconds=0.1))
+        for number in range(20):
+            self.wait(0.02 * (number % 7))
+            self.cut()
+            if number == 14:
+                self.cluster.crash(self.leader.node_id)
+            self.result(self.other.put(b"a", b""))
+        self.wait(2)
+        self.assertEqual([each.kv.version for each in events], list(range(1, 21)))
+        self.assertEqual(later, events[10:])
+
+    def test_reader_that_gives_up(self) -> None:
+        watch = self.result(self.client.watch(b"k", prefix=True).start())
+        reading = watch.read()
+        reading.cancel()
+        self.failureResultOf(reading, CancelledError)
+        keys = self.fill(100)
+
+        async def first() -> bytes:
+            async for event in watch:
+                return event.kv.key
+            raise AssertionError
+
+        self.assertEqual([self.result(first()) for _ in range(3)], keys[:3])
+        self.assertEqual(watch.revision, 1, "the revision is not complete")
+        self.assertEqual([each.kv.key for each in self.result(watch.read())], keys[3:])
+
+    def test_large_revision_comes_whole(self) -> None:
+        for number in range(7):
+            self.result(self.other.put(b"k%d" % number, bytes(900_000)))
+        watch = self.result(self.client.watch(b"k", prefix=True, prev_kv=True).start())
+        self.wait(0.1)
+        self.result(self.other.delete_prefix(b"k"))
+        self.assertEqual([each.kv.key for each in self.result(watch.read())], [b"k%d" % each for each in range(7)])
+
+    def test_compaction_is_reported(self) -> None:
+        quiet, _ = collect(self.result(self.client.watch(b"quiet", progress_seconds=0.2).start()))
+        self.fill(300)
+        self.wait(0.5)
+        self.result(self.other.compact(4))
+        self.wait(0.3)
+        watch = self.client.watch(b"k", prefix=True, start_revision=2)
+        for _ in range(2):
+            error = self.error(RequestRefused, watch.read())
+            self.assertEqual((error.reason, error.details), ("compacted", {"oldest": 4}))
+        self.cut()
+        self.result(self.other.put(b"quiet", b""))
+        self.cluster.until(lambda: bool(quiet))  # it has resumed at its progress
+
+    def test_node_that_is_cut_off(self) -> None:
+        events, _ = collect(self.result(self.client.watch(b"a", progress_seconds=0.5).start()))
+        self.wait(0.1)
+        self.cluster.isolate(self.home)
+        self.result(self.other.put(b"a", b""))
+        self.wait(5)
+        self.assertEqual(len(events), int(self.over_http), "only a client over HTTP has another node")
+        self.cluster.network.heal()
+        self.result(self.other.put(b"a", b""))
+        self.wait(3)
+        self.assertEqual([each.kv.version for each in events], [1, 2])
+
+
+class LeaseTests(StoreTestCase):
+    def test_renewed_until_the_block_ends(self) -> None:
+        async def run() -> None:
+            async with self.client.lease(2) as lease:
+                await self.client.put(b"a", b"", lease=lease.id)
+                await deferLater(self.clock, 5)
+                self.assertTrue(lease.alive and await self.client.get(b"a"))
+            self.assertEqual((lease.alive, await lease.when_ended(), await self.client.get(b"a")), (False, None, None))
+
+        self.result(run())
+        self.assertRaises(ValueError, self.client.lease, 1)
+
+    def test_revoked_by_another_client(self) -> None:
+        async def run() -> None:
+            async with self.client.lease(3) as lease:
+                await self.other.execute(kv.Revoke(lease.id))
+                await lease.when_ended()
+
+        self.assertIn("was revoked", str(self.error(LeaseLost, run(), 1.5)))
+
+    def test_time_counts_from_the_first_attempt(self) -> None:
+        lease = self.result(self.client.lease(9).grant())
+        self.delay_results(kv.KeepAlive, None, count=5)
+        self.wait(2.5)
+        before = lease.remaining
+        self.cluster.until(lambda: lease.remaining > before)
+        self.assertLess(lease.remaining, 0.9 * 9 - 0.1)
+
+    def test_lost_without_a_timer(self) -> None:
+        """The holder's event loop is blocked. The keepalive that is on its way revives nothing."""
+        lease = self.result(self.client.lease(9).grant())
+        self.delay_results(kv.KeepAlive, 0.5)
+        self.wait(3.2)
+        self.clock.rightNow += 5
+        self.assertFalse(lease.alive)
+        self.wait(1)
+        self.assertFalse(lease.alive)
+        self.assertIsInstance(self.successResultOf(lease.when_ended()), LeaseLost)
+
+    def test_slow_grant_is_not_used(self) -> None:
+        self.delay_results(kv.Grant, 1.9, count=1)
+        self.assertGreater(self.result(self.client.lease(2).grant()).remaining, 1.5)
+
+
+class LockTests(StoreTestCase):
+    def acquire(self, client: KeyValueClient, name: bytes = b"x", **options: Any) -> Lock:
+        return self.result(client.lock(name, **options).acquire())
+
+    def enqueue(self, client: KeyValueClient, **options: Any) -> tuple[Lock, Deferred[Lock]]:
+        lock = client.lock(b"x", **options)
+        acquiring = lock.acquire()
+        self.wait(0.4)
+        self.assertNoResult(acquiring)
+        return lock, acquiring
+
+    def test_fair_and_exclusive(self) -> None:
+        first = self.acquire(self.client)
+        self.assertEqual(self.keys(), [b"x/%x" % first.lease.id])
+        waiters = [self.enqueue(each) for each in (self.client, self.other, self.client, self.other)]
+        leaving, cancelled = waiters.pop(1)
+        cancelled.cancel()
+        self.failureResultOf(cancelled, CancelledError)
+        self.wait(0.3)
+        self.assertNotIn(leaving.key, self.keys())
+        locks = [first, *(lock for lock, _ in waiters)]
+        for lock in locks:
+            self.assertEqual([each for each in locks if each.held], [lock])
+            self.assertTrue(self.result(self.other.txn([lock.guard])).succeeded)
+            self.result(lock.release())
+            self.assertFalse(self.result(self.other.txn([lock.guard])).succeeded)
+            self.wait(0.2)
+        tokens = [each.token for each in locks]
+        self.assertEqual((tokens, self.keys()), (sorted(set(tokens)), []))
+        self.error(RuntimeError, first.acquire())
+
+    def test_counter(self) -> None:
+        async def count(client: KeyValueClient) -> None:
+            for _ in range(3):
+                async with client.lock(b"x"):
+                    last = await client.get(b"count")
+                    await client.put(b"count", (last.value if last else b"") + b"|")
+
+        self.result(gatherResults([Deferred.fromCoroutine(count(each)) for each in (self.client, self.other) * 2]))
+        self.assertEqual(self.result(self.client.range(b"count")).kvs[0].value, b"|" * 12)
+
+    def test_timeouts(self) -> None:
+        holder = self.acquire(self.other, timeout=0)
+        self.error(DeadlineExceeded, self.client.lock(b"x", timeout=0).acquire(), 0.5)
+        self.error(DeadlineExceeded, self.client.lock(b"x", timeout=1).acquire(), 1.1)
+        self.result(self.client.close())
+        self.assertEqual(self.keys(), [holder.key])
+
+    def test_given_up_with_the_put_in_flight(self) -> None:
+        self.delay_results(Txn, 2, count=1)
+        self.error(DeadlineExceeded, self.client.lock(b"x", timeout=1).acquire())
+        self.result(self.other.lock(b"x").acquire(), 0.5)
+
+    def test_release_that_fails_is_repeated(self) -> None:
+        lock = self.acquire(self.make(alone=True), ttl=600)
+        self.cluster.isolate(self.home)
+        self.result(lock.release(), 11)
+        self.cluster.network.heal()
+        self.result(self.other.lock(b"x").acquire(), 10)
+
+    def test_names_are_independent(self) -> None:
+        self.fill(2001, b"a/data/")
+        locks = [self.acquire(self.client, name, timeout=0) for name in (b"a/b", b"a", b"ab", b"a/", b"a/b/c")]
+        for lock in locks:
+            self.error(DeadlineExceeded, self.other.lock(lock.name, timeout=0).acquire())
+        self.assertEqual(self.error(RequestRefused, self.client.lock(b"a/data").acquire()).reason, "not_a_lock")
+
+    def test_waiter_without_its_key(self) -> None:
+        holder = self.acquire(self.other)
+        lock, acquiring = self.enqueue(self.client)
+        self.result(self.other.execute(kv.Revoke(lock.lease.id)))
+        self.error(LockLost, acquiring, 0.3)
+        # Before it has begun to watch its own key:
+        lock = self.client.lock(b"x")
+        acquiring = lock.acquire()
+        self.cluster.until(lambda: len(self.leader.machine) == 2)
+        self.result(self.other.txn(success=[Delete(holder.key), Delete(lock.key)]))
+        self.error(LockLost, acquiring, 0.3)
+
+    def test_holder_without_its_key(self) -> None:
+        async def block(seconds: float) -> None:
+            async with self.client.lock(b"x") as lock:
+                await self.other.delete(lock.key)
+                await self.other.put(lock.key, b"", lease=lock.lease.id if seconds else 0)
+                self.cut()
+                await deferLater(self.clock, seconds)
+                self.assertFalse((await self.client.txn([lock.guard])).succeeded)
+                self.assertFalse(seconds and lock.held)
+
+        self.error(LockLost, block(1))
+        self.error(LockLost, block(0))
+
+    def test_work_is_cancelled_before_another_holder_starts(self) -> None:
+        work: Deferred[None] = Deferred()
+        lock = self.acquire(self.make(alone=True), ttl=3)
+        running = lock.run(lambda _: work)
+        _, rival = self.enqueue(self.other)
+        self.cluster.isolate(self.home)
+        self.cluster.until(lambda: work.called)
+        self.assertIn("not renewed within 2.7 s", str(self.failureResultOf(running, LockLost).value))
+        self.assertEqual((lock.held, len(self.leader.machine)), (False, 2))
+        self.assertGreater(self.result(rival, 2).token, lock.token)
+
+    def test_lost_lock_is_not_renewed(self) -> None:
+        lock = self.acquire(self.client, ttl=2)
+        self.delay_results(kv.KeepAlive, 5)
+        self.assertIsInstance(self.result(lock.when_ended()), LockLost)
+        self.result(self.other.lock(b"x").acquire(), 2.2)
+
+    def test_survives_the_leader(self) -> None:
+        lock = self.acquire(self.client, ttl=5)
+        _, rival = self.enqueue(self.other, ttl=5)
+        self.wait(1.1)  # a keepalive is due
+        self.frozen.add(self.leader.node_id)
+        self.cluster.crash(self.leader.node_id)
+        self.wait(6)
+        self.assertTrue(lock.held)
+        self.assertNoResult(rival)
+        self.result(lock.release())
+        self.result(rival, 1)
+
+    def test_compaction_between_the_read_and_the_watch(self) -> None:
+        holder = self.acquire(self.other)
+        self.delay_results(Txn, 1, count=1)
+        lock, acquiring = self.enqueue(self.client)
+        revisions = [self.result(self.other.put(b"other", b"")).revision for _ in range(3)]
+        self.result(self.other.compact(revisions[-1]))
+        self.wait(1.5)
+        self.assertNoResult(acquiring)
+        self.result(holder.release())
+        self.assertEqual(self.result(acquiring, 1).token, holder.token + 1)
+        self.result(self.other.delete(lock.key))
+        self.assertIsInstance(self.result(lock.when_ended(), 1), LockLost)
+
+    def test_close(self) -> None:
+        holder = self.acquire(self.client, ttl=3)
+        _, waiting = self.enqueue(self.client)
+        _, watching = collect(self.client.watch(b"a"))
+        _, observing = collect(self.client.election(b"x").observe())
+        self.wait(0.2)
+        self.result(self.client.close())
+        for each in (waiting, self.client.get(b"a"), self.client.lock(b"y").acquire()):
+            self.failureResultOf(each, ClientClosed)
+        for ending in (watching, observing):
+            self.assertIsInstance(self.successResultOf(ending), ClientClosed)
+        self.assertIn("the client was closed", str(self.successResultOf(holder.when_ended())))
+        self.assertEqual(self.keys(), [holder.key], "its work may still be running")
+        self.wait(3)
+        self.assertEqual(self.keys(), [])
+
+    def test_election(self) -> None:
+        anna, bert = self.client.election(b"x"), self.other.election(b"x")
+        seen, observing = collect(self.make().election(b"x").observe())
+        self.wait(0.2)
+        self.acquire(self.client, b"x/other")
+        leadership = self.result(anna.campaign(b"anna"))
+        campaign = bert.campaign(b"bert")
+        self.wait(0.3)
+        self.error(LockLost, bert.proclaim(b"me"))
+        self.result(anna.proclaim(b"anna 2"))
+        self.assertEqual(self.result(bert.leader()), (leadership.key, b"anna 2", 3, 5, 2, leadership.lease.id))
+        self.assertEqual((anna.is_leader, bert.is_leader), (True, False))
+        self.wait(0.2)
+        self.result(anna.resign())
+        self.result(campaign)
+        self.wait(0.2)
+        self.result(bert.resign())
+        self.wait(0.2)
+        self.assertEqual([each and each.value for each in seen], [None, b"anna", b"anna 2", b"bert", None])
+        observing.cancel()
+        self.assertIsInstance(self.successResultOf(observing), CancelledError)
+
+    def test_work_queue_example(self) -> None:
+        """One worker hangs in a job and loses its connection. Each job gets one result."""
+        example = runpy.run_path(str(DOCS / "examples" / "work_queue.py"))
+        stuck: list[bytes] = []
+
+        def hang(job: bytes) -> Deferred[bytes]:
+            stuck.append(job)
+            return Deferred()
+
+        workers = [Deferred.fromCoroutine(example["worker"](self.make(alone=True), hang))]
+        self.wait(0.2)
+        for job in (b"a", b"b", b"c"):
+            self.result(example["add"](self.other, job))
+        self.cluster.until(lambda: bool(stuck))
+        self.cluster.isolate(self.home)
+        workers += [Deferred.fromCoroutine(example["worker"](self.other, example["shout"])) for _ in range(2)]
+        self.wait(12)
+        results = self.result(self.other.range()).kvs
+        self.assertEqual(sorted((each.value, each.version) for each in results), [(b"A", 1), (b"B", 1), (b"C", 1)])
+        for each in workers:
+            each.addErrback(lambda _: None).cancel()
+
+
+class LocalTests(StoreTestCase):
+    def test_closed_when_the_node_stops(self) -> None:
+        lock = self.result(self.client.lock(b"x").acquire())
+        _, watching = collect(self.client.watch(b"a"))
+        self.wait(0.2)
+        self.cluster.stop(self.home.node_id)
+        self.assertIsInstance(self.successResultOf(watching), ClientClosed)
+        self.assertFalse(lock.held)
+
+
+class HttpKeyTests(KeyTests):
+    over_http = True
+
+
+class HttpWatchTests(WatchTests):
+    over_http = True
+
+    def test_silent_and_stopping_nodes(self) -> None:
+        events, _ = collect(self.result(self.client.watch(b"a", progress_seconds=0.5).start()))
+        self.wait(0.1)
+        self.frozen.add(self.home.node_id)
+        self.result(self.other.put(b"a", b""))
+        self.cluster.until(lambda: len(events) == 1, 4)
+        self.frozen.clear()
+        events, _ = collect(self.result(self.make().watch(b"a").start()))
+        self.wait(0.1)
+        self.cluster.stop(self.home.node_id)
+        self.result(self.other.put(b"a", b""))
+        self.cluster.until(lambda: len(events) == 1, 1)
+
+    def test_any_end_of_the_response(self) -> None:
+        events, _ = collect(self.result(self.make(alone=True).watch(b"a").start()))
+        ends = (b'{"error":{"code":"x","message":"y"}}\n', b'{"result":{"header"', b"<html>\n", b"")
+        for number, data in enumerate(ends, 1):
+            self.wait(1)
+            connection = [each for each in self.connections if each.is_watch][-1]
+            connection.protocol.dataReceived((b"%x\r\n%b\r\n" % (len(data), data) if data else b"") + b"0\r\n\r\n")
+            connection.loseConnection()
+            self.result(self.other.put(b"a", b""))
+            self.wait(1)
+            self.assertEqual(len(events), number)
+
+    def test_slow_consumer_pauses_the_connection(self) -> None:
+        watch = self.result(self.client.watch(b"a").start())
+        for _ in range(20):
+            self.result(self.other.put(b"a", bytes(100_000)))
+        self.wait(10)
+        self.assertLess(sum(each.received for each in self.connections), 700_000)
+        events, _ = collect(watch)
+        self.cluster.until(lambda: len(events) == 20, 1)
+
+
+class HttpLeaseTests(LeaseTests):
+    over_http = True
+
+    def test_short_lease_survives_a_bad_node(self) -> None:
+        lease = self.result(self.client.lease(2).grant())
+        self.frozen.add(self.home.node_id)
+        self.wait(7)
+        self.assertTrue(lease.alive)
+        self.frozen.clear()
+        lease = self.result(self.make().lease(2).grant())
+        self.cluster.isolate(self.home)
+        self.wait(4)
+        self.assertTrue(lease.alive)
+
+
+class HttpLockTests(LockTests):
+    over_http = True

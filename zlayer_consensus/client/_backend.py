@@ -1,0 +1,192 @@
+"""The primitives of a client, with what all implementations have in common: validation, errors, and closing."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from copy import copy
+from typing import Any, Final, Protocol, TypeVar
+
+from twisted.internet.defer import CancelledError, Deferred, DeferredList
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from ..errors import ClientClosed, ConsensusError, DomainError, RequestRefused, WrongCluster
+from ..kv import Changes, Command, DeleteResult, Range, RangeResult, Result, Revoke, Watch, validate
+from ._waiting import Ending
+
+_log = Logger()
+_T = TypeVar("_T")
+
+RETRY_STATUSES: Final = frozenset({421, 429, 502, 503, 504})
+"""The HTTP statuses of the errors after which another attempt may succeed."""
+SILENCE_TIMEOUT: Final = 3.0
+"""Seconds of silence after which a first attempt ends."""
+_CLOSE_SECONDS: Final = 1.0
+"""How long closing waits for revocations."""
+
+
+class OpenWatch(Protocol):
+    """A watch at one node, such as a :class:`~zlayer_consensus.kv.Watcher`."""
+
+    def read(self) -> Deferred[Changes]:
+        """Wait for events or progress. Fail if the node stops, is silent, or cannot confirm that it is up to date."""
+
+    def close(self) -> None:
+        """End the watch. Idempotent."""
+
+
+_Execute = Callable[[Command, float, float | None], Awaitable[Result]]
+_Read = Callable[[Range, bool, float], Awaitable[RangeResult]]
+_Open = Callable[[Watch, float], Awaitable[OpenWatch]]
+
+
+def pauses() -> Iterator[float]:
+    """Iterate over the seconds between attempts. An election takes a few such pauses."""
+    yield from (0.05, 0.1, 0.2, 0.4)
+    while True:
+        yield 0.5
+
+
+def is_temporary(error: ConsensusError) -> bool:
+    """Return whether the same request may succeed later."""
+    if isinstance(error, RequestRefused):
+        return error.reason == "overloaded"
+    return error.http_status in RETRY_STATUSES and not isinstance(error, ClientClosed | WrongCluster)
+
+
+def refusal(error: DomainError) -> RequestRefused:
+    """Return a refusal of the store in the form in which it arrives over HTTP."""
+    return RequestRefused(error.reason, str(error), error.details)
+
+
+class Backend:
+    """What watches, leases and locks need of their client. The functions are the client's primitives."""
+
+    def __init__(self, clock: IReactorTime, timeout: float, execute: _Execute, read: _Read, open_watch: _Open) -> None:
+        self.clock = clock
+        self.timeout = timeout
+        self.closed = Ending()
+        self._execute = execute
+        self._read = read
+        self._open_watch = open_watch
+        self._revocations: dict[Deferred[None], None] = {}
+        self._disconnected = Ending()
+
+    def with_primitives(self, execute: _Execute, read: _Read, open_watch: _Open) -> Backend:
+        """Return a backend with other primitives, which is closed together with this one."""
+        other = copy(self)
+        other._execute, other._read, other._open_watch = execute, read, open_watch
+        return other
+
+    def seconds(self, timeout: float | None) -> float:
+        """Return the timeout of a call, or else the default."""
+        return self.timeout if timeout is None else timeout
+
+    async def execute(self, command: Command, timeout: float | None = None, silence: float | None = None) -> Any:
+        """Execute a command once, and return its result."""
+        self.closed.check()
+        try:
+            validate(command)
+            return await self._execute(command, self.seconds(timeout), silence)
+        except DomainError as error:
+            raise refusal(error) from None
+
+    async def read(self, request: Range, stale: bool = False, timeout: float | None = None) -> RangeResult:
+        """Read a range."""
+        self.closed.check()
+        try:
+            validate(request)
+            return await self._read(request, stale, self.seconds(timeout))
+        except DomainError as error:
+            raise refusal(error) from None
+
+    async def open_watch(self, request: Watch) -> OpenWatch:
+        """Open a watch at one node."""
+        self.closed.check()
+        try:
+            validate(request)
+            return await self._open_watch(request, self.timeout)
+        except DomainError as error:
+            raise refusal(error) from None
+
+    def pause(self, seconds: float) -> Deferred[None]:
+        """Wait. The caller has to be cancelled when the client is closed."""
+        return deferLater(self.clock, seconds)
+
+    async def persist(self, what: str, attempt: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
+        """Repeat an attempt for as long as its errors are temporary.
+
+        :param what: names the attempt in the log.
+        """
+        warn_at: float | None = self.clock.seconds() + self.timeout
+        delays = pauses()
+        failed = False
+        while True:
+            try:
+                return await attempt()
+            except ConsensusError as error:
+                if not is_temporary(error):
+                    raise
+                if failed and warn_at is not None and self.clock.seconds() >= warn_at:
+                    warn_at = None
+                    _log.warn("{what} keeps failing, and is retried: {error}", what=what, error=str(error))
+                failed = True
+            await self.pause(next(delays))
+
+    def revoke(self, lease: int, ttl: float) -> Deferred[int | None]:
+        """Revoke a lease. If that fails, go on trying in the background for as long as the lease could last.
+
+        :return: the number of deleted keys, which is 0 if the lease had ended; None if the first call has failed.
+        """
+        first: Deferred[int | None] = Deferred()
+        end = self.clock.seconds() + ttl
+
+        def report(deleted: int | None) -> None:
+            if not first.called:
+                first.callback(deleted)
+
+        async def run() -> int | None:
+            for pause in pauses():
+                if self._disconnected.has_happened:
+                    break
+                try:
+                    result = await self._execute(Revoke(lease), min(self.timeout, ttl), None)
+                except ConsensusError as error:
+                    if isinstance(error, DomainError | RequestRefused) and error.reason == "lease_not_found":
+                        return 0
+                    if not is_temporary(error) or self.clock.seconds() >= end or self.closed.has_happened:
+                        break
+                else:
+                    assert isinstance(result, DeleteResult)
+                    return result.deleted
+                report(None)
+                await self.pause(pause)
+            return None
+
+        def ended(result: object) -> None:
+            del self._revocations[running]
+            if isinstance(result, Failure) and not result.check(CancelledError):
+                _log.failure("Revoking the lease {lease} has failed; it will run out", result, lease=lease)
+            report(result if isinstance(result, int) else None)
+
+        running: Deferred[Any] = Deferred.fromCoroutine(run())
+        self._revocations[running] = None
+        _ = running.addBoth(ended)
+        return first
+
+    async def close(self) -> None:
+        """End all watches, leases and locks, and give the revocations that are in progress a moment to arrive."""
+        self.closed.happen(ClientClosed())
+        if self._revocations:
+            timer = self.clock.callLater(_CLOSE_SECONDS, self._disconnect)
+            await DeferredList(list(self._revocations))
+            if timer.active():
+                timer.cancel()
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        self._disconnected.happen()
+        for each in list(self._revocations):
+            each.cancel()

@@ -1,0 +1,180 @@
+"""Leases that renew themselves."""
+
+from __future__ import annotations
+
+from typing import Final, Self
+
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
+
+from ..errors import ConsensusError, DeadlineExceeded, LeaseLost
+from ..kv import MAX_TTL, MIN_TTL, Grant, KeepAlive, LeaseResult
+from ._backend import SILENCE_TIMEOUT, Backend, pauses
+from ._waiting import Ending, in_caller
+
+_TRUSTED: Final = 0.9
+"""The share of the time to live for which the holder relies on a lease. The rest is for clocks of different rates."""
+_RENEW_AFTER: Final = 1 / 3
+"""The share after which it is renewed."""
+_SILENCE: Final = 1 / 8
+"""The share after which a keepalive goes to another node. That leaves time for three attempts."""
+
+
+class Lease:
+    """A lease that renews itself, from :meth:`KeyValueClient.lease`. The keys that are attached to it end with it.
+
+    The lease is *lost* when the cluster says that it has ended, when the client is closed, or when 90 % of ``ttl`` have
+    passed on the client's clock since the last successful grant or keepalive was first sent. A lost lease is never
+    renewed again.
+
+    ``async with`` grants the lease, and revokes it at the end of the block. The block is not interrupted if the lease
+    is lost, but it then ends with :exc:`~zlayer_consensus.errors.LeaseLost`. An object is used for one lease only.
+    """
+
+    def __init__(self, backend: Backend, ttl: int) -> None:
+        if type(ttl) is not int or not MIN_TTL <= ttl <= MAX_TTL:
+            raise ValueError(f"ttl must be a whole number of seconds from {MIN_TTL} to {MAX_TTL}, not {ttl!r}")
+        self.id = 0
+        """The id, for :meth:`KeyValueClient.put`; 0 until the lease is granted."""
+        self.ttl = ttl
+        """The time to live, in seconds."""
+        self._backend = backend
+        self._clock = backend.clock
+        self._ended = Ending()
+        self._sent = 0.0
+        """When the last successful grant or keepalive was first sent."""
+        self._timer: IDelayedCall | None = None
+        self._problem = ""
+        """Why the last keepalive has failed."""
+        self._is_used = self._is_revoked = False
+
+    @property
+    def remaining(self) -> float:
+        """The seconds for which the holder can rely on the lease without another keepalive; 0 unless it is alive."""
+        if not self.id or self._ended.has_happened:
+            return 0.0
+        return max(0.0, self._sent + _TRUSTED * self.ttl - self._clock.seconds())
+
+    @property
+    def alive(self) -> bool:
+        """Whether the lease is granted, and neither lost nor revoked. This reads the clock, and needs no timer."""
+        return self.remaining > 0
+
+    def grant(self, *, timeout: float | None = None) -> Deferred[Self]:
+        """Create the lease, and start to renew it.
+
+        :raises RuntimeError: if this was called before.
+        """
+
+        async def run() -> Self:
+            if self._is_used:
+                raise RuntimeError("this Lease was used already; get another one from the client")
+            self._is_used = True
+            self._ended.check()
+            try:
+                await self._ended.interrupt(self._grant(self._backend.seconds(timeout)))
+            except BaseException:
+                self._ended.happen()
+                raise
+            self._start()
+            return self
+
+        return Deferred.fromCoroutine(run())
+
+    def revoke(self) -> Deferred[int | None]:
+        """End the lease, and delete its keys. From this call on, it is not alive.
+
+        This never fails. If the cluster does not respond in time, the client goes on trying in the background, and the
+        lease runs out in any case. For a lease that is lost, nothing is waited for.
+
+        :return: the number of keys that were deleted; None if that is not known, or if this was called before.
+        """
+        self._check_time()
+        if self._is_revoked or not self.id:
+            self._ended.happen()
+            return succeed(None)
+        self._is_revoked = True
+        was_lost = self._ended.has_happened
+        self._ended.happen()
+        revoking = self._backend.revoke(self.id, self.ttl)
+        return succeed(None) if was_lost else revoking
+
+    def abandon(self, reason: str = "it was abandoned") -> None:
+        """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live."""
+        if not self._ended.has_happened:
+            self._ended.happen(LeaseLost(self.id, reason))
+
+    def when_ended(self) -> Deferred[ConsensusError | None]:
+        """Return a new Deferred that fires with a :exc:`~zlayer_consensus.errors.LeaseLost` when the lease is lost.
+
+        It fires with None when this client revokes the lease. If another one does, the next keepalive finds out.
+        """
+        return self._ended.wait()
+
+    async def __aenter__(self) -> Self:
+        is_mine = not self._is_used
+        try:
+            return await in_caller(self.grant())
+        except BaseException:
+            if is_mine:
+                _ = self.revoke()
+            raise
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        await in_caller(self.revoke())
+        if kind is None and self._ended.error is not None:
+            raise self._ended.error
+
+    async def _grant(self, timeout: float) -> None:
+        end = self._clock.seconds() + timeout
+        while (sent := self._clock.seconds()) < end:
+            result: LeaseResult = await self._backend.execute(Grant(self.ttl), end - sent)
+            # After an election, too little of the lease may be left. It has no keys, and runs out by itself.
+            if self._clock.seconds() - sent < self.ttl / 2:
+                self.id, self._sent = result.lease, sent
+                return
+        raise DeadlineExceeded("the grant of a lease", timeout)
+
+    def _start(self) -> None:
+        def stop() -> None:
+            unsubscribe()
+            if self._timer is not None and self._timer.active():
+                self._timer.cancel()
+
+        def failed(failure: Failure) -> None:
+            self.abandon(f"its renewal has failed: {failure.value!r}")
+
+        unsubscribe = self._backend.closed.subscribe(lambda: self.abandon("the client was closed"))
+        self._on_timer()
+        self._ended.subscribe(stop)
+        _ = Deferred.fromCoroutine(self._ended.interrupt(self._renew())).addErrback(failed)
+
+    def _on_timer(self) -> None:
+        self._check_time()
+        if not self._ended.has_happened:
+            self._timer = self._clock.callLater(max(self.remaining, 0.001), self._on_timer)
+
+    def _check_time(self) -> None:
+        if self.id and not self.alive:
+            self.abandon(f"it was not renewed within {_TRUSTED * self.ttl:g} s{self._problem}")
+
+    async def _renew(self) -> None:
+        silence, delays = min(_SILENCE * self.ttl, SILENCE_TIMEOUT), pauses()
+        pause = self._sent + _RENEW_AFTER * self.ttl - self._clock.seconds()
+        while self.alive:
+            await self._backend.pause(max(0.0, pause))
+            sent, left = self._clock.seconds(), self.remaining
+            if not left:
+                break
+            try:
+                result = await self._backend.execute(KeepAlive(self.id), min(left, self._backend.timeout), silence)
+            except ConsensusError as error:
+                self._problem, pause = f" ({error})", next(delays)
+                continue
+            if not result.granted_ttl:
+                self.abandon("it was revoked, or has run out")
+            elif self.alive:  # a late response revives nothing
+                self._sent, self._problem, delays = sent, "", pauses()
+                pause = sent + _RENEW_AFTER * self.ttl - self._clock.seconds()
+        self._check_time()
