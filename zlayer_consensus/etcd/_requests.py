@@ -37,7 +37,7 @@ _T = TypeVar("_T")
 MAX_JSON_VALUES: Final = 16_000
 """Maximum number of values in a body. The largest transaction has about 8000, if every field is spelled out."""
 _MAX_DIGITS: Final = 40
-_INTEGER: Final = re.compile(r"-?[0-9]{1,19}", re.ASCII)
+_INTEGER: Final = re.compile(r"-?(0|[1-9][0-9]{0,18})", re.ASCII)
 _PROGRESS_NOTIFY_SECONDS: Final = 600.0
 _MIN_PROGRESS_SECONDS: Final = 0.1
 _MAX_PROGRESS_SECONDS: Final = 86_400
@@ -64,6 +64,7 @@ _TARGETS: Final = {
     "VALUE": Target.VALUE,
     "LEASE": Target.LEASE,
 }
+_OPERANDS: Final = {target: target.name.lower() for target in Target}
 _FILTERS: Final = {"NOPUT": "NOPUT", "NODELETE": "NODELETE"}
 
 _OPERATIONS: Final = ("request_range", "request_put", "request_delete_range", "request_txn")
@@ -158,7 +159,8 @@ class _Message:
         :param any_number: whether an unknown number stands for the first member, too.
         """
         value = self.fields.get(name)
-        if value is None or (any_number and type(value) is int and not 0 <= value < len(members)):
+        is_number = type(value) is int and -(1 << 31) <= value < 1 << 31
+        if value is None or (any_number and is_number and not 0 <= value < len(members)):
             return next(iter(members.values()))
         return _member(value, self.path_of(name), members)
 
@@ -215,6 +217,11 @@ def _load(body: bytes) -> _Message:
     return _Message({} if value is None else value)
 
 
+def _before_all(revision: int) -> int:
+    """Replace a negative revision by that of the empty store, which also precedes every change."""
+    return 1 if revision < 0 else revision
+
+
 # Keys
 
 
@@ -222,6 +229,7 @@ def _range(message: _Message) -> Range:
     key, range_end = message.key(), message.binary("range_end")
     if len(message.fields) == 1:
         return Range(key)
+    message.flag("serializable")  # it has no effect in a transaction
     return Range(
         key,
         range_end,
@@ -230,8 +238,8 @@ def _range(message: _Message) -> Range:
         revision=max(0, message.integer("revision")),
         min_mod_revision=max(0, message.integer("min_mod_revision")),
         min_create_revision=max(0, message.integer("min_create_revision")),
-        max_mod_revision=message.integer("max_mod_revision"),
-        max_create_revision=message.integer("max_create_revision"),
+        max_mod_revision=_before_all(message.integer("max_mod_revision")),
+        max_create_revision=_before_all(message.integer("max_create_revision")),
         sort=message.enum("sort_target", _SORT_TARGETS, any_number=True),
         descending=message.enum("sort_order", _DESCENDING, any_number=True),
         keys_only=message.flag("keys_only"),
@@ -284,9 +292,13 @@ class _TxnParser:
     def _compare(self, value: object, path: str) -> Compare:
         message = self._part(value, path)
         target = message.enum("target", _TARGETS)
-        operand = message.binary("value") if target is Target.VALUE else message.integer(target.name.lower())
+        # As in etcd, the operand of another target is checked, and then ignored.
+        operands = {
+            each: message.binary(name) if each is Target.VALUE else message.integer(name)
+            for each, name in _OPERANDS.items()
+        }
         comparison = message.enum("result", _COMPARISONS)
-        return Compare(message.key(), target, comparison, operand, message.binary("range_end"))
+        return Compare(message.key(), target, comparison, operands[target], message.binary("range_end"))
 
     def _operation(self, value: object, path: str) -> Operation:
         message = self._part(value, path)
@@ -320,7 +332,9 @@ def parse_txn(body: bytes) -> Txn:
 
 def parse_compaction(body: bytes) -> Compact:
     """Parse ``kv/compaction``."""
-    return Compact(_load(body).integer("revision"))
+    message = _load(body)
+    message.flag("physical")  # it has no effect
+    return Compact(max(1, message.integer("revision")))
 
 
 # Leases
@@ -361,11 +375,12 @@ def parse_watch(body: bytes) -> WatchRequest:
     ):
         rule = f"must be a number from {_MIN_PROGRESS_SECONDS} to {_MAX_PROGRESS_SECONDS}"
         raise _invalid(message.path_of("progress_seconds"), rule)
+    message.flag("fragment")  # it has no effect
     notify_seconds = _PROGRESS_NOTIFY_SECONDS if message.flag("progress_notify") else 0.0
     watch = Watch(
         message.binary("key") or b"\0",  # the least key
         message.binary("range_end"),
-        start_revision=message.integer("start_revision"),
+        start_revision=_before_all(message.integer("start_revision")),
         prev_kv=message.flag("prev_kv"),
         puts="NOPUT" not in filters,
         deletes="NODELETE" not in filters,
