@@ -1,0 +1,22 @@
+"""A short run against the etcd that is installed."""
+
+import tempfile
+
+import pytest
+from twisted.trial.unittest import SkipTest, SynchronousTestCase
+
+from tests.bench._clusters import Etcd
+
+from ._comparison import comparison
+
+
+@pytest.mark.slow
+class DifferentialTests(SynchronousTestCase):
+    def test_random_requests_get_the_responses_of_etcd(self) -> None:
+        if missing := Etcd.missing():
+            raise SkipTest(missing)
+        with tempfile.TemporaryDirectory() as home, comparison(home, seed=1) as run:
+            self.assertIsNone(next(run.run(1500), None))
+        refusals = {"kv/txn 3", "kv/txn 5", "kv/txn 11", "lease/grant 9", "watch compacted", "watch refused"}
+        self.assertEqual(refusals - run.outcomes.keys(), set())
+        self.assertGreater(run.outcomes["events"], 500)
