@@ -55,6 +55,8 @@ class HttpCluster(Cluster):
 
     tls = False
     """Whether clients have to use TLS."""
+    token = ""
+    """The token that clients have to send, if any."""
 
     @abstractmethod
     def wait_ready(self) -> None:
@@ -85,6 +87,8 @@ class ZLayer(HttpCluster):
     :param encrypted: whether they use TLS between them.
     :param client_tls: whether they use TLS towards clients.
     :param transport: how they call each other; by default as a node does whose configuration does not say.
+    :param token: a token that they require. Its client is named ``demo``.
+    :param variables: further settings, as environment variables.
     """
 
     def __init__(
@@ -99,11 +103,13 @@ class ZLayer(HttpCluster):
         encrypted: bool = False,
         client_tls: bool = False,
         transport: str = "",
+        token: str = "",
+        variables: Mapping[str, str] | None = None,
     ) -> None:
         os.makedirs(directory)
         self.nodes = nodes
-        environment = child_environment() | {"ZCONSENSUS_NODE__TRANSPORT": transport}
-        self.tls = client_tls
+        environment = child_environment() | {"ZCONSENSUS_NODE__TRANSPORT": transport, **(variables or {})}
+        self.tls, self.token = client_tls, token
         if client_tls:
             files = _certificate(os.path.join(directory, "server"))
             environment |= {f"ZCONSENSUS_TLS__CLIENT__{kind.upper()}": files[kind] for kind in ("certificate", "key")}
@@ -116,6 +122,7 @@ class ZLayer(HttpCluster):
             raft=raft,
             storage=storage,
             application=application,
+            token=token,
             encrypted=encrypted,
             environment=environment,
         )
@@ -145,7 +152,7 @@ class ZLayer(HttpCluster):
 
     def status(self, node: int) -> dict[str, Any]:
         """Return a node's status, or nothing while it does not answer."""
-        return ask(self.address(node), "/v1/status", tls=self.tls) or {}
+        return ask(self.address(node), "/v1/status", tls=self.tls, token=self.token) or {}
 
     def leader(self) -> int:
         def leading() -> list[int]:
@@ -276,7 +283,9 @@ def post(path: str, body: Any) -> bytes:
     return head.format(path, len(text), text).encode()
 
 
-def ask(address: tuple[str, int], path: str, body: Any = None, timeout: float = 5.0, *, tls: bool = False) -> Any:
+def ask(
+    address: tuple[str, int], path: str, body: Any = None, timeout: float = 5.0, *, tls: bool = False, token: str = ""
+) -> Any:
     """Return the JSON of an answer with status 200, else None; POST the body if there is one."""
     connection = HTTPConnection(*address, timeout=timeout)
     if tls:
@@ -285,7 +294,8 @@ def ask(address: tuple[str, int], path: str, body: Any = None, timeout: float = 
         connection = HTTPSConnection(*address, timeout=timeout, context=context)
     try:
         text = None if body is None else json.dumps(body)
-        connection.request("GET" if body is None else "POST", path, text, {"Content-Type": "application/json"})
+        headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        connection.request("GET" if body is None else "POST", path, text, headers)
         answer = connection.getresponse()
         content = answer.read()
         return json.loads(content) if answer.status == 200 else None
