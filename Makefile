@@ -10,7 +10,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint format docs unit pythons trial test test-slow simulate soak fuzz acceptance mutants bench demo cluster clean
+.PHONY: help venv lint format docs unit pythons trial test test-slow simulate soak fuzz acceptance mutants compat bench demo cluster clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1	/p' $(MAKEFILE_LIST) | expand -t 12
@@ -116,6 +116,10 @@ fuzz: venv ## Search for input that a decoder cannot take: make fuzz SECONDS=600
 mutants: venv ## Put known bugs into copies of the code, and see that the simulator finds each
 	@$(BIN)/python -m tests.mutants --seeds $(or $(SEEDS),500) --jobs $(or $(JOBS),1)
 	@$(BIN)/python -m tests.mutants.reseed
+
+# Some parts only, or with etcd in the place of our nodes: make compat ONLY="tooz patroni" ETCD=1
+compat: venv ## Run programs that were written for etcd, and compare the results with etcd's
+	@$(BIN)/python -m tests.compat $(ONLY) $(if $(ETCD),--etcd)
 
 # Some parts only, or quickly and without a change of the documentation: make bench ONLY="requests idle" QUICK=1
 bench: venv ## Measure clusters beside etcd and PySyncObj, for docs/performance.rst

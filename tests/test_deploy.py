@@ -27,12 +27,14 @@ LANGUAGES = {
     "compose.yaml": "yaml",
     "kubernetes.yaml": "yaml",
     "prometheus.yml": "yaml",
+    "patroni.yml": "yaml",
 }
 
 
 class DeployTests(SynchronousTestCase):
     def test_the_pages_show_each_file(self) -> None:
-        pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("deploy.rst", "metrics.rst"))
+        names = ("deploy.rst", "metrics.rst", "postgresql.rst")
+        pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in names)
         texts = {
             name: (DEPLOY / name).read_text(encoding="utf-8") for name in LANGUAGES if name != "zconsensus.service"
         }

@@ -260,7 +260,7 @@ class PagesTests(SynchronousTestCase):
         self.assertNotIn("Traceback", printed + "".join(log.read_text("utf-8") for log in machines.home.glob("*.log")))
 
     def test_every_page_with_commands_is_followed(self) -> None:
-        source = Path(__file__).read_text(encoding="utf-8")
+        source = "".join(path.read_text("utf-8") for path in (Path(__file__), ROOT / "tests" / "compat" / "_page.py"))
         for page in PAGES:
             if not all(ELSEWHERE.search(command) for command, _ in examples(page)):
                 self.assertIn(f'"{page}"', source)
