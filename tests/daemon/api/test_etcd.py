@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tests.kits.etcd_wire import NATIVE, EtcdCase, b64
+from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
 from zlayer_consensus.kv import MAX_KEY_BYTES
 
 ALL = {"key": "AA==", "range_end": "AA=="}
@@ -106,6 +106,15 @@ class WatchTests(EtcdCase):
 
 
 class ClusterTests(EtcdCase):
+    def test_version_ignores_a_body(self) -> None:
+        """Patroni sends one with its GET, and does not start without the version."""
+        wire = Wire(
+            self.sites[self.node.node_id], b"GET /version HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}"
+        )
+        self.cluster.until(lambda: wire.is_complete)
+        wire.hang_up()
+        self.assertEqual((wire.status, wire.json), (200, self.call("/version", None)))
+
     def test_version_members_and_status(self) -> None:
         self.assertEqual(self.call("/version", None), {"etcdserver": "3.5.1", "etcdcluster": "3.5.0"})
         members = self.call("cluster/member/list", {})

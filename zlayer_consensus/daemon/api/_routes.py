@@ -243,7 +243,7 @@ class Routes:
     def _v3_authenticate(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         return self._etcd().authenticate(head, principal, body)
 
-    @_direct("GET HEAD", "/version", _HEALTH)
+    @_direct("GET HEAD", "/version", attrs.evolve(_HEALTH, body=_TINY))  # Patroni sends "{}"
     def _version(self, _head: Head, _principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
         return self._etcd().version()
 
