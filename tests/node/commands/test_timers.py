@@ -128,6 +128,14 @@ class FailureTests(TimersTestCase):
         self.assertTrue(30 <= self.until_none_left() - began < 37)
         self.assertLessEqual(len(timer_entries(self.cluster.leader())), 11)
 
+    def test_frequent_elections_do_not_stop_the_time(self) -> None:
+        self.begin()
+        self.set("a", 10_000)
+        for _ in range(9):
+            self.cluster.run(2.0, step=0.05)
+            self.cluster.result(self.cluster.leader().transfer_leadership())
+        self.assertEqual([len(fired) for fired in self.fired.values()], [1, 1, 1])
+
     def test_without_a_majority_only_one_entry_is_appended(self) -> None:
         lead = self.begin()
         self.set("a", 100)

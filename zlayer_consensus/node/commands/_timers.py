@@ -17,6 +17,9 @@ _SPACING_SECONDS = 0.01
 entries, and the calls of ``next_timer`` in a busy cluster."""
 _RECORD_MS = 3000
 """While a timer is pending, the log records the cluster time this often. Unrecorded time is lost in an election."""
+_EARLY_RECORD_MS = 500
+"""The interval at the start of a term, if the previous one has recorded less than ``_RECORD_MS``. Otherwise frequent
+elections or restarts would keep the cluster time from advancing at all."""
 _STUCK_AFTER = 500
 """So many timer entries in a row that leave something due are reported. A few are normal: ``on_timer`` may do a large
 job in parts."""
@@ -48,10 +51,18 @@ class Timers(Part):
         """The cluster time of that entry."""
         self._still_due = 0
         """How many timer entries in a row have left something due."""
+        self._seen_term, self._seen_at_ms = applied.term, core.elapsed_ms
+        """The term of the last applied entry, and the cluster time when this node first saw it, in any role."""
+        self._early_until_ms = 0
+        """The cluster time until which ``_EARLY_RECORD_MS`` applies."""
 
     def update(self) -> None:
         """Schedule a check, or end the checks. Call this after entries were applied, and after a change of the role."""
         core = self._core
+        if self._applied.term != self._seen_term:
+            was_short = core.elapsed_ms - self._seen_at_ms < _RECORD_MS
+            self._early_until_ms = core.elapsed_ms + _RECORD_MS if was_short else 0
+            self._seen_term, self._seen_at_ms = self._applied.term, core.elapsed_ms
         term = core.term if core.leads and self._applied.term == core.term else 0
         if term != self._term:
             self.stop()
@@ -84,11 +95,13 @@ class Timers(Part):
         if self._still_due < _STUCK_AFTER:
             self._tasks.succeeded(_TASK)
         if due_ms is None:
+            self._early_until_ms = 0  # no timer has been delayed
             return
         if not core.takes_proposals or core.full_members:
             self._check_in(self._config.heartbeat_interval)
             return
-        wait_ms = min(core.elapsed_ms + _RECORD_MS, due_ms) - core.advance_time(self._clock.seconds())
+        record_ms = _EARLY_RECORD_MS if core.elapsed_ms < self._early_until_ms else _RECORD_MS
+        wait_ms = min(core.elapsed_ms + record_ms, due_ms) - core.advance_time(self._clock.seconds())
         if wait_ms > 0:
             self._check_in(max(float(wait_ms) / 1000, _SPACING_SECONDS))
             return
