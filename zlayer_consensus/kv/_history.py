@@ -91,7 +91,8 @@ class History:
         dropped: dict[bytes, int] = {}
         events = self._events
         while events and (len(events) > self._changes or self._bytes > self._size) and events[0][0] < keep:
-            self._drop_oldest(dropped)
+            self.compacted = self.dropped = events[0][0]
+            self._drop_up_to(self.dropped, dropped)
         self._forget(dropped)
 
     def compact(self, revision: int, keep_events: bool) -> None:
@@ -100,10 +101,12 @@ class History:
         :param keep_events: whether a watch can still start at that revision. Its events lose their previous values.
         """
         last = revision - 1 if keep_events or revision == 1 else revision
-        dropped: dict[bytes, int] = {}
-        while self._events and self._events[0][0] <= last:
-            self._drop_oldest(dropped)
-        self._forget(dropped)
+        if self._events and self._events[len(self._events) // 2][0] <= last:
+            self._rebuild_after(last)
+        else:
+            dropped: dict[bytes, int] = {}
+            self._drop_up_to(last, dropped)
+            self._forget(dropped)
         self.compacted, self.dropped = revision, max(self.dropped, last)
         for position, event in enumerate(list(takewhile(lambda each: each[0] == revision, self._events))):
             _, key, before, after = event
@@ -112,17 +115,25 @@ class History:
                 self._values.drop(key, before)
                 self._events[position] = self._of_key[key][0] = (revision, key, None, after)
 
-    def _drop_oldest(self, dropped: dict[bytes, int]) -> None:
-        """Drop the events of the oldest revision, and count them by key."""
-        events = self._events
-        revision = events[0][0]
-        while events and events[0][0] == revision:
-            event = events.popleft()
+    def _rebuild_after(self, revision: int) -> None:
+        """Start anew with the events after a revision. Removing a whole window one by one would take over 50 ms."""
+        events, drop = self._events, self._values.drop
+        self._events, self._of_key, self._gone, self._bytes = deque(), {}, OrderedMap(), 0
+        for event in events:
+            if event[0] > revision:
+                self.add(event)
+            elif event[2] is not None:
+                drop(event[1], event[2])
+
+    def _drop_up_to(self, revision: int, dropped: dict[bytes, int]) -> None:
+        """Drop the events up to a revision, and count them by key."""
+        events, drop = self._events, self._values.drop
+        while events and events[0][0] <= revision:
+            _, key, before, _ = event = events.popleft()
             self._bytes -= self._cost(event)
-            dropped[event[1]] = dropped.get(event[1], 0) + 1
-            if event[2] is not None:
-                self._values.drop(event[1], event[2])
-        self.compacted = self.dropped = revision
+            dropped[key] = dropped.get(key, 0) + 1
+            if before is not None:
+                drop(key, before)
 
     def _forget(self, dropped: dict[bytes, int]) -> None:
         for key, count in dropped.items():

@@ -469,6 +469,12 @@ def holds(comparison: Comparison, actual: Any, operand: Any) -> bool:
     return _HOLDS[comparison](actual, operand)
 
 
+def compared_bytes(compare: Compare) -> int:
+    """Return how much of a value a comparison needs. One byte more than the operand shows whether it is longer."""
+    assert isinstance(compare.operand, bytes)
+    return len(compare.operand) + 1
+
+
 @implementer(IStateMachine, IStateDigest)
 class KeyValueMachine(KeyValueMachineBase):
     """A replicated, ordered, versioned map of bytes to bytes.
@@ -523,7 +529,8 @@ class KeyValueMachine(KeyValueMachineBase):
         return record
 
     def _value_holds(self, compare: Compare, key: bytes, record: bytes) -> bool:
-        return holds(compare.comparison, record[RECORD_HEAD.size :], compare.operand)
+        value = record[RECORD_HEAD.size : RECORD_HEAD.size + compared_bytes(compare)]
+        return holds(compare.comparison, value, compare.operand)
 
 
 class _Inline:

@@ -375,7 +375,8 @@ class Event(NamedTuple):
     """One change of one key.
 
     :param kv: the key after the change. After a deletion, only ``key`` and ``mod_revision`` are set.
-    :param prev_kv: the key before the change, if that was requested, and unless it is new or compacted.
+    :param prev_kv: the key before the change, if that was requested and the key existed. As in etcd, the events of the
+        revision that a :class:`Compact` has named no longer have it.
     """
 
     kv: KeyValue
@@ -390,9 +391,10 @@ class Event(NamedTuple):
 class Changes(NamedTuple):
     """What a watch reports at a time: events in the order of the log, or only progress.
 
-    :param revision: with this, the watch has reported all events up to this revision. Resume at the next one.
+    :param revision: with this, the watch has reported all events up to this revision. Resume at the next one. While
+        the node has not reached ``start_revision``, this is the revision before that.
     :param events: all events of one or more revisions; empty for a report of progress.
-    :param fragment: whether the events are only a part of one revision, because they have more than 4 MiB.
+    :param fragment: whether more events of the same revision follow, because they have more than 4 MiB together.
     """
 
     revision: int

@@ -165,7 +165,7 @@ class RangeRead:
                 run, held = runs.pop() + run, 0  # a short result needs only the best so far
             runs.append(sorted(run, key=itemgetter(0), reverse=descending)[:wanted])
             self._hold(held + _memory_of(runs[-1], by_value))
-        entries = merge(*runs, key=itemgetter(0), reverse=descending)
+        entries = merge(*map(_emptying, runs), key=itemgetter(0), reverse=descending)
         self._cursor = b"" if runs else None
         return lambda store: self._limited(self._look_up(store, entries))
 
@@ -191,6 +191,13 @@ class RangeRead:
         self._sort_bytes = size
         if size and self._reader.sort_bytes > SORT_BYTES:
             raise Overloaded("bytes that are being sorted", SORT_BYTES)
+
+
+def _emptying(run: list[_Entry]) -> Iterator[_Entry]:
+    """Iterate over a list while emptying it, because freeing all entries at the end would block the event loop."""
+    run.reverse()
+    while run:
+        yield run.pop()
 
 
 def _memory_of(run: Sequence[_Entry], by_value: bool) -> int:

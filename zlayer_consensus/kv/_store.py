@@ -283,8 +283,8 @@ class Store:
         """Finish loading a snapshot."""
         self.revision = revision
         self.history.compacted, self.history.dropped = compacted, dropped
+        # Not trimmed: the history may exceed its window, and has to be that of the replica that took the snapshot.
         self.history.loaded()
-        self.history.trim(keep=revision + 1 if dropped == revision else revision)
 
     # --- values that are moved
 

@@ -169,10 +169,11 @@ def _together(branch: tuple[Operation, ...], depth: int) -> _Changed:
     keys = {key for key, _ in puts}
     if len(keys) < len(puts):
         raise DomainError("duplicate_key", "a transaction puts the same key twice")
+    numbers = [number for _, number in puts]
     for number, (_, deletes) in enumerate(changes):
         for delete in deletes:
             start, end = bounds(delete.key, delete.range_end)
-            covered = puts[bisect_left(puts, (start,)) : None if end is None else bisect_left(puts, (end,))]
-            if any(other != number for _, other in covered):
+            covered = numbers[bisect_left(puts, (start,)) : None if end is None else bisect_left(puts, (end,))]
+            if covered.count(number) < len(covered):
                 raise DomainError("duplicate_key", "a transaction puts and deletes the same key")
     return keys, [delete for _, deletes in changes for delete in deletes]

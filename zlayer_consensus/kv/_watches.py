@@ -32,6 +32,8 @@ _FRAGMENT_BYTES: Final = 4 << 20
 """The size from which the events of one revision are reported in parts."""
 _LONGEST_PREFIX: Final = 64
 """The index looks up at most so many prefixes of a changed key."""
+_WOKEN_PER_STEP: Final = 500
+"""So many reads are resumed in one step of the event loop, which takes a few milliseconds."""
 
 _Bounds = tuple[bytes, bytes | None]
 
@@ -152,8 +154,15 @@ class Watches:
         for watcher in watchers:
             watcher.continue_at(self._seen + 1)
         # Only now, because a reader's callback may close another of these watches.
-        for watcher in watchers:
-            watcher.notify()
+        _notify(watchers[:_WOKEN_PER_STEP])
+        for first in range(_WOKEN_PER_STEP, len(watchers), _WOKEN_PER_STEP):
+            later = watchers[first : first + _WOKEN_PER_STEP]
+            _ = self.reader.turn("").addCallback(lambda _, some: _notify(some), later)
+
+
+def _notify(watchers: list[Watcher]) -> None:
+    for watcher in watchers:
+        watcher.notify()
 
 
 class Watcher:
@@ -169,6 +178,7 @@ class Watcher:
         self._request = request
         self._caller = caller
         self._start = request.start_revision or revision + 1
+        """No event before this revision is reported any more."""
         self._position: int | None = self._start
         """The next revision to examine; None while the watch is idle."""
         self._offset = 0
@@ -196,7 +206,7 @@ class Watcher:
 
     def close(self) -> None:
         """End the watch, and cancel the read that is in progress. Idempotent."""
-        if self._release() and self._reading is not None:
+        if self._release() and self._reading is not None and not self._reading.called:
             self._reading.cancel()
 
     def _release(self) -> bool:
@@ -277,7 +287,7 @@ class Watcher:
         """Advance by one slice; return the revision up to which the watch is complete, and the changes to report."""
         position, found = self._position, list[KeyChange]()
         if position is None:
-            return store.revision, found
+            return self._pass(store.revision), found
         if position <= store.history.dropped:
             raise self._compacted(store.history.dropped + 1)
         (start, end), request = self.bounds, self._request
@@ -300,7 +310,15 @@ class Watcher:
             offset += 1
         self._position = None
         self._watches.idle.add(self)
-        return store.revision, found
+        return self._pass(store.revision), found
+
+    def _pass(self, revision: int) -> int:
+        """Note that nothing is left to report up to a revision; return the one up to which the watch is complete.
+
+        That is never below the start, or a client that resumes after it would get events that it has had already.
+        """
+        self._start = max(self._start, revision + 1)
+        return self._start - 1
 
     def _compacted(self, oldest: int) -> DomainError:
         self._watches.compacted += 1

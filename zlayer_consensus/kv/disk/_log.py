@@ -101,9 +101,9 @@ class ValueLog:
 
     def drop(self, key: bytes, record: bytes) -> None:
         """Mark a value as garbage."""
-        if not self.is_kept(record):
-            return
         number, _, size = _LOCATOR.unpack_from(record, RECORD_HEAD.size)
+        if number == _NOWHERE:
+            return
         file = self.files[number]
         file.count -= 1
         file.live -= record_bytes(key, size)

@@ -23,7 +23,7 @@ from ...storage import (
     ThreadExecutor,
 )
 from .._commands import VERSION, AsClient, UnknownCommand, decode
-from .._machine import Condition, KeyValueMachineBase, Page, holds
+from .._machine import Condition, KeyValueMachineBase, Page, compared_bytes, holds
 from .._model import RECORD_HEAD, Command, Compare, Comparison, Delete, KeyValue, Put, Range, Target, parts_of
 from .._records import Pair, check_record, value_is
 from .._snapshot import INLINE, Snapshot, SnapshotLoader
@@ -232,7 +232,7 @@ class FileKeyValueMachine(KeyValueMachineBase):
         if value is not None:
             return value
         prefix = self._prefixes.get(record)
-        needed = min(_compared_bytes(compare), self._log.size(record) - RECORD_HEAD.size)
+        needed = min(compared_bytes(compare), self._log.size(record) - RECORD_HEAD.size)
         return prefix if prefix is not None and len(prefix) >= needed else None
 
     def _needs_disk(self, condition: Condition) -> bool:
@@ -273,7 +273,7 @@ class FileKeyValueMachine(KeyValueMachineBase):
         value = self._prefix(compare, record)
         if value is None:
             if self._missing is not None:
-                self._compared[key, record] = max(self._compared.get((key, record), 0), _compared_bytes(compare))
+                self._compared[key, record] = max(self._compared.get((key, record), 0), compared_bytes(compare))
                 return True  # so that the other comparisons name their values, too
             value = self._storage.read_now(self._log.location(key, record))
         return holds(compare.comparison, value, operand)
@@ -371,9 +371,3 @@ def _reads_values(part: Command | Compare) -> bool:
     if isinstance(part, Compare):
         return part.target is Target.VALUE and part.comparison not in _BY_HASH
     return isinstance(part, Range) or (isinstance(part, Delete) and part.prev_kv)
-
-
-def _compared_bytes(compare: Compare) -> int:
-    """Return how much of a value a comparison needs. One byte more than the operand shows whether it is longer."""
-    assert isinstance(compare.operand, bytes)
-    return len(compare.operand) + 1

@@ -1,0 +1,116 @@
+"""The commands of version 2 against a naive model, and at their limits, with values in memory and on disk."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import islice
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.kv_model import Model, Replica, Requests
+from zlayer_consensus import kv
+from zlayer_consensus.errors import DomainError
+from zlayer_consensus.kv import TO_THE_END, Compare, Comparison, Delete, Put, Range, Target, Txn
+
+
+class ModelTests(SynchronousTestCase):
+    def test_random_commands(self) -> None:
+        """Both machines give the model's results, also after a snapshot that was written while the state changed."""
+        outcomes: Counter[str] = Counter()
+        for seed in range(6):
+            self.play(seed, outcomes)
+        for expected in ("TxnResult", "CompactResult", "LeaseResult", "compacted", "key_not_found", "lease_not_found"):
+            self.assertGreater(outcomes[expected], 10, expected)
+
+    def play(self, seed: int, outcomes: Counter[str]) -> None:
+        model = Model()
+        draw = Requests(seed, model)
+        replicas = [Replica(on_disk, history_changes=(3, 40)[seed % 2]) for on_disk in (False, True)]
+        for round_ in range(8):
+            digest, snapshots = replicas[0].machine.state_digest(), []
+            for replica in replicas:
+                replica.machine.block_items = 2
+                snapshots.append((*replica.start_snapshot(), list[bytes]()))
+            for _ in range(45):
+                result = self.step(model, draw, replicas)
+                outcomes[result if isinstance(result, str) else type(result).__name__] += 1
+                for chunks, _, taken in snapshots:
+                    taken.extend(islice(chunks, 1))
+            for replica, (chunks, files, taken) in zip(replicas, snapshots, strict=True):
+                self.assertEqual(replica.restored([*taken, *chunks], files).state_digest(), digest)
+                chunks.close()
+            replicas[round_ % 2].reload()
+
+    def step(self, model: Model, draw: Requests, replicas: list[Replica]) -> object:
+        command, has_timer = draw.command(), draw.flag()
+        now_ms = replicas[0].now_ms + draw.choice((0, 1, 250))
+        expected = model.apply(command, now_ms)
+        if has_timer:
+            model.expire(now_ms)
+        for replica in replicas:
+            replica.now_ms = now_ms
+            replica.clock.advance(0.25)  # for the compaction of value files
+            self.assertEqual(replica.apply(command), expected, command)
+            if has_timer:
+                replica.timer()
+            self.assertEqual((replica.machine.revision, replica.machine.leases), (model.revision, len(model.leases)))
+            self.assertFalse(replica.miscounted_values(), command)
+        self.assertEqual(replicas[0].machine.state_digest(), replicas[1].machine.state_digest())
+        model.compacted = replicas[0].machine.compacted_revision
+        return expected
+
+
+def nested(operation: kv.Operation, depth: int) -> Txn:
+    return Txn((), (operation if depth == 1 else nested(operation, depth - 1),))
+
+
+class ValidationTests(SynchronousTestCase):
+    def refusal(self, command: kv.Command) -> str:
+        return str(self.assertRaises(DomainError, kv.validate, command).reason)
+
+    def test_size_of_transactions(self) -> None:
+        wide = Txn((), (Txn((), (Range(b"k"),) * 127),) * 4)
+        kv.validate(wide)
+        self.assertEqual(self.refusal(Txn((), (*wide.success, Range(b"k")))), "too_many_operations")
+        self.assertEqual(self.refusal(nested(Put(b"k"), kv.MAX_TXN_DEPTH + 1)), "too_many_operations")
+
+    def test_keys_that_may_change_twice(self) -> None:
+        put, delete = Put(b"b"), Delete(b"a", b"c")
+        for other in (put, delete):
+            kv.validate(nested(Txn((), (put,), (other,)), 2))
+            for operations in ((put, Txn((), (), (other,))), (nested(other, 2), Txn((), (put,), (other,)))):
+                self.assertEqual(self.refusal(Txn((), (), operations)), "duplicate_key")
+        kv.validate(Txn((), (put, nested(Delete(b"a", b"b"), 1), Delete(b"c", b"a"))))
+
+
+class LimitTests(SynchronousTestCase):
+    on_disk = False
+
+    def setUp(self) -> None:
+        self.replica = Replica(self.on_disk, history_changes=100)
+        self.apply = self.replica.apply
+
+    def test_deepest_transaction(self) -> None:
+        result = self.apply(nested(Put(b"k", prev_kv=True), kv.MAX_TXN_DEPTH))
+        for _ in range(kv.MAX_TXN_DEPTH):
+            [result] = result.results
+        self.assertEqual(result, kv.PutResult(2, 2, 1))
+
+    def test_one_budget_of_keys(self) -> None:
+        for first in range(0, 2100, 100):
+            self.apply(Txn((), tuple(Put(b"%04d" % number) for number in range(first, first + 100))))
+        compare = Compare(b"0000", Target.VERSION, Comparison.EQUAL, 1, b"0700")
+        count = nested(Range(b"0700", b"1400", count_only=True), 1)
+        self.assertEqual(self.apply(Txn((compare,), (count, Delete(b"1400", b"2001")))), "too_many_keys")
+        self.assertEqual(self.apply(Txn((compare,), (count, Delete(b"1400", b"2000")))).results[1].deleted, 600)
+        self.assertEqual(len(self.replica.machine.store.history), 600, "the newest revision exceeds the window")
+
+    def test_one_budget_of_bytes(self) -> None:
+        self.apply(Txn((), (Put(b"large", bytes(3 << 19)), Put(b"small"))))
+        self.assertEqual(len(self.apply(Put(b"large", prev_kv=True, ignore_value=True)).prev_kv.value), 3 << 19)
+        self.assertEqual(self.apply(Delete(b"", TO_THE_END, prev_kv=True)), "result_too_large")
+        self.assertEqual(self.apply(Delete(b"", TO_THE_END)).deleted, 2)
+
+
+class LimitOnDiskTests(LimitTests):
+    on_disk = True

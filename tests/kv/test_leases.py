@@ -1,0 +1,190 @@
+"""Leases: their limits in the state machine, and their life in a cluster. ``test_commands`` has the model."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.kv_model import Replica, ServiceTestCase
+from tests.kits.node_cluster import parts
+from zlayer_consensus import Application, kv
+from zlayer_consensus.errors import ConsensusError, DomainError, QuotaExceeded
+from zlayer_consensus.kv import Delete, Grant, KeepAlive, Put, Range, Revoke, TimeToLive, Txn, _machine
+
+
+class MachineTests(SynchronousTestCase):
+    on_disk = False
+
+    def setUp(self) -> None:
+        self.replica = Replica(self.on_disk, history_changes=10)
+        self.apply = self.replica.apply
+
+    def attach(self, lease: int, count: int) -> None:
+        puts = [Put(b"%d/%04d" % (lease, number), lease=lease) for number in range(count)]
+        for first in range(0, count, 100):
+            self.assertTrue(self.apply(Txn((), tuple(puts[first : first + 100]))).succeeded)
+
+    def test_never_early(self) -> None:
+        """Cluster time is rounded, so a lease lasts a millisecond longer."""
+        self.apply(Grant(5, 1))
+        self.replica.now_ms = 5000
+        self.assertEqual((self.replica.timer(), self.apply(TimeToLive(1)).ttl), ([], 0))
+        self.replica.now_ms = 5001
+        self.assertEqual((self.replica.timer(), self.apply(TimeToLive(1)).ttl), ([1], -1))
+        self.assertIsNone(self.replica.machine.next_timer())
+
+    def test_extreme_ids_and_times(self) -> None:
+        for grant in (Grant(5, -1), Grant(5, -(1 << 63)), Grant(5, 1 << 63), Grant(kv.MAX_TTL + 1)):
+            self.assertRaises(DomainError, kv.encode, grant)
+        greatest = (1 << 63) - 1
+        self.apply(Grant(kv.MAX_TTL, greatest))
+        self.attach(greatest, 1)
+        self.replica.reload()
+        self.assertEqual(self.apply(TimeToLive(greatest)).ttl, kv.MAX_TTL)
+        self.assertEqual((self.apply(Revoke(greatest)).deleted, self.apply(Revoke(-1))), (1, "lease_not_found"))
+
+    def test_chosen_ids_do_not_repeat(self) -> None:
+        first = self.apply(Grant(5)).lease
+        self.apply(Revoke(first))
+        taken = self.apply(Grant(5, first + 3)).lease  # the id that the next entry would get
+        self.assertNotIn(self.apply(Grant(5)).lease, (0, first, taken))
+
+    def test_number_of_leases(self) -> None:
+        self.patch(_machine, "MAX_LEASES", 1)
+        self.apply(Grant(5, 1))
+        self.assertEqual((self.apply(Grant(5)), self.apply(KeepAlive(1)).ttl), ("too_many_leases", 5))
+
+    def test_number_of_keys(self) -> None:
+        self.apply(Grant(5, 1))
+        self.attach(1, kv.MAX_LEASE_KEYS - 1)
+        last, beyond = Put(b"last", lease=1), Put(b"beyond", lease=1)
+        self.assertEqual(self.apply(Txn((), (last, Txn((), (beyond,))))), "too_many_lease_keys")
+        self.assertEqual([self.apply(last).version, self.apply(last).version], [1, 2])
+        self.assertEqual(self.apply(beyond), "too_many_lease_keys")
+        revision = self.replica.machine.revision
+        self.assertEqual(self.apply(Revoke(1)), kv.DeleteResult(revision + 1, kv.MAX_LEASE_KEYS))
+        self.assertEqual(self.replica.machine.memory_bytes, 0)
+
+    def test_refused_transaction_leaves_keys_with_their_leases(self) -> None:
+        for lease in (1, 2):
+            self.apply(Grant(5, lease))
+        self.attach(1, 3)
+        changes = Put(b"1/0000", lease=2), Put(b"1/0001"), Delete(b"1/0002"), Put(b"new", lease=1)
+        self.assertEqual(self.apply(Txn((), (*changes, Put(b"k", lease=3)))), "lease_not_found")
+        self.assertEqual(self.apply(TimeToLive(1, keys=True)).keys, (b"1/0000", b"1/0001", b"1/0002"))
+        self.apply(Txn((), changes))
+        self.replica.reload()
+        self.assertEqual(self.apply(TimeToLive(1, keys=True)).keys, (b"new",))
+        self.assertEqual([self.apply(Revoke(lease)).deleted for lease in (1, 2)], [1, 1])
+
+    def test_one_entry_ends_a_bounded_number_of_leases_and_keys(self) -> None:
+        for lease in range(1, 401):
+            self.apply(Grant(2, lease))
+        for lease in (1, 2):
+            self.attach(lease, kv.MAX_VISITED_KEYS // 2 + 1)
+        self.replica.now_ms = 9000
+        self.assertEqual([self.replica.timer(), self.replica.timer()], [[1], list(range(2, 258))])
+        # A lease that is due, but has not ended, can still be renewed. Its holder is not told of time that it lacks.
+        self.assertEqual([self.apply(each).ttl for each in (KeepAlive(2), TimeToLive(400), KeepAlive(400))], [-1, 0, 2])
+        self.assertEqual([self.replica.timer(), self.replica.timer()], [list(range(258, 400)), []])
+
+    def test_snapshot_keeps_a_history_that_exceeds_its_window(self) -> None:
+        """One timer entry keeps the events of all its revisions. A replica that dropped some would diverge."""
+        for lease in (1, 2, 3):
+            self.apply(Grant(2, lease))
+            self.attach(lease, 8)
+        revision, self.replica.now_ms = self.replica.machine.revision, 9000
+        self.replica.timer()
+        digest = self.replica.machine.state_digest()
+        self.replica.reload()
+        self.assertEqual(self.replica.machine.state_digest(), digest)
+        self.assertEqual(self.apply(Range(b"", b"\0", revision=revision)).count, 24)
+
+
+class MachineOnDiskTests(MachineTests):
+    on_disk = True
+
+
+class ClusterTests(ServiceTestCase):
+    def hold(self, ttl: int, lease: int = 1) -> float:
+        """Grant a lease with one key; return the time before that."""
+        now = self.cluster.clock.seconds()
+        self.execute(Grant(ttl, lease))
+        self.execute(Put(b"%d" % lease, b"value", lease))
+        return now
+
+    def test_idle_cluster_ends_a_lease(self) -> None:
+        self.start(3)
+        began = self.hold(3)
+        self.cluster.wait_until(lambda: not self.cluster.node().machine.leases)
+        self.assertTrue(3 <= self.cluster.clock.seconds() - began < 3.2)
+        self.assertEqual([self.keys(at) for at in (1, 2, 3)], [[], [], []])
+        self.assertEqual(self.execute(KeepAlive(1), at=self.follower()).ttl, -1)
+
+    def test_deposed_leader_ends_no_lease(self) -> None:
+        self.start(3)
+        self.hold(4)
+        old = self.cluster.leader()
+        self.cluster.partition([old])
+        for _ in range(6):
+            self.assertEqual(self.execute(KeepAlive(1)).ttl, 4)
+            self.cluster.advance(2)
+        self.assertRaises(ConsensusError, self.execute, TimeToLive(1), at=old, timeout=0.5)
+        self.cluster.heal()
+        self.assertEqual(self.keys(old), [b"1"])
+        self.cluster.wait(self.cluster.node().transfer_leadership(old))
+        self.cluster.advance(5)
+        self.assertEqual(self.keys(), [])
+
+    def test_frequent_restarts_do_not_keep_a_lease_alive(self) -> None:
+        self.start(3)
+        self.hold(6)
+        self.cluster.wait(self.cluster.node().trigger("snapshot"))
+        alive = []
+        for _ in range(5):
+            self.cluster.advance(2)
+            alive.append(self.cluster.node().machine.leases)
+            for action in (self.cluster.crash, self.cluster.restart):
+                for node_id in (1, 2, 3):
+                    action(node_id)
+            self.cluster.leader()
+        self.assertEqual((alive[:3], self.keys()), ([1, 1, 1], []))
+
+    def test_at_the_quota(self) -> None:
+        make_node = Application.make_node
+
+        def with_quota(application: Any, **arguments: Any) -> Any:
+            node: Any = make_node(
+                application, check_command=lambda data: node.machine.check_quota(data, quota), **arguments
+            )
+            return node
+
+        self.patch(Application, "make_node", with_quota)
+        quota = 1 << 20
+        self.start()
+        for lease in (1, 2):
+            self.hold(2, lease)
+        self.execute(Put(b"stays"))
+        quota = 1
+        for command in (Grant(5), Put(b"k", lease=1), Txn((), (), (Txn((), (Put(b"k"),)),))):
+            self.assertRaises(QuotaExceeded, self.execute, command)
+        self.assertEqual([self.execute(KeepAlive(1)).ttl, self.execute(TimeToLive(1)).granted_ttl], [2, 2])
+        self.assertEqual(self.execute(Revoke(1)).deleted, 1)
+        self.cluster.advance(3)
+        self.assertEqual(self.keys(), [b"stays"])
+
+    def test_with_full_disks(self) -> None:
+        """Cluster time stands still, so a lease that cannot be renewed does not end. It can be revoked."""
+        self.start()
+        self.hold(2)
+        node = parts(self.cluster.node())
+        self.patch(node.space, "_is_short", lambda *_: True)
+        node.driver.disk_full(True)
+        self.cluster.advance(5)
+        self.assertEqual(self.assertRaises(ConsensusError, self.execute, KeepAlive(1)).code, "out_of_space")
+        self.assertEqual(self.execute(Revoke(1)).deleted, 1)
+
+
+class ClusterOnDiskTests(ClusterTests):
+    on_disk = True

@@ -1,0 +1,187 @@
+"""``KeyValueService``: rights, owners of leases, sessions, and reads in slices."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred
+
+from tests.kits.kv_model import KEYS, Model, Requests, ServiceTestCase
+from zlayer_consensus import kv
+from zlayer_consensus.errors import ConsensusError, Overloaded, SessionExpired
+from zlayer_consensus.kv import (
+    ANYBODY,
+    TO_THE_END,
+    Client,
+    Compact,
+    Compare,
+    Comparison,
+    Delete,
+    Grant,
+    KeepAlive,
+    Put,
+    Range,
+    Revoke,
+    Right,
+    Target,
+    TimeToLive,
+    Txn,
+    Watch,
+    _reads,
+    _store,
+)
+
+ALICE = Client("alice", {Right.READ: (b"a/", b"r/"), Right.WRITE: (b"a/", b"w/")})
+BOB = Client("bob", ALICE.rights)
+READER = Client("reader", {Right.READ: (b"r/",)})
+ADMIN = Client("admin", {Right.ADMINISTER: (b"",)})
+EVERYTHING = Range(b"", TO_THE_END)
+
+
+class RightsTests(ServiceTestCase):
+    def setUp(self) -> None:
+        self.start()
+
+    def test_keys(self) -> None:
+        forbidden: list[kv.Operation] = [
+            Put(b"r/k"),
+            Put(b"w/k", prev_kv=True),
+            Delete(b"w/", b"w0", prev_kv=True),
+            Delete(b"a/", b"a0\0"),
+            Delete(b"a/", TO_THE_END),
+            Range(b"w/k", count_only=True),
+            Txn((Compare(b"w/k", Target.VERSION, Comparison.EQUAL, 0),)),
+            Txn((Compare(b"r/", Target.VERSION, Comparison.EQUAL, 0, b"s"),)),
+        ]
+        index = self.cluster.node().machine.index
+        for operation in forbidden:
+            for command in (operation, Txn((), (), (Txn((), (), (operation,)),))):
+                self.assertEqual(self.execute(command, ALICE), "forbidden", command)
+        self.assertEqual(self.execute(Compact(1), ALICE), "forbidden")
+        self.assertEqual(self.result(self.service.range(ALICE, Range(b"a/", b"b"))), "forbidden")
+        self.assertEqual(self.result(self.service.watch(ALICE, Watch(b"r/", TO_THE_END))), "forbidden")
+        self.assertEqual((self.cluster.node().machine.index, self.service.watches), (index, 0))
+        allowed = Txn((), (Put(b"w/k"), Delete(b"a/", b"a0", prev_kv=True), Range(b"r/", b"r0")))
+        self.assertEqual(self.execute(Compact(self.execute(allowed, ALICE).revision), ADMIN).compacted, 2)
+
+    def test_lease_belongs_to_its_client(self) -> None:
+        lease = self.execute(Grant(60), ALICE).lease
+        self.cluster.wait(self.cluster.node().trigger("snapshot"))
+        self.cluster.restart(1)
+        attach = Put(b"w/k", lease=lease)
+        for command in (KeepAlive(lease), Revoke(lease), attach, Txn((), (Txn((), (attach,)),))):
+            self.assertEqual([self.execute(command, each) for each in (BOB, READER)], ["forbidden"] * 2, command)
+        self.assertEqual(self.execute(Grant(60), READER), "forbidden")
+        self.execute(Txn((), (attach, Put(b"a/k", lease=lease))), ALICE)
+        self.assertEqual(self.execute(TimeToLive(lease, keys=True), BOB).keys, (b"a/k",), "only keys that he may read")
+        self.assertEqual([self.execute(KeepAlive(lease), each).ttl for each in (ALICE, ADMIN)], [60, 60])
+        self.assertEqual(self.result(self.at().leases()), (2, [lease]))
+        self.assertEqual(self.execute(Revoke(lease), ADMIN).deleted, 2)
+
+    def test_lease_without_an_owner(self) -> None:
+        lease = self.execute(Grant(60)).lease
+        self.assertEqual(self.execute(Revoke(lease), READER), "forbidden")
+        self.assertEqual(self.execute(Revoke(lease), BOB).deleted, 0)
+
+    def test_sessions(self) -> None:
+        session = self.cluster.wait(self.cluster.node().register_session(owner="alice"))
+        first, again = (self.execute(Grant(60), ALICE, session=session, sequence=1) for _ in range(2))
+        self.assertEqual((again, self.cluster.node().machine.leases), (first, 1))
+        self.assertRaises(SessionExpired, self.execute, Grant(60), BOB, session=session, sequence=1)
+        # A repeated keepalive must not get the earlier reply.
+        self.assertEqual(self.execute(KeepAlive(first.lease), ALICE, session=session, sequence=2).ttl, 60)
+        self.execute(Revoke(first.lease), ALICE)
+        self.assertEqual(self.execute(KeepAlive(first.lease), ALICE, session=session, sequence=2).ttl, -1)
+
+    def test_invalid_requests_fail_their_deferreds(self) -> None:
+        self.assertEqual(self.execute(Put(b"")), "empty_key")
+        self.assertEqual(self.result(self.service.range(ANYBODY, Range(b"k", limit=-1))), "invalid_limit")
+        self.assertEqual(self.result(self.service.watch(ANYBODY, Watch(b"b", b"a"))), "invalid_range")
+        self.assertEqual(self.result(self.service.watch(ANYBODY, Watch(b"k", start_revision=-1))), "invalid_revision")
+
+
+class ReadTests(ServiceTestCase):
+    def small_slices(self) -> None:
+        for module in (_reads, _store):
+            self.patch(module, "MAX_RANGE_KEYS", 2)
+        self.patch(_store, "_MAX_SCANNED", 3)
+
+    def fill(self) -> None:
+        self.small_slices()
+        self.start()
+        self.execute(Txn((), tuple(Put(key, key) for key in KEYS)))
+
+    def test_random_reads_under_writes(self) -> None:
+        """A read shows the model's keys at the revision at which it began, whatever is written between its slices."""
+        self.small_slices()
+        self.start()
+        model = Model()
+        draw = Requests(1, model)
+        turns: list[Any] = []
+        self.patch(self.service._reader._turns, "later", lambda work, caller: turns.append(work))
+        sliced = 0
+        for _ in range(400):
+            request = draw.range()
+            expected, parts = model.apply(request), list[kv.RangeResult]()
+            reading = self.service.range(ANYBODY, request, stale=True, on_part=draw.choice((None, parts.append)))
+            sliced += bool(turns)
+            while turns:
+                if draw.flag(0.4):
+                    self.write(model, draw)
+                turns.pop()()
+            found = self.result(reading)
+            if not isinstance(found, str):
+                last = found.result
+                kvs = tuple(each for part in (*parts, last) for each in part.kvs)
+                found = kv.RangeResult(last.revision, kvs, last.more, last.count)
+            self.assertEqual(found, expected, request)
+            self.write(model, draw)
+        self.assertGreater(sliced, 50)
+        self.assertEqual(self.service._reader.sort_bytes, 0)
+
+    def write(self, model: Model, draw: Requests) -> None:
+        command = draw.command(leases=False)
+        if not isinstance(command, Compact):
+            self.assertEqual(self.execute(command), model.apply(command))
+
+    def test_reader_sets_the_pace(self) -> None:
+        """If the revision is compacted meanwhile, the read fails instead of mixing revisions."""
+        self.fill()
+        written: Deferred[None] = Deferred()
+        reading = self.service.range(ANYBODY, EVERYTHING, on_part=lambda _: written)
+        self.execute(Compact(self.execute(Delete(b"c")).revision))
+        self.assertNoResult(reading)
+        written.callback(None)
+        self.assertEqual(self.result(reading), "compacted")
+
+    def test_memory_of_sorted_reads(self) -> None:
+        self.fill()
+        self.patch(_reads, "SORT_BYTES", 2000)
+        request = Range(b"", TO_THE_END, sort=Target.VALUE)
+        stalled = self.service.range(ANYBODY, request, on_part=lambda _: Deferred())
+        self.cluster.advance(0.1)
+        self.assertRaises(Overloaded, self.result, self.service.range(ANYBODY, request))
+        first = self.result(self.service.range(ANYBODY, Range(b"", TO_THE_END, 1, descending=True)))
+        self.assertEqual([each.key for each in first.result.kvs], KEYS[-1:])
+        stalled.cancel()
+        self.failureResultOf(stalled, CancelledError)
+        self.assertEqual([each.key for each in self.result(self.service.range(ANYBODY, request)).result.kvs], KEYS)
+
+    def test_restarted_node_catches_up_once(self) -> None:
+        self.start(3)
+        follower = self.follower()
+        self.execute(Put(b"k"))
+        self.cluster.partition([follower])
+        self.cluster.restart(follower)
+        service = self.at(follower)
+        self.assertRaises(ConsensusError, self.result, service.watch(ANYBODY, Watch(b"k"), timeout=0.5))
+        self.cluster.heal()
+        self.result(service.catch_up())
+        self.cluster.partition([follower])
+        self.result(service.catch_up())
+        self.assertEqual(self.result(service.range(ANYBODY, Range(b"k"), stale=True)).result.count, 1)
+        self.assertRaises(ConsensusError, self.result, service.range(ANYBODY, Range(b"k"), timeout=0.5))
+
+
+class ReadOnDiskTests(ReadTests):
+    on_disk = True

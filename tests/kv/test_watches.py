@@ -1,0 +1,266 @@
+"""Watches on real nodes: they show the committed history or end, and leave nothing behind."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.python.failure import Failure
+
+from tests.kits.kv_model import Model, Requests, ServiceTestCase
+from zlayer_consensus.errors import ConsensusError, DomainError, NodeStopped
+from zlayer_consensus.kv import (
+    ANYBODY,
+    TO_THE_END,
+    Changes,
+    Compact,
+    Delete,
+    Event,
+    Grant,
+    Put,
+    Txn,
+    Watch,
+    Watcher,
+    _watches,
+)
+
+
+class Follower:
+    """Reads from a watch when it is told to, and keeps what it gets."""
+
+    def __init__(self, watcher: Watcher, request: Watch) -> None:
+        self.watcher, self.request = watcher, request
+        self.start = request.start_revision or watcher.revision + 1
+        self.changes: list[Changes] = []
+        self.error: Any = None
+        self.is_waiting = False
+
+    @property
+    def events(self) -> list[Event]:
+        return [event for changes in self.changes for event in changes.events]
+
+    def read(self) -> bool:
+        """Start a read, if that is possible."""
+        if self.is_waiting or self.error:
+            return False
+        self.is_waiting = True
+        _ = self.watcher.read().addBoth(self._done)
+        return True
+
+    def _done(self, result: Changes | Failure) -> None:
+        self.is_waiting = False
+        if isinstance(result, Failure):
+            self.error = result.value
+        else:
+            self.changes.append(result)
+
+
+class WatchTests(ServiceTestCase):
+    def watch(self, request: Watch, at: int | None = None) -> Watcher:
+        return self.cluster.wait(self.at(at).watch(ANYBODY, request))
+
+    def idle(self, request: Watch, at: int | None = None) -> Deferred[Changes]:
+        """Open a watch, and return its first read once that waits."""
+        reading = self.watch(request, at).read()
+        self.cluster.advance(0)
+        self.assertNoResult(reading)
+        return reading
+
+    def revisions(self, reading: Deferred[Changes]) -> list[int]:
+        return [event.kv.mod_revision for event in self.cluster.wait(reading).events]
+
+    def oldest(self, reading: Deferred[Changes]) -> Any:
+        error = self.assertRaises(DomainError, self.cluster.wait, reading)
+        self.assertEqual(error.reason, "compacted")
+        return error.details["oldest"]
+
+    def assert_nothing_left(self) -> None:
+        self.cluster.advance(0)
+        observers = self.cluster.node()._observers
+        self.assertEqual((self.service.watches, len(observers.subscribers), observers._state_waits), (0, 1, {}))
+        self.assertEqual((self.service._watches.idle._filed, self.service._watches.idle._lengths), ({}, {}))
+        self.assertEqual([call for call in self.cluster.clock.getDelayedCalls() if call.getTime() > 9000], [])
+
+    def test_random_watches(self) -> None:
+        """Fast and slow readers, with all options, in small slices and fragments, while the history is dropped."""
+        limits = {"_SCANNED": 3, "_FRAGMENT_BYTES": 250, "MAX_RESULT_BYTES": 200, "_WOKEN_PER_STEP": 2}
+        for name, value in {**limits, "_LONGEST_PREFIX": 2}.items():
+            self.patch(_watches, name, value)
+        self.start(history_changes=25)
+        model, followers, compactions = Model(), list[Follower](), set[int]()
+        draw = Requests(2, model)
+        for _ in range(400):
+            key, end = draw.bounds()
+            if draw.flag(0.3) and (end in (b"", TO_THE_END) or key < end):
+                start = draw.choice((0, draw.revision(), model.revision + 5))
+                request = Watch(key, end, start, draw.flag(0.5), draw.flag(0.9), draw.flag(0.9), draw.sometimes(0.05))
+                followers.append(Follower(self.watch(request), request))
+            for number, follower in enumerate(followers):
+                if draw.flag((0.9, 0.3, 0.03)[number % 3]):
+                    follower.read()
+            command = draw.command(leases=False)
+            model.apply(command)
+            self.execute(command)
+            model.compacted = self.cluster.node().machine.compacted_revision
+            compactions.add(command.revision if isinstance(command, Compact) else 0)
+        for _ in range(40):
+            for follower in followers:
+                follower.read()
+            self.cluster.advance(0)
+        for follower in followers:
+            self.check(follower, model.watched(follower.request, follower.start), compactions)
+            follower.watcher.close()
+        self.assertTrue(10 < self.service.compacted_watches < len(followers) - 10)
+        self.assertTrue(any(changes.fragment for follower in followers for changes in follower.changes))
+        self.assert_nothing_left()
+
+    def check(self, follower: Follower, expected: list[Event], compactions: set[int]) -> None:
+        events = follower.events
+        if follower.error:
+            self.assertEqual(follower.error.reason, "compacted")
+        self.assertEqual(
+            [event.kv for event in events],
+            [event.kv for event in expected[: len(events) if follower.error else None]],
+            follower.request,
+        )
+        for event, wanted in zip(events, expected, strict=False):
+            self.assertTrue(event == wanted or (event.prev_kv is None and event.kv.mod_revision in compactions))
+        revision, count = follower.start - 1, 0
+        for changes in follower.changes:
+            self.assertGreaterEqual(changes.revision, revision, follower.request)
+            revision, count = changes.revision, count + len(changes.events)
+            complete = sum(event.kv.mod_revision <= revision for event in expected)
+            self.assertTrue(count > complete if changes.fragment else count == complete, follower.request)
+
+    def test_other_keys_do_not_leave_a_watch_behind(self) -> None:
+        self.start(history_changes=2)
+        watcher = self.watch(Watch(b"a/", b"a0"))
+        self.execute(Put(b"a/"))
+        self.assertEqual(self.revisions(watcher.read()), [2])
+        for key in (b"a", b"a0", b"a.", b"b", b"a/1"):
+            self.execute(Put(key))
+        self.assertEqual(self.revisions(watcher.read()), [7])
+
+    def test_start_at_the_compacted_revision(self) -> None:
+        self.start()
+        for command in (Put(b"k"), Delete(b"k"), Compact(3)):
+            self.execute(command)
+        self.cluster.wait(self.cluster.node().trigger("snapshot"))
+        self.cluster.restart(1)
+        self.assertEqual(self.oldest(self.watch(Watch(b"k", start_revision=2)).read()), 3)
+        [event] = self.cluster.wait(self.watch(Watch(b"k", start_revision=3, prev_kv=True)).read()).events
+        self.assertEqual((event.deleted, event.kv.mod_revision, event.prev_kv), (True, 3, None))
+
+    def test_expiry_that_exceeds_the_history(self) -> None:
+        self.start(history_changes=2)
+        self.execute(Grant(2, 1))
+        keys = [b"k%d" % number for number in range(9)]
+        self.execute(Txn((), tuple(Put(key, key, 1) for key in reversed(keys))))
+        changes = self.cluster.wait(self.idle(Watch(b"k", b"l", prev_kv=True)))
+        self.assertEqual([event.prev_kv and event.prev_kv.value for event in changes.events], keys)
+        self.assertEqual({(event.deleted, event.kv.mod_revision) for event in changes.events}, {(True, 3)})
+
+    def test_progress(self) -> None:
+        """It reaches the present without any event, and never falls below the start."""
+        self.start()
+        for _ in range(3):
+            self.execute(Put(b"k"))
+        for start, revision in ((1, 4), (0, 4), (100, 99)):
+            request = Watch(b"k", start_revision=start, puts=False, progress_seconds=1)
+            self.assertEqual(self.cluster.wait(self.idle(request)), Changes(revision))
+
+    def test_node_that_is_cut_off(self) -> None:
+        self.start(3)
+        follower = self.follower()
+        silent = self.idle(Watch(b"k"), follower)
+        checked = self.idle(Watch(b"k", progress_seconds=1, require_leader=True), follower)
+        self.cluster.partition([follower])
+        self.execute(Put(b"k"))
+        self.assertRaises(ConsensusError, self.cluster.wait, checked)
+        self.cluster.heal()
+        self.assertEqual((self.revisions(silent), self.at(follower).watches), ([2], 1))
+
+    def miss_log(self, history_changes: int, *requests: Watch) -> list[Deferred[Changes]]:
+        """Open watches at a follower, which then gets revisions 2 to 7 as a snapshot."""
+        self.start(3, history_changes, max_in_snapshot_log_to_keep=0)
+        follower = self.follower()
+        readings = [self.idle(request, follower) for request in requests]
+        self.cluster.partition([follower])
+        for key in (b"a", b"b", b"a", b"b", b"b", b"b"):
+            self.execute(Put(key))
+        self.cluster.advance(5)
+        self.cluster.wait(self.cluster.node().trigger("snapshot"))
+        self.cluster.wait(self.cluster.node().trigger("purge"))
+        changes: list[object] = []
+        self.cluster.node(follower).on_state_change(changes.append)
+        self.cluster.heal()
+        self.assertEqual(type(self.cluster.wait_until(lambda: changes)[0]).__name__, "SnapshotRestored")
+        return readings
+
+    def test_installed_snapshot_with_the_missed_events(self) -> None:
+        key, everything = self.miss_log(100, Watch(b"a"), Watch(b"", TO_THE_END))
+        self.assertEqual((self.revisions(key), self.revisions(everything)), ([2, 4], [2, 3, 4, 5, 6, 7]))
+
+    def test_installed_snapshot_without_them(self) -> None:
+        key, future = self.miss_log(2, Watch(b"a"), Watch(b"b", start_revision=9))
+        self.assertEqual(self.oldest(key), 6)
+        for _ in range(2):
+            self.execute(Put(b"b"))
+        self.assertEqual(self.revisions(future), [9])
+
+    def test_node_stops(self) -> None:
+        self.start()
+        waiting, unread = self.idle(Watch(b"k", progress_seconds=10_000)), self.watch(Watch(b"k"))
+        self.cluster.wait(self.cluster.node().shutdown())
+        for reading in (waiting, unread.read(), self.service.watch(ANYBODY, Watch(b"k"))):
+            self.assertRaises(NodeStopped, self.cluster.wait, reading)
+        self.assertEqual((self.service.watches, self.cluster.clock.getDelayedCalls()), (0, []))
+
+    def test_ended_at_every_point(self) -> None:
+        self.start()
+        self.execute(Put(b"k"))
+        turns: list[Any] = []
+        self.patch(self.service._reader._turns, "later", lambda work, caller: turns.append(work))
+        steps = [lambda: turns.pop()(), lambda: self.execute(Put(b"k"))]
+        for count in range(3):  # waiting for a turn, idle, woken
+            for cancels in (False, True):
+                watcher = self.watch(Watch(b"k", b"kk", progress_seconds=10_000))
+                reading = watcher.read()
+                for step in steps[:count]:
+                    step()
+                self.assertRaises(RuntimeError, watcher.read)
+                (reading.cancel if cancels else watcher.close)()
+                self.failureResultOf(reading, CancelledError)
+                self.assert_nothing_left()
+                watcher.close()
+                self.assertRaises(RuntimeError, watcher.read)
+                while turns:
+                    turns.pop()()
+        self.watch(Watch(b"k")).close()
+        self.assert_nothing_left()
+
+    def test_close_does_not_cancel_the_handling_of_events(self) -> None:
+        self.start()
+        self.execute(Put(b"k"))
+        watcher = self.watch(Watch(b"k", start_revision=2))
+        handling: Deferred[None] = watcher.read().addCallback(lambda _: Deferred())
+        self.cluster.advance(0)
+        watcher.close()
+        self.assertNoResult(handling)
+        self.assert_nothing_left()
+
+    def test_one_write_resumes_a_bounded_number_of_reads(self) -> None:
+        self.patch(_watches, "_WOKEN_PER_STEP", 2)
+        self.start()
+        readings = [self.idle(Watch(b"k")) for _ in range(20)]
+        turns: list[Any] = []
+        self.patch(self.service._reader._turns, "later", lambda work, caller: turns.append(work))
+        self.execute(Put(b"k"))
+        self.assertEqual(len(turns), 2 + 9)
+        while turns:
+            turns.pop()()
+        self.assertEqual([self.revisions(each) for each in readings], [[2]] * 20)
+
+
+class WatchOnDiskTests(WatchTests):
+    on_disk = True
