@@ -17,6 +17,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientTestCase
 from zlayer_consensus.errors import ConversionError, DomainError
+from zlayer_consensus.kv import APPLICATION
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
 from zlayer_consensus.testing import Cluster, restore_snapshot
 from zlayer_consensus.testing.simulation import simulate
@@ -35,6 +36,14 @@ class PagesTests(SynchronousTestCase):
             if example.is_file():
                 code = textwrap.indent(example.read_text(encoding="utf-8"), "   ")
                 self.assertTrue(f".. code-block:: python\n\n{code}" in pages, example.name)
+
+
+class StoreServiceTests(SynchronousTestCase):
+    def test_the_watch_sees_the_key_expire(self) -> None:
+        main = runpy.run_path(str(EXAMPLES / "store_service.py"))["main"]
+        with Cluster(APPLICATION, 1) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
+            cluster.wait(main(cluster.node()))
+        self.assertEqual(printed.getvalue(), "workers/a is gone\n")
 
 
 class ThreeCoresTests(SynchronousTestCase):
