@@ -120,7 +120,8 @@ class Client:
 
     async def post(self, path: str, value: Any) -> Answer:
         """Make a write that is JSON."""
-        return await self.write("POST", path, json.dumps(value).encode(), **{"Content-Type": "application/json"})
+        headers = {"Content-Type": "application/json", "X-ZLayer-Errors": "native"}
+        return await self.write("POST", path, json.dumps(value).encode(), **headers)
 
     async def put(self, register: Register, size: int = 100) -> None:
         """Set a key to its next content."""

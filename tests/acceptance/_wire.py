@@ -133,7 +133,7 @@ class Caller:
 
     async def post(self, node_id: int, path: str, value: Any, timeout: float = 10.0, **headers: str) -> Answer:
         """Send JSON."""
-        named = {"Content-Type": "application/json", **headers}
+        named = {"Content-Type": "application/json", "X-ZLayer-Errors": "native", **headers}
         return await self.call(node_id, "POST", path, json.dumps(value).encode(), named, timeout)
 
     def _take(self, node_id: int) -> _Connection | None:

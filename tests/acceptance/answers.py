@@ -25,7 +25,7 @@ from ._wire import Answer, NoAnswer
 __all__ = ["RAFT", "AtEveryNode", "ExactlyOnce", "TooLarge", "Wiped", "main"]
 
 RAFT = CALM
-_LIMIT = 1 << 20
+_LIMIT = 1544 << 10
 
 
 def expect(condition: bool, what: str, answer: Answer) -> None:
@@ -85,13 +85,13 @@ class AtEveryNode:
     async def _refused(self, node_id: int, leader: int) -> None:
         scene, path = self._scene, key_path("every") + "?forward=no"
         before = await revision(scene)
-        put = {"op": "put", "key": b64encode(b"every").decode(), "value": ""}
+        put = {"request_put": {"key": b64encode(b"every").decode()}}
         answers = [
             await scene.caller.call(node_id, "PUT", path, b"no"),
             await scene.caller.call(node_id, "GET", path),
             await scene.caller.call(node_id, "DELETE", path),
             await scene.caller.call(node_id, "GET", "/v1/kv?forward=no"),
-            await scene.caller.post(node_id, "/v1/txn?forward=no", {"success": [put]}),
+            await scene.caller.post(node_id, "/v3/kv/txn?forward=no", {"success": [put]}),
             await scene.caller.post(node_id, "/v1/sessions?forward=no", {}),
         ]
         address = scene.cluster.nodes[leader].client_address
@@ -120,8 +120,8 @@ class TooLarge:
                     attributes = answer.value["attributes"] if answer.code == 413 else {}
                     named = attributes.get("limit") == _LIMIT and str(_LIMIT) in answer.value["message"]
                     expect(named, f"{size} bytes at node {node_id}", answer)
-            put = {"op": "put", "key": "a2V5", "value": b64encode(bytes(5_000_000)).decode()}
-            answer = await scene.caller.post(node_id, "/v1/txn", {"success": [put]}, timeout=30)
+            put = {"request_put": {"key": "a2V5", "value": b64encode(bytes(5_000_000)).decode()}}
+            answer = await scene.caller.post(node_id, "/v3/kv/txn", {"success": [put]}, timeout=30)
             expect(answer.code == 413 and answer.value["attributes"]["limit"] > 0, "a transaction of 5 MB", answer)
         if await revision(scene) != before:
             raise Violation("a proposal was refused, and done all the same")

@@ -176,7 +176,7 @@ class FullDisks:
         node_id = await self._scene.leader()
         revision = (await self._scene.watch.status(node_id))["store"]["revision"]
         body = json.dumps({"revision": revision}).encode()
-        answer = await self._call(node_id, "POST", "/v1/compact", body, {"Content-Type": "application/json"})
+        answer = await self._call(node_id, "POST", "/v3/kv/compaction", body, {"X-ZLayer-Errors": "native"})
         if answer is not None and answer.code not in (200, 410, 421, 503, 504):
             raise Violation(f"a compaction was refused: {answer.code} {answer.body!r}")
 

@@ -256,10 +256,10 @@ async def fill(scene: Scene, numbers: range) -> None:
     async def work() -> None:
         for first in starts:
             puts = [
-                {"op": "put", "key": _b64(_key(number)), "value": _b64(content(str(number), 1))}
+                {"request_put": {"key": _b64(_key(number)), "value": _b64(content(str(number), 1))}}
                 for number in range(first, min(first + _BATCH, numbers.stop))
             ]
-            answer = await scene.caller.post(leader, "/v1/txn", {"success": puts}, timeout=30)
+            answer = await scene.caller.post(leader, "/v3/kv/txn", {"success": puts}, timeout=30)
             if answer.code != 200:
                 raise ClusterFailed(f"filling: {answer.code} {answer.body!r}")
 

@@ -114,8 +114,8 @@ class InProcess(NodeTestCase):
         before = self.lead.metrics().last
         for node in self.cluster.nodes.values():
             error = self.cluster.error(node.propose(["set", "key", bytes(5_000_000)]), ProposalTooLarge)
-            self.assertEqual(error.limit, 1 << 20)
+            self.assertEqual(error.limit, 1544 << 10)
             self.assertGreater(error.size, 5_000_000)
-            self.assertIn(str(1 << 20), str(error))
+            self.assertIn(str(1544 << 10), str(error))
         self.cluster.run(1.0)
         self.assertEqual(self.lead.metrics().last, before)

@@ -127,9 +127,9 @@ class Torture:
             for register in pair:
                 register.issued += 1
                 value = content(register.key, register.issued, size)
-                puts.append({"op": "put", "key": _text(register.key.encode()), "value": _text(value)})
-            answer = await client.post("/v1/txn", {"success": puts})
-            versions = [result["version"] for result in answer.value["results"]]
+                puts.append({"request_put": {"key": _text(register.key.encode()), "value": _text(value)}})
+            answer = await client.post("/v3/kv/txn", {"success": puts})
+            versions = [int(each["response_put"]["version"]) for each in answer.value["responses"]]
             if versions != [register.issued for register in pair]:
                 raise Violation(f"{pair[0].key} and its other were set to {pair[0].issued}, and are {versions}")
             for register in pair:

@@ -60,11 +60,9 @@ def _fail(cluster: HttpCluster, sig: int) -> float:
     cluster.wait_ready()
     leader = cluster.leader()
     other = cluster.address((leader + 1) % cluster.nodes)
-    put = {"key": "a2V5", "value": ""}
-    path, body = ("/v3/kv/put", put) if isinstance(cluster, Etcd) else ("/v1/txn", {"success": [{"op": "put", **put}]})
 
     def written() -> Any:
-        return ask(other, path, body, _TIMEOUT)
+        return ask(other, "/v3/kv/put", {"key": "a2V5"}, _TIMEOUT)
 
     wait_for(written)
     with _load(cluster, leader):

@@ -87,8 +87,8 @@ def _put(cluster: ZLayer, numbers: range) -> None:
     transactions = []
     for first in numbers[::_BATCH]:
         some = range(first, min(first + _BATCH, numbers.stop))
-        puts = [{"op": "put", "key": _b64(b"key-%08d" % each), "value": _b64(b"%0100d" % each)} for each in some]
-        transactions.append(post("/v1/txn", {"success": puts}))
+        puts = [{"request_put": {"key": _b64(b"key-%08d" % each), "value": _b64(b"%0100d" % each)}} for each in some]
+        transactions.append(post("/v3/kv/txn", {"success": puts}))
     load = send(cluster.address(0), transactions, min(4, len(transactions)), seconds=600, most=len(transactions))
     if load.refused:
         raise ConnectionError(f"the keys {numbers} were refused: {dict(load.refused)}")

@@ -28,7 +28,7 @@ from tests.network.stream import test_streams
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.kv import TYPES, KeyValueMachine, Put, encode
+from zlayer_consensus.kv import TYPES, KeyValueMachine, KeyValueService, Put, encode
 from zlayer_consensus.network import Envelope, _codec
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.testing.contracts._network import REQUESTS
@@ -130,7 +130,9 @@ class Clients:
     def __init__(self, cluster: DiskCluster, node: ConsensusNode, count: int) -> None:
         self._cluster = cluster
         site = client_site(parse(BOOTSTRAP), cluster.clock, 400, node._node.turns)
-        client_resource(node, node.machine, cluster.clock, components=Components(site=site)).serve_at(site)
+        store = KeyValueService(node, cluster.clock, node._node.turns)
+        cluster.result(store.catch_up())  # until then, it checks after each step of the node whether that is ready
+        client_resource(node, node.machine, cluster.clock, Components(site=site, store=store)).serve_at(site)
         self._wires = [StringTransport() for _ in range(count)]
         self._channels: list[Any] = [site.buildProtocol(None) for _ in range(count)]
         for channel, wire in zip(self._channels, self._wires, strict=True):

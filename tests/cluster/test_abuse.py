@@ -313,7 +313,10 @@ class AbuseTests(SynchronousTestCase):
         txn = b'{"compare":[' + b"{}," * 600_000 + b"{}]}"
         append = self.message(REQUESTS["append"], b"\x9a\x00\xff\xff\xff" + b"\x80" * 0xFFFFFF)[: 8 << 20]
         connections = []
-        for listener, data in (("client", request("POST", "/v1/txn", JSON, txn)), ("peer", append)):
+        for listener, data in (
+            ("client", request("POST", "/v3/kv/txn", {"X-ZLayer-Errors": "native"}, txn)),
+            ("peer", append),
+        ):
             for _ in range(3):
                 connections.append(self.connect(listener))
                 connections[-1].sendall(data)
@@ -342,7 +345,7 @@ class AbuseTests(SynchronousTestCase):
         """A-05."""
         self.refused(404, request("GET", "/", {}), request("POST", "/raft/no", {}, b""))
         self.refused(404, request("GET", "/no", {}), listener="client")
-        for listener, path in (("peer", "/raft/append"), ("client", "/v1/txn")):
+        for listener, path in (("peer", "/raft/append"), ("client", "/v1/sessions")):
             for method in ("GET", "PUT"):
                 [answer] = self.send(listener, request(method, path, {}, b""))
                 self.assertEqual((answer.status, answer.headers["allow"]), (405, "POST"))
@@ -352,7 +355,7 @@ class AbuseTests(SynchronousTestCase):
         vote = REQUESTS["vote"]
         self.refused(415, *(self.message(vote, Content_Type=kind) for kind in ("text/plain", "multipart/form-data")))
         self.refused(415, self.message(vote, Content_Encoding="gzip"))
-        self.refused(415, request("POST", "/v1/txn", {"Content-Type": "text/plain"}, b"{}"), listener="client")
+        self.refused(415, request("POST", "/v1/sessions", {"Content-Type": "text/plain"}, b"{}"), listener="client")
 
     def test_a07_other_versions(self) -> None:
         """A-07."""
@@ -403,7 +406,7 @@ class AbuseTests(SynchronousTestCase):
     def test_a13_lengths_that_are_none(self) -> None:
         """A-13."""
         lengths = ["9" * 5000, "+5", "-1", "5,5", "5\r\nContent-Length: 6", "5\r\nTransfer-Encoding: chunked"]
-        for listener, path in (("peer", "/raft/vote"), ("client", "/v1/txn")):
+        for listener, path in (("peer", "/raft/vote"), ("client", "/v1/sessions")):
             self.refused(
                 400,
                 *(request("POST", path, {"Content-Length": each}) + b"12345" for each in lengths),
@@ -531,7 +534,7 @@ class AbuseTests(SynchronousTestCase):
 
     def test_a28_too_much(self) -> None:
         """A-28: a value that is too large; and more proposals at once than may wait."""
-        self.refused(413, request("PUT", "/v1/kv/key", {}, bytes((1 << 20) + 1)), listener="client")
+        self.refused(413, request("PUT", "/v1/kv/key", {}, bytes((1544 << 10) + 1)), listener="client")
         refused: list[Answer] = []
         while not refused:  # a slow machine may have carried out the first ones before it looks at the last
             found = self.at_once(*[request("PUT", "/v1/kv/key", {"Connection": "close"}, b"value")] * (4 * PENDING))

@@ -361,5 +361,8 @@ class RecoveringTests(SynchronousTestCase):
     def test_it_lives(self) -> None:
         """A supervisor that asks for life would else kill a node whose recovery takes long, again and again."""
         request: Any = DummyRequest([b"health"])
-        self.assertEqual(json.loads(Recovering(ErrorResponses(None)).render(request)), {"status": "recovering"})
+        self.assertEqual(
+            json.loads(Recovering(ErrorResponses(None)).render(request)),
+            {"status": "recovering", "health": "false", "reason": "RECOVERING"},
+        )
         self.assertEqual(request.responseCode, 200)

@@ -39,6 +39,7 @@ from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
 from tests.offline.test_backup import real_snapshot
+from zlayer_consensus import errors, etcd, kv
 from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
@@ -290,18 +291,41 @@ def _peer_requests() -> list[bytes]:
     return found
 
 
+_ETCD_TXN = (
+    b'{"compare":[{"key":"aw==","rangeEnd":"AA==","target":"MOD","result":2,"mod_revision":"7"}],'
+    b'"success":[{"request_put":{"key":"aw==","value":"dg==","lease":5,"prev_kv":true}}],'
+    b'"failure":[{"request_txn":{"success":[{"request_delete_range":{"key":"aw=="}},{"request_range":{"key":"aw=="}}]}}]}'
+)
+_ETCD_BODIES = [
+    _ETCD_TXN,
+    b'{"key":"aw==","range_end":"bA==","limit":"3","sort_order":"DESCEND","sort_target":4,"serializable":true}',
+    b'{"create_request":{"key":"aw==","start_revision":2,"filters":["NOPUT",1],"progress_seconds":0.5}}',
+    b'{"ID":"77","TTL":20,"keys":true,"revision":null,"name":"a","password":"b"}',
+]
+
+
+def _etcd_body(data: bytes) -> None:
+    """Each parser accepts a body or refuses it, and the store can encode whatever it accepts as a command."""
+    for name in etcd.__all__:
+        if name.startswith("parse_"):
+            with suppress(errors.RequestRefused, errors.DomainError):
+                parsed = getattr(etcd, name)(data)
+                request = parsed[0] if isinstance(parsed, tuple) else parsed
+                if isinstance(request, kv.Watch):
+                    kv.validate(request)
+                elif isinstance(request, kv.Command):
+                    assert kv.decode(kv.encode(request)) == request
+
+
 def _client_requests() -> list[bytes]:
     json = b"Content-Type: application/json\r\n"
-    txn = (
-        b'{"compare":[{"key":"aw==","target":"version","result":"equal","version":0}],'
-        b'"success":[{"op":"put","key":"aw==","value":"dg=="}],"failure":[{"op":"get","key":"aw=="}]}'
-    )
     bodies = {
         b"PUT /v1/kv/a%2Fb?timeout=5": b"value",
-        b"POST /v1/txn?session=7&sequence=1": txn,
+        b"POST /v3/kv/txn?timeout=5": _ETCD_TXN,
+        b"POST /v3/lease/grant": b'{"TTL":"5"}',
         b"POST /v1/members": b'{"id":4,"peer_address":"d:1","client_address":"d:2","incarnation":"%s"}' % (b"04" * 16),
         b"PUT /v1/members/2/address": b'{"peer_address":"d:1"}',
-        b"POST /v1/compact": b'{"revision":1}',
+        b"POST /v3/kv/compaction": b'{"revision":1}',
         b"POST /v1/transfer": b'{"target":2}',
     }
     found = [
@@ -569,6 +593,7 @@ TARGETS = {
     "client-http": Target(_http("client", _serve_clients), _client_requests, runs=2000),
     "command": Target(_command, lambda: [encode(command) for command in _COMMANDS], 0),
     "config": Target(_config, _configs),
+    "etcd-body": Target(_etcd_body, lambda: _ETCD_BODIES),
     "forwarded-error": Target(_forwarded_error, _forwarded_errors),
     "function-state": Target(_function_state, _function_states),
     "identity": Target(lambda data: _small_file(IDENTITY_NAME, read_identity, data), _identities, _SMALL_FILE.size),

@@ -37,9 +37,11 @@ def b64(value: bytes | str) -> str:
 class Wire(StringTransport):
     """One request on a connection of its own, and what has arrived of its response."""
 
+    producer: Any
+
     def __init__(self, site: Site, request: bytes) -> None:
         super().__init__(peerAddress=IPv4Address("TCP", "192.0.2.1", 1), lenient=True)
-        self.aborted = False
+        self.aborted = self._is_closed = False
         self.reads = True
         """If False, the buffer is full after the next write."""
         self.channel: Any = site.buildProtocol(IPv4Address("TCP", "192.0.2.1", 1))
@@ -49,7 +51,7 @@ class Wire(StringTransport):
     def write(self, data: bytes) -> None:
         super().write(data)
         if not self.reads:
-            self.channel.pauseProducing()
+            self.producer.pauseProducing()
 
     def writeSequence(self, data: Any) -> None:
         self.write(b"".join(data))
@@ -59,10 +61,12 @@ class Wire(StringTransport):
 
     def read_again(self) -> None:
         self.reads = True
-        self.channel.resumeProducing()
+        self.producer.resumeProducing()
 
     def hang_up(self) -> None:
-        self.channel.connectionLost(Failure(ConnectionDone()))
+        if not self._is_closed:
+            self._is_closed = True
+            self.channel.connectionLost(Failure(ConnectionDone()))
 
     @property
     def head(self) -> bytes:
@@ -144,7 +148,9 @@ class EtcdCase(SynchronousTestCase):
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         fields = {"Host": "localhost", "Content-Length": str(len(data)), **(headers or {})}
         lines = [f"{'GET' if body is None else 'POST'} {path} HTTP/1.1", *map(": ".join, fields.items()), "", ""]
-        return Wire(self.sites[(node or self.node).node_id], "\r\n".join(lines).encode() + data)
+        wire = Wire(self.sites[(node or self.node).node_id], "\r\n".join(lines).encode() + data)
+        self.addCleanup(wire.hang_up)
+        return wire
 
     def ask(
         self, path: str, body: Any = b"", headers: dict[str, str] | None = None, node: ConsensusNode | None = None

@@ -52,10 +52,10 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
     Everything is applied at once, unless ``hold`` is set: then it waits for :meth:`release`.
     """
 
-    def __init__(self, machine: Any = None) -> None:
+    def __init__(self, machine: Any = None, clock: Clock | None = None) -> None:
         self.machine = KeyValueMachine() if machine is None else machine
         self.node_id = 1
-        self.clock = Clock()
+        self.clock = clock or Clock()
         self.term = self.applied_term = 3
         self.wait = SimpleNamespace(ready=Deferred)
         self.leader_id: int | None = 1

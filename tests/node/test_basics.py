@@ -87,7 +87,7 @@ class ProposeTests(NodeTestCase):
     def test_large_proposals_are_refused_before_anything(self) -> None:
         """A-28: size and limit are named."""
         error = self.cluster.error(self.lead.propose(["set", "a", "x" * (5 << 20)]), ProposalTooLarge)
-        self.assertEqual(error.limit, 1 << 20)
+        self.assertEqual(error.limit, 1544 << 10)
         self.assertGreater(error.size, 5 << 20)
 
     def test_what_does_not_convert_is_refused_before_anything(self) -> None:

@@ -13,14 +13,16 @@ from ..admission import Turns
 from ..errors import ConsensusError, DeadlineExceeded, SessionExpired
 from ..node import Applied, ConsensusNode
 from ._commands import AsClient, decode_result, encode, frees_space
-from ._machine import KeyValueMachineBase
+from ._machine import KeyValueMachine, KeyValueMachineBase
 from ._model import (
+    MAX_KEY_BYTES,
     Command,
     Compact,
     Compare,
     Delete,
     Grant,
     KeepAlive,
+    KeyValue,
     LeaseResult,
     Put,
     Range,
@@ -63,6 +65,7 @@ class KeyValueService:
         self._node = node
         self._clock = node.clock
         self._timeout = timeout
+        self._is_in_memory = isinstance(node.machine, KeyValueMachine)
         self._reader = Reader(node, self._clock, turns or Turns(self._clock), timeout)
         self._watches = Watches(self._reader)
         self._has_caught_up = False
@@ -155,6 +158,39 @@ class KeyValueService:
         return checking.addCallback(check)
 
     # Reads
+
+    def get(
+        self,
+        client: Client,
+        key: bytes,
+        *,
+        revision: int = 0,
+        stale: bool = False,
+        timeout: float | None = None,
+        forward: bool | None = None,
+    ) -> Deferred[tuple[KeyValue | None, int, int]]:
+        """Read one key, with much less work than :meth:`range`, whose arguments and errors apply.
+
+        Fires with the key and its value, or None; the store's revision; and the log index of the state.
+
+        :param revision: read as of this revision; 0 for the newest.
+        """
+        if not client.may(Right.READ, key, key + b"\0"):
+            return fail(client.forbidden(Right.READ))
+        if not 0 < len(key) <= MAX_KEY_BYTES or revision:
+            try:
+                validate(Range(key, revision=revision))
+            except (ConsensusError, TypeError) as error:
+                return fail(error)
+
+        def read(machine: Any) -> tuple[Any, int, int]:
+            return machine.get(key, revision), machine.revision, machine.index
+
+        def wait_for_disk(found: tuple[Deferred[KeyValue | None], int, int]) -> Deferred[Any]:
+            return self._reader.in_time(found[0], timeout).addCallback(lambda kv: (kv, *found[1:]))
+
+        reading = self._node.read_state(read, timeout, linearizable=not stale, forward=forward)
+        return reading if self._is_in_memory else reading.addCallback(wait_for_disk)
 
     def range(
         self,

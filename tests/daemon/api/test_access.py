@@ -152,7 +152,7 @@ class EveryRouteTests(AccessCase):
     def test_users_do_not_administer(self) -> None:
         self.add("user", read=ALL, write=ALL)
         for method, path in self.routes():
-            ours = "/members/" in path or path in ("/v1/transfer", "/v1/snapshot", "/v1/compact")
+            ours = "/members/" in path or path in ("/v1/transfer", "/v1/snapshot", "/v3/kv/compaction")
             if ours or (method, path) == ("POST", "/v1/members"):
                 answer = self.ask(method, path, "user")
                 self.assertEqual(answer.code, 403, (method, path))
@@ -186,7 +186,7 @@ class BodyTests(AccessCase):
         for method, path, stranger, reader, writer, operator in (
             ("PUT", "/v1/kv/key", 401, 403, 0, 403),
             ("PUT", "/%761/%6bv/key", 401, 403, 0, 403),
-            ("POST", "/v1/txn?timeout=1", 401, 403, 0, 403),
+            ("POST", "/v3/kv/put?timeout=1", 400, 403, 0, 403),
             ("POST", "/v1/members", 401, 403, 403, 0),
             ("POST", "/app/x", 401, 403, 403, 403),
             ("GET", "/app/x", 401, 0, 403, 403),
@@ -254,19 +254,22 @@ class PrefixTests(AccessCase):
     def test_transactions(self) -> None:
         """Comparisons reveal a value bit by bit, and either list may be carried out."""
         own, readable, foreign = "YXBwL293bi94", "YXBwL3g=", "b3RoZXI="  # app/own/x, app/x, other
-        put = {"op": "put", "key": own, "value": ""}
+        put = {"request_put": {"key": own}}
 
         def compare(key: str) -> dict[str, Any]:
-            return {"key": key, "target": "value", "result": "less", "value": ""}
+            return {"key": key, "target": "VALUE", "result": "LESS", "value": ""}
 
         for txn, status in (
-            ({"compare": [compare(readable)], "success": [put], "failure": [{"op": "get", "key": readable}]}, 200),
+            (
+                {"compare": [compare(readable)], "success": [put], "failure": [{"request_range": {"key": readable}}]},
+                200,
+            ),
             ({"compare": [compare(foreign)], "success": [put]}, 403),
-            ({"success": [put, {"op": "get", "key": foreign}]}, 403),
-            ({"success": [put], "failure": [{"op": "delete", "key": readable}]}, 403),
-            ({"failure": [{"op": "put", "key": foreign, "value": ""}]}, 403),
+            ({"success": [put, {"request_range": {"key": foreign}}]}, 403),
+            ({"success": [put], "failure": [{"request_delete_range": {"key": readable}}]}, 403),
+            ({"failure": [{"request_put": {"key": foreign}}]}, 403),
         ):
-            self.assertEqual(self.code("POST", "/v1/txn", "app", json.dumps(txn).encode()), status, txn)
+            self.assertEqual(self.code("POST", "/v3/kv/txn", "app", json.dumps(txn).encode()), status, txn)
         self.assertEqual(self.node.applied, 1)
 
     def test_the_application_has_no_prefixes(self) -> None:

@@ -35,13 +35,13 @@ from zlayer_consensus.errors import (
     Overloaded,
     PeerUnreachable,
 )
-from zlayer_consensus.kv import MAX_KEY_BYTES, MAX_TXN_OPERATIONS, Client, KeyValueMachine, Right
+from zlayer_consensus.kv import MAX_KEY_BYTES, Client, KeyValueMachine, Right
 from zlayer_consensus.node import DigestMetrics, LoopMetrics, ScrubMetrics
 from zlayer_consensus.raft import Membership
 from zlayer_consensus.storage import MemStateMachine
 from zlayer_consensus.web import Route
 
-JSON = {"Content-Type": "application/json"}
+JSON = {"Content-Type": "application/json", "X-ZLayer-Errors": "native"}
 
 
 def b64(value: bytes) -> str:
@@ -71,7 +71,7 @@ class ApiTestCase(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.clock = Clock()
-        self.node = FakeNode(self.make_machine())
+        self.node = FakeNode(self.make_machine(), self.clock)
         self.serve()
 
     def make_machine(self) -> Any:
@@ -325,134 +325,30 @@ class RangeTests(ApiTestCase):
             start = quote(b64decode(page["next"]))
         self.assertEqual(found, [b64(key) for key in (b"a", b"a/1", b"a/2", b"b", b"\xff", b"\xff\xff")])
 
+    def test_page_of_large_values(self) -> None:
+        for key in (b"c1", b"c2", b"c3", b"c4"):
+            self.put(key, bytes(600_000))
+        asked = self.http.get("http://127.0.0.1/v1/kv?prefix=c")
+        self.clock.advance(0)
+        self.http.flush()
+        page = self.successResultOf(self.successResultOf(asked).json())
+        self.assertEqual((len(page["kvs"]), page["more"], b64decode(page["next"])), (2, True, b"c2\0"))
+
     def test_contradictions(self) -> None:
+        self.expect_error(self.ask("GET", "/v1/kv?end=%00"), 400, "invalid_option")
         self.expect_error(self.ask("GET", "/v1/kv?prefix=a&end=b"), 400, "invalid_option")
         self.expect_error(self.ask("GET", "/v1/kv?prefix=a&start=b"), 400, "invalid_option")
         self.expect_error(self.ask("GET", "/v1/kv?limit=many"), 400, "invalid_option")
 
 
-class CompactTests(ApiTestCase):
-    def test_compact(self) -> None:
-        for value in (b"1", b"2", b"3"):
-            self.put(b"key", value)
-        answer = self.ask_json("POST", "/v1/compact", {"revision": 3})
-        self.assertEqual((200, {"revision": 4, "compacted_revision": 3}), (answer.status, answer.json))
-        self.assertEqual(answer.header("X-ZLayer-Index"), "4")
-        for revision, code, status in ((2, "compacted", 410), (9, "future_revision", 400)):
-            answer = self.ask_json("POST", "/v1/compact", {"revision": revision})
-            self.assertEqual((status, code), (answer.status, answer.json["code"]))
-
-    def test_schema_is_closed(self) -> None:
-        for body in ({}, {"revision": 0}, {"revision": "3"}, {"revision": True}, {"revision": 1, "x": 1}):
-            answer = self.ask_json("POST", "/v1/compact", body)
-            self.assertEqual(400, answer.status, body)
-
-
-class TxnTests(ApiTestCase):
-    def test_compare_and_swap(self) -> None:
-        """What the comparisons say decides between the two lists."""
-        self.put(b"key", b"old")
-        txn = {
-            "compare": [{"key": b64(b"key"), "target": "value", "result": "equal", "value": b64(b"old")}],
-            "success": [
-                {"op": "put", "key": b64(b"key"), "value": b64(b"new")},
-                {"op": "get", "key": b64(b"key")},
-                {"op": "delete", "key": b64(b"other")},
-            ],
-            "failure": [{"op": "get", "key": b64(b"key")}, {"op": "get", "key": b64(b"none")}],
-        }
-        answer = self.ask_json("POST", "/v1/txn", txn)
-        shown = {"key": b64(b"key"), "value": b64(b"new"), "create_revision": 2, "mod_revision": 3, "version": 2}
-        self.assertEqual(
-            answer.json,
-            {
-                "revision": 3,
-                "succeeded": True,
-                "results": [
-                    {"op": "put", "create_revision": 2, "version": 2},
-                    {"op": "get", "kv": shown},
-                    {"op": "delete", "deleted": False},
-                ],
-            },
-        )
-        self.assertEqual(answer.header("X-ZLayer-Revision"), "3")
-        self.assertEqual(answer.header("X-ZLayer-Index"), "2")
-        answer = self.ask_json("POST", "/v1/txn", txn)
-        self.assertEqual((answer.json["succeeded"], answer.json["revision"]), (False, 3))
-        self.assertEqual(answer.json["results"], [{"op": "get", "kv": shown}, {"op": "get", "kv": None}])
-
-    def test_every_comparison(self) -> None:
-        self.put(b"key", b"m")
-        self.put(b"key", b"m")
-        for target, low, same, high in (
-            ("value", b64(b"a"), b64(b"m"), b64(b"z")),
-            ("version", 1, 2, 3),
-            ("create_revision", 1, 2, 3),
-            ("mod_revision", 2, 3, 4),
-        ):
-            for result, holds in (
-                ("equal", [False, True, False]),
-                ("not_equal", [True, False, True]),
-                ("less", [False, False, True]),
-                ("greater", [True, False, False]),
-            ):
-                for operand, expected in zip((low, same, high), holds, strict=True):
-                    compare = {"key": b64(b"key"), "target": target, "result": result, target: operand}
-                    answer = self.ask_json("POST", "/v1/txn", {"compare": [compare]})
-                    self.assertEqual(answer.json["succeeded"], expected, compare)
-
-    def test_schema_is_closed(self) -> None:
-        """Each wrong body is refused with the field that is wrong, and changes nothing."""
-        key = b64(b"k")
-        compare = {"key": key, "target": "version", "result": "equal", "version": 1}
-        for body, field in (
-            ({"compares": []}, "compares"),
-            ({"compare": {}}, "compare"),
-            ({"compare": [1]}, "compare[0]"),
-            ({"compare": [{**compare, "target": "size"}]}, "compare[0].target"),
-            ({"compare": [{**compare, "target": None}]}, "compare[0].target"),
-            ({"compare": [{**compare, "result": ["equal"]}]}, "compare[0].result"),
-            ({"compare": [{**compare, "version": True}]}, "compare[0].version"),
-            ({"compare": [{**compare, "version": -1}]}, "compare[0].version"),
-            ({"compare": [{**compare, "version": 1 << 63}]}, "compare[0].version"),
-            ({"compare": [{**compare, "value": ""}]}, "compare[0].value"),
-            ({"compare": [compare, {**compare, "target": "value"}]}, "compare[1].version"),
-            ({"compare": [{**compare, "key": ""}]}, "compare[0].key"),
-            ({"success": [{"op": "put", "key": key}]}, "success[0].value"),
-            ({"success": [{"op": "put", "key": key, "value": "%%"}]}, "success[0].value"),
-            ({"success": [{"op": "put", "key": key, "value": "ü"}]}, "success[0].value"),
-            ({"success": [{"op": "put", "key": 1, "value": ""}]}, "success[0].key"),
-            ({"failure": [{"op": "get", "key": key, "value": ""}]}, "failure[0].value"),
-            ({"failure": [{"op": "get", "key": key}, {"op": "increment", "key": key}]}, "failure[1].op"),
-            ({"failure": [{"key": key}]}, "failure[0].op"),
-            ({"failure": [[]]}, "failure[0]"),
-        ):
-            attributes = self.expect_error(self.ask_json("POST", "/v1/txn", body), 400, "invalid_field")
-            self.assertEqual(attributes["field"], field)
-        self.assertEqual(self.node.calls, [])
-
+class JsonTests(ApiTestCase):
     def test_body_is_not_json(self) -> None:
-        for body in (b"{", b"[]", b"\xff", b'{"a":NaN}', b"[" * 5000, b'{"compare":[],"compare":[]}', b"1" * 5000):
-            self.expect_error(self.ask("POST", "/v1/txn", body, JSON), 400, "invalid_json")
+        for body in (b"{", b"[]", b"\xff", b'{"a":NaN}', b"[" * 5000, b'{"target":1,"target":1}', b"1" * 5000):
+            self.expect_error(self.ask("POST", "/v1/transfer", body, JSON), 400, "invalid_json")
         for headers in ({}, {"Content-Type": "text/plain"}):
-            self.expect_error(self.ask("POST", "/v1/txn", b"{}", headers), 415, "unsupported_media_type")
-        answer = self.ask("POST", "/v1/txn", b" " * (2 << 20) + b"{}", JSON)
+            self.expect_error(self.ask("POST", "/v1/transfer", b"{}", headers), 415, "unsupported_media_type")
+        answer = self.ask("POST", "/v1/transfer", b" " * (2 << 20) + b"{}", JSON)
         self.expect_error(answer, 413, "body_too_large")
-
-    def test_more_values_than_anybody_needs(self) -> None:
-        """They are counted before they are parsed: a million takes half a second."""
-        items: list[Any]
-        for items in ([{}] * 10_000, [[]] * 10_000, [0] * 10_000, [""] * 10_000, [[[]]] * 5_000):
-            answer = self.ask_json("POST", "/v1/txn", {"compare": items})
-            self.assertEqual(self.expect_error(answer, 413, "too_many_values")["limit"], 10_000)
-
-    def test_limits(self) -> None:
-        get = {"op": "get", "key": b64(b"k")}
-        answer = self.ask_json("POST", "/v1/txn", {"success": [get] * (MAX_TXN_OPERATIONS + 1)})
-        self.assertEqual(self.expect_error(answer, 413, "too_many_operations")["limit"], MAX_TXN_OPERATIONS)
-        put = {"op": "put", "key": b64(b"k"), "value": ""}
-        answer = self.ask_json("POST", "/v1/txn", {"success": [put, put]})
-        self.expect_error(answer, 400, "duplicate_key")
 
 
 class ForwardingTests(ApiTestCase):
@@ -464,7 +360,7 @@ class ForwardingTests(ApiTestCase):
             ("DELETE", "/v1/kv/key", None),
             ("GET", "/v1/kv/key", None),
             ("GET", "/v1/kv", None),
-            ("POST", "/v1/txn", b"{}"),
+            ("POST", "/v3/kv/txn", b"{}"),
             ("POST", "/v1/sessions", None),
             ("POST", "/v1/members", b'{"id":4,"peer_address":"h:1"}'),
             ("POST", "/v1/transfer", None),
@@ -517,7 +413,7 @@ class SessionTests(ApiTestCase):
             {"X-ZLayer-Session": "1", "X-ZLayer-Sequence": "9" * 30},
         ):
             self.expect_error(self.ask("PUT", "/v1/kv/key", b"x", headers), 400, "invalid_header")
-            self.expect_error(self.ask("POST", "/v1/txn", b"{}", {**JSON, **headers}), 400, "invalid_header")
+            self.expect_error(self.ask("POST", "/v3/kv/txn", b"{}", {**JSON, **headers}), 400, "invalid_header")
 
     def test_session_headers_that_come_twice(self) -> None:
         """Which of two sessions was meant, nobody knows: a write that is done exactly once must not guess."""
@@ -653,7 +549,7 @@ class StatusTests(ApiTestCase):
         self.node = FakeNode(machine=object())
         self.serve()
         self.assertEqual(self.ask("GET", "/v1/status").json["digest"], None)
-        for method, path in (("GET", "/v1/kv/key"), ("PUT", "/v1/kv/key"), ("GET", "/v1/kv"), ("POST", "/v1/txn")):
+        for method, path in (("GET", "/v1/kv/key"), ("PUT", "/v1/kv/key"), ("GET", "/v1/kv"), ("POST", "/v3/kv/txn")):
             self.expect_error(self.ask(method, path), 404, "not_found")
 
 
@@ -799,7 +695,7 @@ class ErrorTests(ApiTestCase):
             (PeerUnreachable("h:1", "refused", False), 502),
         ):
             self.node.failure = error
-            for answer in (self.ask("PUT", "/v1/kv/key", b""), self.ask("POST", "/v1/txn", b"{}", JSON)):
+            for answer in (self.ask("PUT", "/v1/kv/key", b""), self.ask("POST", "/v3/kv/txn", b"{}", JSON)):
                 attributes = self.expect_error(answer, status, error.code)
                 self.assertEqual(attributes, error.attributes())
                 retry = "1" if status in (429, 503) else None
@@ -831,7 +727,7 @@ class ErrorTests(ApiTestCase):
     def test_wrong_methods(self) -> None:
         for method, path, allowed in (
             ("DELETE", "/v1/status", "GET, HEAD"),
-            ("GET", "/v1/txn", "POST"),
+            ("GET", "/v3/kv/txn", "POST"),
             ("PUT", "/v1/members", "GET, HEAD, POST"),
             ("GET", "/v1/snapshot", "POST"),
         ):
@@ -869,7 +765,7 @@ class ConnectionTests(SynchronousTestCase):
         """A-17: a client that hangs up loses its answer; the proposal goes on, and nothing is logged."""
         for request in (
             b"PUT /v1/kv/one HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nx",
-            b"POST /v1/txn HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}",
+            b"POST /v3/kv/txn HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}",
         ):
             transport = self.send(request)
             before = self.node.applied
@@ -961,12 +857,12 @@ class ClusterTests(SynchronousTestCase):
 
     def test_forwarded_replies_are_unchanged(self) -> None:
         """What a follower forwards is answered as by the leader, errors of the application too."""
-        get = json.dumps({"success": [{"op": "get", "key": b64(b"key")}]}).encode()
+        get = json.dumps({"success": [{"request_range": {"key": b64(b"key")}}]}).encode()
         for number, node_id in enumerate((self.leader, self.follower)):
             put = self.ask(node_id, "PUT", "/v1/kv/key", b"value %d" % number)
             self.assertEqual((put.status, put.json["version"]), (200, number + 1))
-            txn = self.ask(node_id, "POST", "/v1/txn", get, JSON)
-            self.assertEqual(txn.json["results"][0]["kv"]["value"], b64(b"value %d" % number))
+            txn = self.ask(node_id, "POST", "/v3/kv/txn", get, JSON)
+            self.assertEqual(txn.json["responses"][0]["response_range"]["kvs"][0]["value"], b64(b"value %d" % number))
             read = self.ask(node_id, "GET", "/v1/kv/key")
             self.assertEqual((read.body, read.header("X-ZLayer-Version")), (b"value %d" % number, str(number + 1)))
             self.assertEqual(int(put.header("X-ZLayer-Index") or 0), int(read.header("X-ZLayer-Index") or 0) - 1)
@@ -1000,17 +896,17 @@ class ClusterTests(SynchronousTestCase):
         keys = [f"/v1/kv/{number}" for number in range(10)]
         answers = [self.ask(self.follower, "PUT", key).status for key in keys]
         self.assertEqual(answers, [200] * 6 + [507] * 4, "even empty values take memory")
-        put, delete = ({"op": op, "key": b64(b"0")} for op in ("put", "delete"))
-        hidden = json.dumps({"success": [delete], "failure": [{**put, "value": ""}]}).encode()
+        put, delete = ({op: {"key": b64(b"0")}} for op in ("request_put", "request_delete_range"))
+        hidden = json.dumps({"success": [delete], "failure": [put]}).encode()
         for node_id in (self.leader, self.follower):
-            for refused in (self.ask(node_id, "PUT", keys[9]), self.ask(node_id, "POST", "/v1/txn", hidden)):
+            for refused in (self.ask(node_id, "PUT", keys[9]), self.ask(node_id, "POST", "/v3/kv/txn", hidden, JSON)):
                 self.assertEqual((refused.json["code"], refused.json["attributes"]["limit"]), ("quota_exceeded", 1000))
             self.assertEqual(self.ask(node_id, "GET", keys[9]).status, 404)
         self.assertEqual(len([line for line in lines if "refuses writes: the store takes" in line]), 1)
         self.assertTrue(self.ask(self.follower, "DELETE", keys[1]).json["deleted"])
         self.assertEqual([self.ask(self.follower, "PUT", key).status for key in keys[8:]], [200, 507])
         self.assertEqual(
-            self.ask(self.follower, "POST", "/v1/txn", json.dumps({"success": [delete]}).encode()).status, 200
+            self.ask(self.follower, "POST", "/v3/kv/txn", json.dumps({"success": [delete]}).encode()).status, 200
         )
         self.cluster.settle()
         self.assertEqual(len({self.ask(each, "GET", "/v1/status").json["digest"]["value"] for each in self.http}), 1)
@@ -1037,14 +933,14 @@ class ClusterTests(SynchronousTestCase):
         """A high sequence from another client would move the window past all of the owner's writes."""
         owner, other = self.with_clients("owner", "other")
         session = self.ask(self.follower, "POST", "/v1/sessions", b"{}", owner).json["session"]
-        txn = json.dumps({"success": [{"op": "delete", "key": b64(b"key")}]}).encode()
+        txn = json.dumps({"success": [{"request_delete_range": {"key": b64(b"key")}}]}).encode()
         for node_id, guess in itertools.product((self.follower, self.leader), (session, session + 1)):
             stolen = {**other, "X-ZLayer-Session": str(guess), "X-ZLayer-Sequence": "1000000"}
             for method, path, body in (
                 ("PUT", "/v1/kv/key", b"x"),
                 ("DELETE", "/v1/kv/key", b""),
-                ("POST", "/v1/txn", txn),
-                ("POST", "/v1/compact", b'{"revision": 1}'),
+                ("POST", "/v3/kv/txn", txn),
+                ("POST", "/v3/kv/compaction", b'{"revision": 1}'),
             ):
                 self.assertEqual(self.ask(node_id, method, path, body, stolen).json["code"], "session_expired")
         self.assertEqual(self.cluster.nodes[self.leader].metrics().last.index, session)

@@ -1,9 +1,16 @@
 """etcd's protocol, from the bytes of a request to those of its response, on a simulated cluster."""
 
+import json
+import tempfile
+from pathlib import Path
 from typing import Any
 
+from twisted.internet.defer import fail, succeed
+
 from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
-from zlayer_consensus.kv import MAX_KEY_BYTES
+from tests.kits.node_cluster import log_lines
+from zlayer_consensus import errors
+from zlayer_consensus.kv import MAX_KEY_BYTES, MAX_LEASES, Client, Right
 
 ALL = {"key": "AA==", "range_end": "AA=="}
 
@@ -60,6 +67,137 @@ class KeyTests(EtcdCase):
             self.assertEqual([kv["key"] for kv in wire.json["kvs"]], [b64(f"k{each}") for each in range(keys)])
             self.assertEqual((wire.json["count"], wire.json.get("more")), ("5", more))
 
+    def test_range_waits_for_its_reader(self) -> None:
+        """It is aborted, with nothing appended, if the reader stalls or if its revision is compacted meanwhile."""
+        last = max(self.put(f"k{number}", bytes(600_000)) for number in range(7))
+        patient, stalled, overtaken, gone = wires = [self.send("kv/range", ALL) for _ in range(4)]
+        for wire in wires:
+            wire.reads = False
+        self.cluster.run(1)
+        self.assertEqual([len(wire.chunks) for wire in wires], [1] * 4)
+        gone.hang_up()
+        patient.read_again()
+        self.cluster.until(lambda: patient.is_complete)
+        self.assertEqual(len(patient.json["kvs"]), 7)
+        self.call("kv/compaction", {"revision": self.put("k6")})
+        self.cluster.run(0.5)
+        overtaken.read_again()
+        self.cluster.until(lambda: overtaken.aborted)
+        self.assertEqual((int(patient.json["header"]["revision"]), stalled.aborted), (last, False))
+        self.cluster.run(60, step=0.1)
+        self.assertEqual([(wire.aborted, len(wire.chunks)) for wire in (stalled, overtaken)], [(True, 1)] * 2)
+
+    def test_sorting_and_lenient_fields(self) -> None:
+        for key, value in ("a3", "b1", "c2"):
+            self.put(key, value)
+        for fields, keys in (
+            ({"sort_target": "VALUE"}, "bca"),
+            ({"sortTarget": 4, "sortOrder": 2, "limit": "2"}, "ac"),
+            ({"sort_order": "DESCEND", "limit": -1, "revision": None, "unknown": [{}]}, "cba"),
+            ({"sort_order": 9, "sort_target": 9, "min_mod_revision": 3}, "bc"),
+            ({"key": "Yg==", "range_end": "YQ=="}, ""),
+            ({"key": "Y\ng==\n"}, "bc"),
+        ):
+            found = self.call("kv/range", ALL | fields).get("kvs", [])
+            self.assertEqual([kv["key"] for kv in found], [b64(key) for key in keys], fields)
+
+    def test_sessions_and_additional_fields(self) -> None:
+        session = self.call("/v1/sessions", {}, {"Content-Type": "application/json"})["session"]
+        headers = NATIVE | {"X-ZLayer-Session": str(session), "X-ZLayer-Sequence": "1"}
+        for node in self.cluster.nodes.values():
+            answer = self.call("kv/put?timeout=3", {"key": "YQ=="}, headers, node)
+            self.assertEqual(without_header(answer), {"create_revision": "2", "version": "1"})
+
+
+class ErrorTests(EtcdCase):
+    def test_refused_requests_change_nothing(self) -> None:
+        put, too_deep = {"request_put": {"key": "Yg=="}}, dict[str, Any]()
+        for _ in range(100):
+            too_deep = {"success": [{"request_txn": too_deep}]}
+        delete = {"request_txn": {"failure": [{"request_delete_range": {"key": "YQ==", "range_end": "AA=="}}]}}
+        future = {"request_range": {"key": "YQ==", "revision": 9}}
+        self.call("lease/grant", {"ID": 1, "TTL": 60})
+        for path, body, status, code, text in (
+            ("kv/put", b"", 400, 3, "etcdserver: key is not provided"),
+            ("kv/deleterange", {"range_end": "AA=="}, 400, 3, "etcdserver: key is not provided"),
+            ("kv/put", {"key": "YQ==", "ignore_value": True}, 400, 3, "etcdserver: key not found"),
+            ("kv/put", {"key": "YQ==", "lease": 9}, 404, 5, "etcdserver: requested lease not found"),
+            ("kv/put", {"key": b64(bytes(5000))}, 400, 3, "etcdserver: request is too large"),
+            ("kv/put", {"key": "YQ"}, 400, 3, "key must be a string in base64"),
+            ("kv/put", {"key": "ü"}, 400, 3, "key must be a string in base64"),
+            ("kv/put", {"key": "YQ==", "lease": 5.0}, 400, 3, "lease must be an integer"),
+            ("kv/put", {"key": "YQ==", "lease": str(1 << 63)}, 400, 3, "lease must be an integer"),
+            ("kv/put", {"key": "YQ==", "prev_kv": 1}, 400, 3, "prev_kv must be true or false"),
+            ("kv/put", b"[]", 400, 3, "the body must be an object"),
+            ("kv/range", {"key": "YQ==", "sort_order": "UP"}, 400, 3, "sort_order must be one of"),
+            ("kv/txn", b"[" * 10_000, 400, 3, "the body is not valid JSON"),
+            ("kv/txn", b'{"a":%b}' % (b"1" * 4000), 400, 3, "the body is not valid JSON"),
+            ("kv/txn", {"compare": [{}] * 100_000}, 400, 3, "etcdserver: request is too large"),
+            ("kv/txn", {"success": [put, {}]}, 400, 3, "success[1] must have exactly one of"),
+            ("kv/txn", {"success": [put, delete]}, 400, 3, "etcdserver: duplicate key given in txn request"),
+            ("kv/txn", {"success": [delete, put]}, 400, 3, "etcdserver: duplicate key given in txn request"),
+            ("kv/txn", {"failure": [future] * 129}, 400, 3, "etcdserver: too many operations in txn request"),
+            ("kv/txn", too_deep, 400, 3, "etcdserver: too many operations in txn request"),
+            ("kv/txn", {"success": [put, future]}, 400, 11, "etcdserver: mvcc: required revision is a future"),
+            ("lease/grant", {"ID": 1}, 400, 9, "etcdserver: lease already exists"),
+            ("lease/grant", {"TTL": 9_000_000_001}, 400, 11, "etcdserver: too large lease TTL"),
+            ("auth/authenticate", {"name": "a"}, 400, 9, "etcdserver: authentication is not enabled"),
+            ("kv/nothing", {}, 404, 5, "there is nothing"),
+            ("kv/range", None, 405, 12, "this path does not support"),
+        ):
+            wire = self.ask(path, body)
+            self.assertEqual((wire.status, wire.json["code"], wire.json["error"][: len(text)]), (status, code, text))
+        self.assertEqual(self.call("kv/range", ALL)["header"]["revision"], "1")
+
+    def test_errors_of_the_node(self) -> None:
+        for error, status, code, text in (
+            (errors.OutcomeUnknown("lost"), 503, 14, "etcdserver: request timed out"),
+            (errors.NodeStopped(), 503, 14, "etcdserver: no leader"),
+            (errors.Overloaded("proposals", 1), 429, 8, "etcdserver: too many requests"),
+            (errors.QuotaExceeded(2, 1), 429, 8, "etcdserver: mvcc: database space exceeded"),
+            (
+                errors.CommandTooNew("node 2 is old"),
+                503,
+                14,
+                "the cluster cannot execute this command yet: node 2 is old",
+            ),
+        ):
+            self.patch(self.node, "propose_with_index", lambda *_, error=error, **__: fail(error))
+            wire = self.ask("kv/put", {"key": "YQ=="})
+            self.assertEqual((wire.status, wire.json["code"], wire.json["message"]), (status, code, text))
+            wire = self.ask("kv/put", {"key": "YQ=="}, NATIVE)
+            self.assertEqual((wire.status, wire.json["code"]), (error.http_status, error.code))
+
+    def test_node_that_is_cut_off(self) -> None:
+        self.call("kv/range", ALL | {"serializable": True})
+        self.cluster.isolate(self.node)
+        self.cluster.run(7, step=0.05)
+        for path in ("kv/range", "kv/put", "kv/txn", "lease/grant", "lease/leases"):
+            wire = self.ask(f"{path}?timeout=0.2", {"key": "YQ=="})
+            self.assertEqual((wire.status, wire.json["code"]), (503, 14), path)
+        error = {"grpc_code": 14, "http_code": 503, "http_status": "Service Unavailable"}
+        wire = self.ask("lease/keepalive", {"ID": 1})
+        self.assertEqual(wire.json["error"], error | {"message": "etcdserver: no leader"})
+        self.call("kv/range", ALL | {"serializable": True})
+        self.call("cluster/member/list")
+        self.assertEqual(self.call("/health", None)["health"], "false")
+        self.assertEqual(self.call("/health", None, node=self.lead)["health"], "true")
+
+    def test_bodies_that_are_not_one_message(self) -> None:
+        for path, body in (
+            ("lease/keepalive", b'{"ID":1}\n{"ID":2}'),
+            ("watch", b'{"create_request":{"key":"YQ=="}}garbage'),
+            ("watch", {"cancel_request": {}}),
+            ("watch", {"create_request": {"progress_seconds": 0.01}}),
+        ):
+            self.assertEqual(self.ask(path, body).json["error"]["grpc_code"], 3, body)
+
+    def test_form_of_a_browser(self) -> None:
+        form = {"Content-Type": "text/plain"}
+        self.assertEqual(self.ask("kv/put", {"key": "YQ=="}, form | {"User-Agent": "Mozilla/4.0"}).status, 400)
+        self.assertEqual(self.ask("kv/put", {"key": "YQ=="}, form | {"Origin": "http://evil.example"}).status, 403)
+        self.assertEqual(self.call("kv/put", {"key": "YQ=="}, form)["header"]["revision"], "2")
+
 
 class LeaseTests(EtcdCase):
     def test_life_of_a_lease(self) -> None:
@@ -80,6 +218,13 @@ class LeaseTests(EtcdCase):
         self.assertEqual((wire.status, wire.json), (404, {"error": text, "code": 5, "message": text}))
         wire = self.ask("lease/revoke", lease, NATIVE)
         self.assertEqual((wire.status, wire.json["code"]), (404, "lease_not_found"))
+
+    def test_most_leases_are_listed_in_parts(self) -> None:
+        ids = list(range(1, MAX_LEASES + 1))
+        self.patch(self.stores[self.node.node_id], "leases", lambda: succeed((1, ids)))
+        wire = self.ask("lease/leases")
+        self.assertEqual([int(each["ID"]) for each in wire.json["leases"]], ids)
+        self.assertLess(max(map(len, wire.chunks)), 1 << 20)
 
 
 class WatchTests(EtcdCase):
@@ -104,6 +249,167 @@ class WatchTests(EtcdCase):
         wire.hang_up()
         self.assertEqual(self.stores[self.node.node_id].watches, 0)
 
+    def test_silence_has_no_timeout(self) -> None:
+        wire = self.watch("a")
+        self.cluster.run(80, step=0.2)
+        self.put("a", bytes(3 << 19))
+        self.cluster.until(lambda: len(wire.chunks) == 2)
+        self.assertEqual(wire.messages[1]["result"]["events"][0]["kv"]["value"], b64(bytes(3 << 19)))
+
+    def test_reader_that_does_not_read(self) -> None:
+        """Nothing is written meanwhile. It then gets every event, or learns that they were compacted."""
+        early, late = wires = self.watch("a"), self.watch("a")
+        early.reads = late.reads = False
+        first = self.put("a")
+        self.cluster.run(0.5)
+        revisions = [first, *(self.put("a") for _ in range(3))]
+        self.cluster.run(0.5)
+        self.assertEqual([len(wire.messages) for wire in wires], [2, 2])
+        early.read_again()
+        self.cluster.run(0.1)
+        events = [event for each in early.messages[1:] for event in each["result"]["events"]]
+        self.assertEqual([int(event["kv"]["mod_revision"]) for event in events], revisions)
+        self.call("kv/compaction", {"revision": revisions[-1]})
+        self.cluster.run(0.5)
+        late.read_again()
+        self.cluster.until(lambda: late.is_complete)
+        last = {"canceled": True, "compact_revision": str(revisions[-1])}
+        self.assertEqual([without_header(each["result"]) for each in late.messages[2:]], [last])
+
+    def test_empty_range(self) -> None:
+        wire = self.watch("b", range_end="YQ==")
+        self.cluster.until(lambda: wire.is_complete)
+        [message] = wire.messages
+        self.assertEqual([message["result"][name] for name in ("watch_id", "created", "canceled")], ["-1", True, True])
+
+    def test_progress_until_the_node_is_cut_off(self) -> None:
+        wire = self.watch("a", NATIVE, progress_seconds=0.5, filters=["NOPUT"])
+        revision = self.put("a")
+        self.cluster.until(lambda: len(wire.chunks) == 2)
+        progress = wire.messages[1]["result"]
+        self.assertEqual((list(progress), progress["header"]["revision"]), (["header"], str(revision)))
+        self.cluster.isolate(self.node)
+        self.cluster.until(lambda: wire.is_complete)
+        self.assertIn(wire.messages[-1]["error"]["code"], ("no_leader", "deadline_exceeded"))
+
+    def test_node_stops(self) -> None:
+        plain, native = self.watch("a"), self.watch("a", NATIVE)
+        self.cluster.stop(self.node.node_id)
+        self.cluster.until(lambda: plain.is_complete and native.is_complete)
+        self.assertEqual((len(plain.messages), native.messages[1]["error"]["code"]), (1, "node_stopped"))
+
+
+class BudgetTests(EtcdCase):
+    connections = 16
+
+    def test_watches_leave_room_for_others(self) -> None:
+        for _ in range(2):  # the slots come back, also of clients that hang up before the response
+            self.send("watch", {"create_request": {}}).hang_up()
+            wires = [self.watch("a") for _ in range(10)]
+            self.assertEqual([wire.status for wire in wires], [200] * 9 + [503])
+            self.assertEqual(wires[-1].json["error"]["grpc_code"], 14)
+            self.put("a")
+            for wire in wires:
+                wire.hang_up()
+            self.assertEqual(self.stores[self.node.node_id].watches, 0)
+
+
+class StaleNodeTests(EtcdCase):
+    def test_old_data_does_not_get_a_new_term(self) -> None:
+        """Patroni would trust it, and demote the primary that was chosen meanwhile."""
+        cluster, old_term = self.cluster, self.node.term
+        self.put("leader", "old")
+        self.call("kv/range", ALL | {"serializable": True})
+        cluster.isolate(self.node)
+        cluster.result(self.lead.transfer_leadership(cluster.followers()[1].node_id))
+        self.call("kv/put", {"key": b64("leader"), "value": b64("new")}, node=self.lead)
+        cluster.network.heal()
+        while self.node.term == old_term:
+            cluster.clock.advance(0.0001)
+        answer = self.ask("kv/range", {"key": b64("leader"), "serializable": True}).json
+        self.assertEqual((answer["kvs"][0]["value"], answer["header"]["raft_term"]), (b64("old"), str(old_term)))
+        cluster.settle()
+        answer = self.call("kv/range", {"key": b64("leader"), "serializable": True})
+        self.assertEqual((answer["kvs"][0]["value"], answer["header"]["raft_term"]), (b64("new"), str(self.lead.term)))
+
+    def test_restarted_node_does_not_go_back_in_time(self) -> None:
+        self.put("a")
+        self.cluster.isolate(self.node)
+        self.cluster.crash(self.node.node_id)
+        self.node = self.cluster.make(self.node.node_id)
+        self.cluster.isolate(self.node)
+        self.serve(self.node)
+        self.assertEqual(self.ask("kv/range?timeout=0.5", ALL | {"serializable": True}).json["code"], 14)
+        self.assertEqual(self.ask("watch?timeout=0.5", {"create_request": {}}).json["error"]["grpc_code"], 14)
+
+
+class RightsTests(EtcdCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.alice, self.bob = self.add("alice"), self.add("bob")
+
+    def add(self, name: str) -> dict[str, str]:
+        """Add a client with rights for the keys that start with its name; return its headers."""
+        path = self.directory / name
+        path.touch(0o600)
+        path.write_text(name * 8)
+        self.clients.add(Client(name, dict.fromkeys((Right.READ, Right.WRITE), (name.encode(),))), str(path))
+        return {"Authorization": name * 8}
+
+    def refused(self, wire: Wire, status: int, text: str) -> None:
+        self.assertEqual(wire.status, status)
+        self.assertIn(f'"etcdserver: {text}"', json.dumps(wire.json))
+
+    def test_authenticate(self) -> None:
+        token = self.call("auth/authenticate", {"name": "alice", "password": "alice" * 8})["token"]
+        for node in self.cluster.nodes.values():
+            self.call("kv/put", {"key": b64("alice")}, {"Authorization": token}, node)
+        for name, password in (("bob", "alice" * 8), ("alice", "wrong"), ("alice", "\ud800"), ("", "")):
+            wire = self.ask("auth/authenticate", {"name": name, "password": password})
+            self.refused(wire, 400, "authentication failed, invalid user ID or password")
+        for path in ("kv/range", "kv/txn", "watch", "lease/keepalive", "lease/leases", "maintenance/status"):
+            self.refused(self.ask(path), 400, "user name is empty")
+            self.refused(self.ask(path, {}, {"Authorization": "old" * 8}), 401, "invalid auth token")
+
+    def test_unknown_client_gets_only_the_addresses(self) -> None:
+        members = [{"clientURLs": [f"http://client{each}:8000"]} for each in (1, 2, 3)]
+        self.assertEqual(self.call("cluster/member/list"), {"header": {}, "members": members})
+        self.assertIn("peerURLs", self.call("cluster/member/list", {}, self.alice)["members"][0])
+        self.call("/version", None)
+
+    def test_foreign_keys(self) -> None:
+        lines, foreign = log_lines(self), {"key": b64("bob")}
+        for path in ("kv/range", "kv/put", "kv/deleterange"):
+            self.refused(self.ask(path, foreign, self.alice), 403, "permission denied")
+        self.refused(self.watch("bob", self.alice), 403, "permission denied")
+        self.refused(self.ask("kv/compaction", {"revision": 1}, self.alice), 403, "permission denied")
+        operations = ("request_range", "request_put", "request_delete_range")
+        for hidden in ({"compare": [foreign]}, *({"failure": [{name: foreign}]} for name in operations)):
+            txn = {"success": [{"request_txn": {"failure": [{"request_txn": hidden}]}}]}
+            self.refused(self.ask("kv/txn", txn, self.alice), 403, "permission denied")
+        self.assertTrue(any("403: the client alice may not read these keys" in line for line in lines), lines)
+
+    def test_foreign_lease(self) -> None:
+        lease = {"ID": self.call("lease/grant", {"TTL": 60}, self.alice)["ID"]}
+        self.call("kv/put", {"key": b64("alice"), "lease": lease["ID"]}, self.alice)
+        put = {"key": b64("bob"), "lease": lease["ID"]}
+        for path, body in (
+            ("lease/revoke", lease),
+            ("lease/keepalive", lease),
+            ("kv/put", put),
+            ("kv/txn", {"success": [{"request_txn": {"success": [{"request_put": put}]}}]}),
+        ):
+            self.refused(self.ask(path, body, self.bob), 403, "permission denied")
+        self.assertNotIn("keys", self.call("lease/timetolive", lease | {"keys": True}, self.bob))
+        self.assertEqual(self.call("lease/revoke", lease, self.alice | NATIVE)["deleted"], "1")
+
+    def test_revoked_token_ends_its_watches(self) -> None:
+        wires = self.watch("alice", self.alice), self.watch("bob", self.bob)
+        (self.directory / "alice").write_text("")
+        self.clients.refresh()
+        self.assertEqual([wire.aborted for wire in wires], [True, False])
+
 
 class ClusterTests(EtcdCase):
     def test_version_ignores_a_body(self) -> None:
@@ -126,6 +432,14 @@ class ClusterTests(EtcdCase):
 
 
 class MountedKeyTests(KeyTests):
+    mounted = True
+
+
+class MountedErrorTests(ErrorTests):
+    mounted = True
+
+
+class MountedRightsTests(RightsTests):
     mounted = True
 
 

@@ -41,10 +41,6 @@ class RangeTests(_InFiles, memory.RangeTests):
     pass
 
 
-class TxnTests(_InFiles, memory.TxnTests):
-    pass
-
-
 class StatusTests(_InFiles, memory.StatusTests):
     pass
 

@@ -37,12 +37,12 @@ class Principal:
     client: Client
     refused: Callable[[ApiError], ApiError]
 
-    def need(self, right: Right, start: bytes = b"", end: bytes | None = None) -> None:
-        """Check that the client has a right for all keys from ``start`` to before ``end``, by default for all keys.
+    def need(self, right: Right) -> None:
+        """Check that the client has a right for all keys.
 
         :raises ApiError: 403.
         """
-        if not self.client.may(right, start, end):
+        if not self.client.may(right):
             raise self._forbidden(right)
 
     def need_somewhere(self, right: Right) -> None:
@@ -76,8 +76,7 @@ class Policy:
     :param label: the ``operation`` in the metrics.
     :param body: the longest body in bytes.
     :param public: whether unauthenticated clients are served, too.
-    :param some_keys: whether it is enough to have the right for some keys. The route then has to check each key with
-        :meth:`Principal.need`.
+    :param some_keys: whether it is enough to have the right for some keys. The key-value service then checks each key.
     :param proposes_body: whether a body may also have the size of a proposal, if that is more.
     :param in_base64: whether the body has that proposal in base64, and so may be larger by a third, and by ``body``.
     :param for_members_pages: whether the web pages of other members may send requests.

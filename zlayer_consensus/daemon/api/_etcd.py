@@ -13,7 +13,7 @@ from twisted.logger import Logger
 from ... import etcd
 from ...admission import RefusalLog, Turns
 from ...errors import ConsensusError, DomainError
-from ...kv import Changes, Command, KeyValueService, RangeResult
+from ...kv import Changes, Command, KeyValue, KeyValueService, Range, RangeResult
 from ...node import Applied, ConsensusNode
 from ...raft import Member
 from ...web import Head, HttpResponse, Response
@@ -94,6 +94,8 @@ class EtcdApi:
     def range(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         """Serve ``kv/range``. Only a large response is sent in chunks."""
         (request, stale), options = etcd.parse_range(body), read_options(head)
+        if request == Range(request.key) and not stale:
+            return self._get(head, principal, request.key, options)
         stream = self._stream(head, principal)
         stale_encoder: etcd.Encoder | None = None
 
@@ -113,6 +115,14 @@ class EtcdApi:
 
         reading = self._store.catch_up(options.get("timeout")).addCallback(read) if stale else read()
         return stream.respond(reading.addCallbacks(finish, principal.log_forbidden))
+
+    def _get(self, head: Head, principal: Principal, key: bytes, options: dict[str, Any]) -> Deferred[Response]:
+        def respond(found: tuple[KeyValue | None, int, int]) -> Response:
+            kv, revision, _ = found
+            result = RangeResult(revision, () if kv is None else (kv,))
+            return HttpResponse(200, JSON_HEADERS, self._encoder(head).operation(result))
+
+        return self._store.get(principal.client, key, **options).addCallbacks(respond, principal.log_forbidden)
 
     def leases(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         """Serve ``lease/leases``."""

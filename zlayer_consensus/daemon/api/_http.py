@@ -20,10 +20,8 @@ ETCD_PREFIXES: Final = (b"v3", b"v3beta", b"v3alpha")
 """The first segments of the paths of etcd's protocol. All three have the same routes."""
 NO_STORE: Final = {b"Cache-Control": b"no-store"}
 """Without this header, a caching proxy may serve a linearizable read with an old value."""
-MAX_JSON_BYTES: Final = 2 << 20
-"""Longest JSON body. It has room for 1 MiB of values in base64; parsing much more would block the event loop."""
-_MAX_VALUES: Final = 10_000
-"""Maximum values in a JSON body. A transaction needs 2000. The million that fits into 2 MiB takes half a second."""
+MAX_JSON_BYTES: Final = 16 << 10
+"""Longest JSON body of a request that has few fields, in bytes."""
 _MAX_DIGITS: Final = 40
 _MAX_TIMEOUT: Final = 300.0
 _MAX_INT: Final = (1 << 63) - 1
@@ -219,10 +217,6 @@ def read_json(request: IRequest, *, optional: bool = False) -> dict[str, Any]:
     kind = (request.getHeader(b"content-type") or b"").split(b";")[0].strip().lower()
     if kind != b"application/json":
         raise ApiError(415, "unsupported_media_type", "the body must have the content type application/json")
-    # Every value follows one of these characters; those inside strings are overcounted. This takes 1 ms for 2 MiB.
-    if len(body) - len(body.translate(None, b",[{")) > _MAX_VALUES:
-        message = f"a JSON body has at most {_MAX_VALUES} values"
-        raise ApiError(413, "too_many_values", message, limit=_MAX_VALUES)
     try:
         value = json.loads(
             body, object_pairs_hook=_unique, parse_constant=_no_constant, parse_int=_integer, parse_float=_number

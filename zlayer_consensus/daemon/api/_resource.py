@@ -73,7 +73,7 @@ def client_resource(
     store, keys, v3 = components.store, None, None
     if isinstance(machine, KeyValueMachineBase):
         store = store or KeyValueService(node, clock, turns, read_timeout)
-        keys = KeyValueApi(node, machine, clock, read_timeout)
+        keys = KeyValueApi(store)
         v3 = EtcdApi(node, store, gate, errors, clock, turns, components.certificates.keys())
     components = attrs.evolve(components, errors=errors, store=store)
     admin = AdminApi(node, machine, components, clients)

@@ -34,16 +34,16 @@ from ._page import PageResource
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
-_SMALL: Final = 16 << 10
-"""Longest JSON body of a request that has few fields, in bytes."""
+_APP_BODY: Final = 2 << 20
+"""Longest body of a request to the application, unless a proposal may be longer."""
 _TINY: Final = 1 << 10
 """Longest body of a request that needs no token, or no slot."""
 _HEALTH: Final = Policy(None, Kind.PROBE, "probe", public=True)
 _STATUS: Final = Policy(None, Kind.PROBE, "probe")
-_ADMINISTER: Final = Policy(Right.ADMINISTER, Kind.ADMINISTRATION, "administration", _SMALL)
-_PAGE: Final = Policy(None, Kind.DATA, "ui", _SMALL, public=True)
-_UNKNOWN: Final = Policy(None, Kind.DATA, "other", _SMALL)
-_LEASE: Final = Policy(None, Kind.DATA, "lease", _SMALL)
+_ADMINISTER: Final = Policy(Right.ADMINISTER, Kind.ADMINISTRATION, "administration", MAX_JSON_BYTES)
+_PAGE: Final = Policy(None, Kind.DATA, "ui", MAX_JSON_BYTES, public=True)
+_UNKNOWN: Final = Policy(None, Kind.DATA, "other", MAX_JSON_BYTES)
+_LEASE: Final = Policy(None, Kind.DATA, "lease", MAX_JSON_BYTES)
 _TXN: Final = Policy(None, Kind.DATA, "txn", 256 << 10, proposes_body=True, in_base64=True)
 _OTHERS: Final = "*"
 """Stands for all methods that have no route of their own."""
@@ -187,7 +187,7 @@ class Routes:
     def _delete(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
         return self._key_values().delete(head, principal)
 
-    @_v3("kv/range", Policy(None, Kind.DATA, "range", _SMALL))
+    @_v3("kv/range", Policy(None, Kind.DATA, "range", MAX_JSON_BYTES))
     def _v3_range(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         return self._etcd().range(head, principal, body)
 
@@ -195,7 +195,7 @@ class Routes:
     def _v3_put(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         return self._etcd().execute(head, principal, etcd.parse_put(body), etcd.Encoder.operation)
 
-    @_v3("kv/deleterange", Policy(Right.WRITE, Kind.DATA, "delete", _SMALL, some_keys=True))
+    @_v3("kv/deleterange", Policy(Right.WRITE, Kind.DATA, "delete", MAX_JSON_BYTES, some_keys=True))
     def _v3_delete(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         return self._etcd().execute(head, principal, etcd.parse_delete(body), etcd.Encoder.operation)
 
@@ -227,7 +227,7 @@ class Routes:
     def _v3_leases(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         return self._etcd().leases(head, principal, body)
 
-    @_v3("watch", Policy(Right.READ, Kind.WATCH, "watch", _SMALL, some_keys=True))
+    @_v3("watch", Policy(Right.READ, Kind.WATCH, "watch", MAX_JSON_BYTES, some_keys=True))
     def _v3_watch(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         return self._etcd().watch(head, principal, body)
 
@@ -248,8 +248,8 @@ class Routes:
         return self._etcd().version()
 
     # The application's paths do not name keys, so they need the right for all keys.
-    @_child("GET HEAD OPTIONS", "/app", Policy(Right.READ, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
-    @_child(_OTHERS, "/app", Policy(Right.WRITE, Kind.DATA, "app", MAX_JSON_BYTES, proposes_body=True))
+    @_child("GET HEAD OPTIONS", "/app", Policy(Right.READ, Kind.DATA, "app", _APP_BODY, proposes_body=True))
+    @_child(_OTHERS, "/app", Policy(Right.WRITE, Kind.DATA, "app", _APP_BODY, proposes_body=True))
     def _application(self, _request: IRequest) -> IResource:
         return self._pages
 
@@ -290,18 +290,10 @@ class Routes:
         return self._metrics.serve(request)
 
     @_route("GET", "/v1/kv", Policy(None, Kind.DATA, "range"))
-    def _range(self, request: IRequest) -> Deferred[bytes]:
-        return self._key_values().range(request)
+    async def _range(self, request: IRequest) -> bytes:
+        return await self._key_values().range(request)
 
-    @_route("POST", "/v1/txn", Policy(Right.WRITE, Kind.DATA, "txn", MAX_JSON_BYTES, some_keys=True))
-    async def _transact(self, request: IRequest) -> bytes:
-        return await self._key_values().transact(request)
-
-    @_route("POST", "/v1/compact", _ADMINISTER)
-    async def _compact(self, request: IRequest) -> bytes:
-        return await self._key_values().compact(request)
-
-    @_route("POST", "/v1/sessions", Policy(Right.WRITE, Kind.DATA, "session", _SMALL, some_keys=True))
+    @_route("POST", "/v1/sessions", Policy(Right.WRITE, Kind.DATA, "session", MAX_JSON_BYTES, some_keys=True))
     async def _open_session(self, request: IRequest) -> bytes:
         return await self._admin.open_session(request)
 
