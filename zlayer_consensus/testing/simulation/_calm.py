@@ -46,6 +46,7 @@ from ._traffic import Traffic
 from ._trials import Trials
 from ._working_time import WorkingTime
 from ._workload import Workload
+from .coordination._coordination import Coordination
 
 _ELECTIONS = 20
 _ENTRY_BYTES = 100
@@ -86,6 +87,7 @@ class Calm:
         workload: Workload,
         working: WorkingTime,
         trials: Trials,
+        coordination: Coordination | None,
     ) -> None:
         self._context = context
         self._timeline = context.timeline
@@ -98,6 +100,7 @@ class Calm:
         self._workload = workload
         self._working = working
         self._trials = trials
+        self._coordination = coordination
         self._random = Random(f"{context.plan.seed} calm")
         self._slow = 1.0 / (1.0 - max(0.05, context.knobs.drift))
         self._latest = 0.0
@@ -161,6 +164,8 @@ class Calm:
         """Heal the quorum, and break all other machines permanently."""
         self._context.begin_calm()
         self._context.timers_held = True
+        if self._coordination is not None:
+            self._coordination.stop()
         self._traffic.disarm()
         link = self._network.default
         link.loss = link.duplicate = link.reply_loss = link.straggle = 0.0
@@ -280,6 +285,8 @@ class Calm:
             raise self._checker.violated("liveness", text)
         else:
             self._await_timer()
+            if self._coordination is not None:
+                self._coordination.finish(self._await_timer, {m.node_id for m in self._metrics()}, self._limit())
             if self._context.knobs.trial:
                 self._trial()
             else:
@@ -301,9 +308,10 @@ class Calm:
         if self._await_rest() is not None:
             self._trials.run(self._limit())
 
-    def _await_timer(self) -> None:
+    def _await_timer(self) -> bool:
         """Check that the application's next timer fires at every node, although nobody proposes anything.
 
+        :returns: whether there was a timer.
         :raises Violation: ``liveness``.
         """
         timeline, leader_id = self._timeline, self._leader()[0]
@@ -311,10 +319,10 @@ class Calm:
         core = leader.inside.core
         # If timers are new in an upgrade, none fires before the cluster's version has risen.
         if core is None or not shapes_in(core.settled_membership.schema)["timers"]:
-            return
+            return False
         due_ms, now_ms = leader.replica.machine.next_timer(), core.elapsed_ms
         if due_ms is None or due_ms - now_ms > _NEVER_MS:
-            return
+            return False
         skipped = max(0.0, (due_ms - now_ms) / 1000 - 1)
         self._working.skip(skipped)
         leader.inside.age(skipped)
@@ -333,6 +341,7 @@ class Calm:
             raise self._checker.violated("liveness", f"{text}: it has not fired, or on_timer has not removed it")
         self._context.timers_held = True
         self._context.count("calm: a timer")
+        return True
 
     def _operate(self) -> None:
         """Check that administrators can transfer the leadership and change the members, and that clients are served.

@@ -99,13 +99,13 @@ class Task:
             )
         if isinstance(action, Query):
             found = process.read(action.read, timeout, forward, linearizable=not self.stale)
-            return found.addCallback(_arrived, process.clock, read_timeout)
+            return found.addCallback(_arrived, process, read_timeout)
         if self.barrier:
             return node.ensure_linearizable(timeout, forward=forward)
         return node.register_session(timeout=timeout, forward=forward)
 
 
-def _arrived(found: tuple[int, Any], clock: Any, read_timeout: float) -> Any:
+def _arrived(found: tuple[int, Any], process: Process, read_timeout: float) -> Any:
     """Wait for a value that is being read from the disk, and return it with its index."""
     index, value = found
     if not isinstance(value, Deferred):
@@ -114,7 +114,13 @@ def _arrived(found: tuple[int, Any], clock: Any, read_timeout: float) -> Any:
     def too_late(_result: object, seconds: float) -> None:
         raise DeadlineExceeded("read", seconds)
 
-    return value.addTimeout(read_timeout, clock, too_late).addCallback(lambda arrived: (index, arrived))
+    def ended(result: Any) -> Any:
+        process.disk_reads -= 1
+        return result
+
+    process.disk_reads += 1
+    _ = value.addTimeout(read_timeout, process.clock, too_late).addBoth(ended)
+    return value.addCallback(lambda arrived: (index, arrived))
 
 
 class Attempt:

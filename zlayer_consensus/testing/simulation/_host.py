@@ -406,6 +406,8 @@ class Process:
         """Whether the node has started, and belongs to the cluster as far as it can tell."""
         self.cause: BaseException | None = None
         self.stopped = False
+        self.disk_reads = 0
+        """How many reads of clients the node has served, whose values have not arrived from the disk yet."""
         self.random = Random(f"{context.plan.seed} node {host.node_id} {host.starts}")
         draw, unit = Random(self.random.getrandbits(64)).random, context.config.election_timeout_min
         self.clock = ProcessClock(

@@ -81,6 +81,8 @@ class Ledger:
         """For each proposal that was sent once: its process, its order at that process, its index, and its name."""
         self.without_effect = False
         """Whether no command has changed the state of a function-based application. Set by :meth:`check`."""
+        self.on_entry: Callable[[bytes | None, ApplyContext, Any, Any], object] = lambda *_: None
+        """Called once for each command or timer: with it, its context and result, and the first machine to apply it."""
         self._indexes = [0]
         """The keys of :attr:`entries` in order, after a 0."""
         self._scenario = scenario
@@ -144,6 +146,7 @@ class Ledger:
             done.append(index)
             if len(done) > self._allowed.get(raw, 0):
                 raise self._too_often(raw, done)
+        self.on_entry(raw, context, result, machine)
 
     def last_change(self, index: int) -> int:
         """Return the index of the last command or timer up to an index; 0 if there is none."""

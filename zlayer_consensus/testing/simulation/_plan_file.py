@@ -26,6 +26,7 @@ _KNOBS_BEFORE = {
     "reserve": False,
     "streams": False,
     "trial": "",
+    "coordination": False,
 } | DEFAULT_CHUNK_SIZES
 
 

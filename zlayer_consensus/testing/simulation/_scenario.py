@@ -70,11 +70,17 @@ class Scenario:
             _check_upgrade(self.old, self.new)
         self.read = None if read is None else _copied(read)
         self.model = model
+        self.coordinates = False
+        """Whether the application is the key-value store, and further clients use its leases, watches and locks."""
         self._commands = commands
 
     def plan(self, seed: int) -> Plan:
         """Draw the plan of a seed."""
         return Plan.draw(seed, upgrade=self.old is not self.new)
+
+    def for_plan(self, plan: Plan) -> Scenario:
+        """Return the scenario as a run of this plan uses it."""
+        return self
 
     def upgrades(self, plan: Plan) -> bool:
         """Return whether the nodes are upgraded in a run of this plan."""

@@ -19,6 +19,7 @@ _CALMER: tuple[tuple[str, Any], ...] = (
     ("straggle", 0.0),
     ("streams", False),
     ("trial", ""),
+    ("coordination", False),
     ("drift", 0.0),
     ("wall_clock_jumps", (0.0,)),
     ("inline_disk", True),

@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred
 from ...application import Application
 from ...kv import (
     TYPES,
+    VERSION,
     Compare,
     Comparison,
     Delete,
@@ -23,9 +24,11 @@ from ...kv import (
     RangeResult,
     Target,
     Txn,
+    command_version,
     decode_result,
     encode,
 )
+from ...kv._store import HISTORY_CHANGES
 from ...kv.disk import FileKeyValueMachine
 from ...storage import ApplyContext
 from .._disk import Disk, Testable
@@ -52,8 +55,11 @@ def encode_tagged(tag: bytes, command: bytes) -> bytes:
 
 
 def _command_version(command: bytes) -> int:
-    """Return the version that a command needs. Version 2 adds the commands with the prefix ``_NEW``."""
-    return 2 if command[:1] == _NEW else 1
+    """Return the version that a command needs. Besides the store's own, version 2 adds those with ``_NEW``."""
+    if command[:1] == _NEW:
+        return 2
+    command = _untagged(command)
+    return 1 if command[:1] == _APPEND else command_version(command)
 
 
 class AppendingStore(KeyValueMachine):
@@ -61,7 +67,7 @@ class AppendingStore(KeyValueMachine):
 
     def apply(self, command: bytes, context: ApplyContext) -> list[Any]:
         """See :meth:`~zlayer_consensus.storage.IStateMachine.apply`."""
-        return super().apply(_plain(command, self._value), context)
+        return super().apply(plain_command(command, self._value), context)
 
     def _value(self, key: bytes) -> bytes:
         found = self.get(key)
@@ -80,14 +86,22 @@ class AppendingFileStore(FileKeyValueMachine):
 
     def apply(self, command: bytes, context: ApplyContext) -> list[Any]:
         """See :meth:`~zlayer_consensus.storage.IStateMachine.apply`."""
-        return super().apply(_plain(command, self._value), context)
+        return super().apply(plain_command(command, self._value), context)
 
     def _value(self, key: bytes) -> bytes:
         record = self._store.get(key)
         return b"" if record is None else KeyValue.of(key, self._whole(key, record)).value
 
 
-def _on_disk(disk: Disk) -> AppendingFileStore:
+def _in_memory(history_changes: int, version: int) -> Application:
+    return _application(partial(AppendingStore, history_changes=history_changes or HISTORY_CHANGES), version)
+
+
+def _on_disk(history_changes: int, version: int) -> Callable[[Disk], Application]:
+    return lambda disk: _application(partial(_file_store, disk, history_changes), version)
+
+
+def _file_store(disk: Disk, history_changes: int) -> AppendingFileStore:
     """Return a store that keeps its values on disk, with random file sizes, buffer sizes and compaction rate."""
     choice = disk.random.choice
     return AppendingFileStore(
@@ -96,9 +110,9 @@ def _on_disk(disk: Disk) -> AppendingFileStore:
         read_executor=disk.read_executor,
         clock=disk.clock,
         file_system=disk.file_system,
-        # All replicas must discard the same history, although no command here reads past revisions.
-        history_changes=5,
-        history_bytes=2000,
+        # All replicas must discard the same history.
+        history_changes=history_changes or 5,
+        history_bytes=400 * (history_changes or 5),
         file_bytes=choice((1, 300, 3000, 30_000)),
         buffer_bytes=choice((1, 1000, 100_000)),
         compaction_bytes=choice((1000, 100_000)),
@@ -116,7 +130,7 @@ def _appended(command: bytes) -> tuple[bytes, bytes]:
     return command[2:end], command[end:]
 
 
-def _plain(command: bytes, value: Callable[[bytes], bytes]) -> bytes:
+def plain_command(command: bytes, value: Callable[[bytes], bytes]) -> bytes:
     """Return the command of the real store that has the same effect.
 
     :param value: returns the current value of a key.
@@ -130,12 +144,12 @@ def _plain(command: bytes, value: Callable[[bytes], bytes]) -> bytes:
 
 def key_value_store() -> Scenario:
     """Return the scenario that is simulated by default: the key-value store with its values in memory."""
-    return _StoreScenario(lambda version: _application(AppendingStore, version))
+    return _StoreScenario(_in_memory)
 
 
 def values_on_disk() -> Scenario:
     """Return the scenario of the key-value store with its values on disk."""
-    return _StoreScenario(lambda version: lambda disk: _application(partial(_on_disk, disk), version))
+    return _StoreScenario(_on_disk)
 
 
 def _application(machine: Callable[[], Any], version: int) -> Application:
@@ -145,13 +159,21 @@ def _application(machine: Callable[[], Any], version: int) -> Application:
 class _StoreScenario(Scenario):
     """The key-value store, with clients that build on earlier results and follow the settings of the run.
 
-    :param application: returns the application of a version.
+    :param application: ``application(history_changes, version)`` returns the application of a version.
+    :param history_changes: the length of the store's history; 0 for the scenario's default.
+    :param first_version: the version with which a cluster starts.
     """
 
-    def __init__(self, application: Callable[[int], Testable[Any, Any, Any]]) -> None:
+    def __init__(
+        self,
+        application: Callable[[int, int], Testable[Any, Any, Any]],
+        history_changes: int = 0,
+        first_version: int = 1,
+    ) -> None:
+        self._application = application
         super().__init__(
-            application(1),
-            upgrade_to=application(2),
+            application(history_changes, first_version),
+            upgrade_to=application(history_changes, VERSION) if first_version < VERSION else None,
             commands=_Clients(1, 0).next,
             read=lambda machine: (machine.revision, machine.digest()),
             model=VersionedRegister(),
@@ -159,7 +181,17 @@ class _StoreScenario(Scenario):
 
     def plan(self, seed: int) -> Plan:
         """Draw a plan, which has an upgrade only by chance: it is one fault among many."""
-        return Plan.draw(seed)
+        plan = Plan.draw(seed)
+        return plan.evolve(knobs=plan.knobs.coordinated(Random(f"{seed} use of coordination")))
+
+    def for_plan(self, plan: Plan) -> Scenario:
+        """For coordination, return a store with a short history, at the version that has leases or upgraded to it."""
+        if not plan.knobs.coordination:
+            return self
+        history_changes = Random(f"{plan.seed} history").choice((3, 10, 30, 1000))
+        scenario = _StoreScenario(self._application, history_changes, 1 if plan.upgrades else VERSION)
+        scenario.model, scenario.coordinates = self.model, True
+        return scenario
 
     def actions(self, plan: Plan, version: Callable[[], int]) -> Callable[[Random, int], Action]:
         """See :meth:`Scenario.actions`."""

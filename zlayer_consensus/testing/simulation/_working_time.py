@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from ...raft import Entry, HeartbeatReply, LogId, Role
 from ._checker import Checker
 from ._context import Context
@@ -35,6 +37,8 @@ class WorkingTime:
         """For each session, ``least_ms`` at the time of its last use."""
         self.registrations = 0
         """An upper bound for the number of sessions."""
+        self.on_skip: Callable[[float], object] = lambda _: None
+        """Called with the seconds of each :meth:`skip`."""
 
     @property
     def least_ms(self) -> float:
@@ -69,6 +73,7 @@ class WorkingTime:
         """Let the nodes count more time than is simulated: a clock has jumped, or an idle period was cut short."""
         self._seconds += seconds
         self._skipped += seconds
+        self.on_skip(seconds)
 
     def observe(self, process: Process) -> None:
         """Count working time if the node is the leader and forms a majority by itself."""

@@ -341,11 +341,13 @@ class Workload:
 
     def stopped(self, process: Process) -> None:
         """Check that a node that has stopped has responded to all requests."""
-        for attempt in self._waiting:
-            if attempt.process is process:
-                names = ", ".join(task.name for task in attempt.tasks)
-                text = f"node {process.host.node_id} has stopped without an answer to {names}"
-                raise self._checker.violated("every operation ends", text)
+        attempts = [attempt for attempt in self._waiting if attempt.process is process]
+        # A node does not wait for a disk that hangs. Reads from that disk end with their own timeout.
+        hanging = process.disk_reads if isinstance(process.cause, StorageError) else 0
+        if sum(attempt.open for attempt in attempts) > hanging:
+            names = ", ".join(task.name for attempt in attempts for task in attempt.tasks)
+            text = f"node {process.host.node_id} has stopped without an answer to {names}"
+            raise self._checker.violated("every operation ends", text)
 
     def check(self) -> None:
         """Check all responses together, at the end of the run.

@@ -22,6 +22,7 @@ from ._traffic import Traffic
 from ._trials import Trials
 from ._working_time import WorkingTime
 from ._workload import Workload
+from .coordination._coordination import Coordination
 from .faults._application import ApplicationFaults
 from .faults._catalogue import Faults
 from .faults._changes import ChangeFaults
@@ -53,6 +54,7 @@ class World:
         *,
         trace_disk: bool = False,
     ) -> None:
+        scenario = scenario.for_plan(plan)
         # Each part receives the earlier parts that it needs. It reaches later parts through callbacks.
         timeline = Timeline()
         recorder = Recorder(timeline, trace, disk=trace_disk)
@@ -84,6 +86,7 @@ class World:
         cluster = Cluster(context, hosts, make)
         traffic = Traffic(context, hosts, network, recorder, checker, working)
         workload = Workload(context, scenario, cluster, ledger, checker, working)
+        self._coordination = Coordination(context, cluster, ledger, checker, working) if scenario.coordinates else None
 
         processes = ProcessFaults(context, cluster, traffic, working)
         links = NetworkFaults(context, cluster, network)
@@ -99,7 +102,9 @@ class World:
             cluster, processes, links, disks, copies, members, changes, snapshots, forwarding, non_members, around
         )
         trials = Trials(context, cluster, network, quorums, checker)
-        self._calm = Calm(context, cluster, network, traffic, quorums, checker, workload, working, trials)
+        self._calm = Calm(
+            context, cluster, network, traffic, quorums, checker, workload, working, trials, self._coordination
+        )
 
         timeline.after = self._after
         checker.on_configuration = changes.configured
@@ -161,6 +166,8 @@ class World:
         for host in self._cluster.hosts.values():
             host.start()
         self.workload.start()
+        if self._coordination is not None:
+            self._coordination.start()
         if not knobs.early_faults:
             # Let the cluster bootstrap without faults. The time that this takes does not depend on the timeouts alone.
             self.timeline.run(60.0, lambda: bool(self.checker.committed))

@@ -1,0 +1,69 @@
+"""The simulator plays the store's leases, watches and locks. ``make mutants`` has more bugs for it to find."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+
+import pytest
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus.client import _lease
+from zlayer_consensus.kv._history import History
+from zlayer_consensus.kv._leases import Leases
+from zlayer_consensus.testing.simulation import Outcome, Scenario, key_value_store, values_on_disk
+from zlayer_consensus.testing.simulation._plan import Fault, Plan
+from zlayer_consensus.testing.simulation._plan_file import dump_plan, load_plan
+from zlayer_consensus.testing.simulation._run import run_plan
+
+PLAN = key_value_store().plan(9)
+"""A short run with coordination."""
+
+
+def with_faults(*faults: Fault) -> Plan:
+    return PLAN.evolve(faults=faults)
+
+
+class PlanTests(SynchronousTestCase):
+    def test_about_a_third_of_the_seeds_have_coordination(self) -> None:
+        scenario = key_value_store()
+        self.assertIn(sum(scenario.plan(seed).knobs.coordination for seed in range(200)), range(50, 80))
+
+    def test_a_plan_that_was_saved_without_the_setting_has_none(self) -> None:
+        data = json.loads(dump_plan(PLAN))
+        self.assertTrue(load_plan(json.dumps(data)).knobs.coordination)
+        del data["knobs"]["coordination"]
+        self.assertFalse(load_plan(json.dumps(data)).knobs.coordination)
+
+
+@pytest.mark.slow
+class RunTests(SynchronousTestCase):
+    def passed(self, plan: Plan, scenario: Scenario | None = None) -> Outcome:
+        outcome = run_plan(plan, scenario)
+        self.assertEqual(outcome.verdict, "passed", str(outcome))
+        return outcome
+
+    def test_everything_happens_with_values_in_memory_and_on_disk(self) -> None:
+        counts = Counter(self.passed(PLAN).counts) + Counter(self.passed(PLAN, values_on_disk()).counts)
+        expected = {"lease expired", "store: KeepAlive", "store: Revoke", "lock: acquired", "lock: guarded write"}
+        expected |= {"watch: events", "watch: progress", "watch: compacted", "watch: events at a client"}
+        self.assertEqual(expected - set(counts), set())
+
+    def test_leases_are_refused_until_the_upgrade_is_complete(self) -> None:
+        plan = with_faults(Fault(0.0, "upgrade", 1))
+        outcome = self.passed(plan)
+        self.assertGreater(outcome.counts["lock: command_too_new"], 0)
+        self.assertGreater(outcome.counts["store: Grant"], 0)
+        self.assertEqual(run_plan(plan), outcome)
+
+    def test_a_key_that_outlives_its_lease_is_found(self) -> None:
+        self.patch(Leases, "keys", lambda *_: [])
+        self.assertEqual(run_plan(with_faults()).invariant, "leases")
+
+    def test_a_watch_that_is_not_woken_is_found(self) -> None:
+        self.patch(History, "keys_since", lambda *_: [])
+        self.assertEqual(run_plan(with_faults()).invariant, "watches")
+
+    def test_a_holder_that_relies_on_its_lease_for_too_long_is_found(self) -> None:
+        self.patch(_lease, "_TRUSTED", 1.5)
+        self.assertEqual(run_plan(with_faults()).invariant, "locks")
