@@ -167,3 +167,30 @@ class RefusalLogTests(SynchronousTestCase):
         self.assertEqual(lines[1][1], "refused: no data (9 more since the last such line)")
         refusals.log("refused: {reason}", reason="no token")
         self.assertEqual(lines[-1], (100, "refused: no token (29 more since the last such line)"))
+
+
+class SmallHolderTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.admission = Admission(Turns(Clock()), {}, 1 << 20)
+        self.lost: list[int] = []
+
+    def hold(self, *sizes: int) -> None:
+        lost = self.lost
+
+        class Buffer:
+            def __init__(self, size: int) -> None:
+                self.size = size
+
+            def forfeit(self) -> None:
+                lost.append(self.size)
+
+        for size in sizes:
+            self.admission.keep(Buffer(size), size)
+
+    def test_small_request_survives_large_responses(self) -> None:
+        self.hold(1000, 600_000, 600_001, 600_002)
+        self.assertEqual((self.lost, self.admission.kept), ([600_000, 600_001], 601_002))
+
+    def test_many_small_ones_do_not_lock_out_a_large_one(self) -> None:
+        self.hold(*[1000] * 1000, 400_000)
+        self.assertEqual(set(self.lost), {1000})

@@ -19,6 +19,8 @@ __all__ = ["TURN_SECONDS", "Admission", "Holder", "Kind", "RefusalLog", "Turns"]
 TURN_SECONDS: Final = 0.01
 """The total time for which deferrable work may occupy the event loop in one turn."""
 
+_SMALL_DIVISOR: Final = 1024
+"""A connection has little data if it takes at most this fraction of the memory."""
 _MIN_LOG_INTERVAL: Final = 10.0
 _MAX_LOG_INTERVAL: Final = 600.0
 
@@ -145,7 +147,10 @@ class Admission:
         self.refused = 0
         """How many requests were refused for lack of a slot or of memory."""
         self._slots = dict(slots)
-        self._holders: dict[Holder, int] = {}
+        # The sizes of the small and of the large holders, oldest first.
+        self._small: dict[Holder, int] = {}
+        self._large: dict[Holder, int] = {}
+        self._small_bytes = 0
 
     def enter(self, kind: Kind) -> bool:
         """Acquire a slot for a request, and return whether there was one. Release it with :meth:`leave`."""
@@ -170,21 +175,29 @@ class Admission:
         """Set how many bytes are buffered for a connection.
 
         If the total exceeds the limit, the connections that have been buffering longest lose their data. A well-behaved
-        client needs the memory only briefly.
+        client needs the memory only briefly. Those with little data are spared, unless they take half of the memory
+        together. Otherwise an ordinary request that waits for its turn would be lost to a few large, unread responses.
         """
-        before = self._holders.get(holder, 0)
-        if size == before:
-            return
-        self.kept += size - before
+        holders = self._large if size > self.memory // _SMALL_DIVISOR else self._small
+        if size == 0 or holder not in holders:
+            self._release(holder)
         if size:
-            self._holders[holder] = size
-        else:
-            del self._holders[holder]
+            self._count(holders, size - holders.get(holder, 0))
+            holders[holder] = size
         while self.kept > self.memory:
-            oldest = next(iter(self._holders))
-            self.kept -= self._holders.pop(oldest)
+            oldest = next(iter(self._small if self._small_bytes > self.memory // 2 else self._large))
+            self._release(oldest)
             self.refused += 1
             oldest.forfeit()
+
+    def _release(self, holder: Holder) -> None:
+        holders = self._large if holder in self._large else self._small
+        self._count(holders, -holders.pop(holder, 0))
+
+    def _count(self, holders: dict[Holder, int], change: int) -> None:
+        self.kept += change
+        if holders is self._small:
+            self._small_bytes += change
 
 
 class RefusalLog:

@@ -155,10 +155,11 @@ class Stream(Resource):
             else:
                 self._response.callback(HttpResponse(200, JSON_HEADERS, result))
             return
-        request = self._request
-        if self._outflow is None or request.channel is None:  # the client has disconnected
+        # The request refers to this resource. The cycle would keep the connection's buffer until a full collection.
+        request, outflow, self._request, self._outflow = self._request, self._outflow, None, None
+        if outflow is None or request.channel is None:  # the client has disconnected
             return
-        self._outflow.close()
+        outflow.close()
         if not isinstance(result, Failure):
             request.write(result)
             request.finish()
