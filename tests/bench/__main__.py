@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from ._clusters import Etcd, HttpCluster, ZLayer
+from ._coordination import measure_coordination
 from ._idle import measure_idle
 from ._lost_leader import measure_lost_leaders
 from ._machine import describe
@@ -84,6 +85,9 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
                 yield from measure_requests(clusters, wanted, options.rounds, seconds)
         case "protocols":
             yield from measure_protocols(home, options.connections, options.rounds, seconds)
+        case "coordination":
+            watchers, leases = (100, 1000) if quick else (1000, 10_000)
+            yield from measure_coordination(home, watchers, leases, options.rounds, seconds)
         case "messages":
             yield from measure_messages()
         case "proposals":

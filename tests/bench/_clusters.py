@@ -257,10 +257,12 @@ class Etcd(HttpCluster):
 
         return wait_for(leading)[0]
 
-    def put(self, key: bytes, value: bytes) -> bytes:
+    @staticmethod
+    def put(key: bytes, value: bytes) -> bytes:
         return post("/v3/kv/put", {"key": b64encode(key).decode(), "value": b64encode(value).decode()})
 
-    def get(self, key: bytes) -> bytes:
+    @staticmethod
+    def get(key: bytes) -> bytes:
         return post("/v3/kv/range", {"key": b64encode(key).decode()})
 
     def stop(self) -> None:

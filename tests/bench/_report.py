@@ -74,6 +74,7 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         _CLUSTER,
         *_LATENCIES,
     ),
+    "coordination": (Column("load", "load", 38), _CLUSTER, *_LATENCIES, _MEMORY, Column("growth (MB)", "growth_mb")),
     "messages": (
         Column("message", "message", 22),
         Column("bytes", "bytes"),
