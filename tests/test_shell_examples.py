@@ -217,7 +217,7 @@ class PagesTests(SynchronousTestCase):
         self.follow("disaster", before=f"{five}{lost}")
 
     def test_http(self) -> None:
-        self.follow("http-api", "client", before=f"{PLAIN}cp {DOCS}/examples/numbers.py .")
+        self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {DOCS}/examples/numbers.py .")
 
     def test_programs(self) -> None:
         before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.py {DOCS}/examples/{{embedding.py,*counter.*}} ."
