@@ -278,7 +278,7 @@ class OptionsTests(SynchronousTestCase):
                 for arguments in re.findall(r"(?<!chgrp )\bzconsensus ([a-z]+(?=\s|$)[^|>;&)]*)", command):
                     # The help is shown before anything is done, but after unknown commands and options are refused.
                     # In the text, the last option may lack its value.
-                    words = shlex.split(arguments, comments=True)
+                    words = shlex.split(arguments.partition(" -- ")[0], comments=True)
                     words += ["value"] if words[-1].startswith("-") else []
                     found = CliRunner().invoke(program, [*words, "--help"])
                     self.assertEqual(found.exit_code, 0, f"{page}: {command}: {found.output}")

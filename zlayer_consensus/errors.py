@@ -51,6 +51,9 @@ class ExitCode(IntEnum):
     INCONCLUSIVE = 13, "a simulation or a search ended without a verdict"
     UNAVAILABLE = 14, "a running node does not respond, or refuses the request"
     OUTDATED = 15, "this version does not fit the cluster"
+    LOST = 16, "a lock or a lease was lost"
+    LOCKED = 17, "a lock was not acquired in time"
+    COMPACTED = 18, "the history no longer has the changes that a watch needs"
     CANCELLED = 130, "interrupted, or the answer to a question was no"
     BROKEN_PIPE = 141, "the reader of the output stopped reading, as with | head"
 

@@ -138,6 +138,10 @@ class Output:
         if not self.as_json:
             self._write(line)
 
+    def flush(self) -> None:
+        """Pass what was printed on to the reader, before the command waits."""
+        self._stream.flush()
+
     def _write(self, line: str) -> None:
         if self._bar and self._stream.isatty():
             # Clear the progress bar, which is drawn again below the line.

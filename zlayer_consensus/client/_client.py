@@ -126,6 +126,16 @@ class ConsensusClient(KeyValueClient):
     async def _disconnect(self) -> None:
         await self._caller.close()
 
+    def leases(self, *, timeout: float | None = None) -> Deferred[list[int]]:
+        """Return the ids of all leases, in ascending order. The read is linearizable."""
+
+        async def run() -> list[int]:
+            request = Request("POST", "/v3/lease/leases", b"{}", _V3, waits=True)
+            response = await self._members.send(request, self._seconds(timeout), Retry.ALWAYS)
+            return sorted(int(each["ID"]) for each in response.json.get("leases", ()))
+
+        return Deferred.fromCoroutine(run())
+
     # The cluster
 
     def status(self, *, timeout: float | None = None) -> Deferred[Status]:

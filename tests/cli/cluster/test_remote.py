@@ -26,10 +26,11 @@ from tests.kits.cli import CliTestCase
 from tests.kits.fake_node import FakeNode, member
 from zlayer_consensus.cli import program
 from zlayer_consensus.cli._exit import exit_codes
-from zlayer_consensus.cli.cluster import _member, _remote, _status
+from zlayer_consensus.cli.cluster import _lease, _member, _remote, _status
 from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
+from zlayer_consensus.kv import Revoke, encode
 from zlayer_consensus.network import StatusReply
 from zlayer_consensus.node import Metrics
 from zlayer_consensus.raft import LogId, Membership
@@ -133,6 +134,92 @@ class KeyCommandTests(RemoteTestCase):
         self.assertEqual([each.value for each in completion.get_completions(["transfer"], "2")], ["2"])
         self.cluster.down = {ONE, TWO}
         self.assertEqual(completion.get_completions(["get"], "col"), [])
+
+
+class DeleteCommandTests(RemoteTestCase):
+    def setUp(self) -> None:
+        super().setUp()
+        for key in ("a/1", "a/2", "b"):
+            self.run_program("put", key, "")
+
+    def test_prefix(self) -> None:
+        self.assertEqual(self.run_program("del", "--prefix", "a/").stdout, "2 keys deleted, revision 5\n")
+        self.assertEqual(self.run_json("del", "--prefix", "a/", exit_code=1)[0]["deleted"], 0)
+        self.assertEqual(self.run_program("range", "--keys-only").stdout, "b\n")
+
+    def test_everything_is_deleted_only_on_purpose(self) -> None:
+        """An unset shell variable gives an empty argument, or none."""
+        for arguments in (["--prefix", ""], ["--prefix"], ["--prefix", "--yes"], ["--all"], ["--all", "--yes", "b"]):
+            self.run_program("del", *arguments, exit_code=2)
+        self.assertEqual(self.run_json("del", "--all", "--yes")[0]["deleted"], 3)
+
+
+class WatchCommandTests(RemoteTestCase):
+    """``tests/cluster/test_command_line.py`` has the tests with events."""
+
+    def test_empty_key(self) -> None:
+        self.run_program("watch", "", exit_code=2)
+
+    def test_no_cluster(self) -> None:
+        self.cluster.down = {ONE}
+        for arguments in ((), ("--revision", 2)):
+            self.run_program("watch", "b", "--timeout", 0.1, *arguments, exit_code=14)
+
+
+class LeaseCommandTests(RemoteTestCase):
+    def test_from_grant_to_revocation(self) -> None:
+        lease = int(self.run_program("lease", "grant", 60).stdout)
+        self.run_program("put", "a", "b", "--lease", lease)
+        self.assertEqual(self.run_program("lease", "list").stdout, f"{lease}\n")
+        self.assertIn("is renewed for 60 s", self.run_program("lease", "keep-alive", lease, "--once").stdout)
+        self.assertEqual(
+            self.run_program("lease", "ttl", lease, "--keys").stdout, f"lease {lease} has 60 of 60 s left\na\n"
+        )
+        self.run_program("lease", "revoke", lease)
+        self.run_program("get", "a", exit_code=1)
+        self.assertEqual(self.run_json("lease", "list"), [])
+
+    def test_missing_lease(self) -> None:
+        for arguments, exit_code in (
+            (["ttl"], 1),
+            (["revoke"], 1),
+            (["keep-alive"], 16),
+            (["keep-alive", "--once"], 16),
+        ):
+            self.assertIn("there is no lease 7", self.run_program("lease", *arguments, 7, exit_code=exit_code).stderr)
+        self.assertIn("there is no lease 7", self.run_program("put", "a", "b", "--lease", 7, exit_code=14).stderr)
+
+    def test_keep_alive_until_the_lease_is_revoked(self) -> None:
+        lease = int(self.run_program("lease", "grant", 60).stdout)
+        pauses: list[float] = []
+
+        async def pause(_clock: object, seconds: float) -> None:
+            pauses.append(seconds)
+            if len(pauses) == 2:
+                await self.node.propose_with_index(encode(Revoke(lease)))
+
+        with patch.object(_lease, "deferLater", pause):
+            self.assertEqual(len(self.run_json("lease", "keep-alive", lease, exit_code=16)), 2)
+        self.assertEqual(pauses, [20, 20])
+
+
+class LockCommandTests(RemoteTestCase):
+    """``tests/cluster/test_command_line.py`` has the tests in which a command runs."""
+
+    def test_usage(self) -> None:
+        for arguments in (
+            ["a"],
+            ["", "--", "true"],
+            ["a", "--wait", "nan", "--", "true"],
+            ["a", "--ttl", 1, "--", "true"],
+        ):
+            self.run_program("lock", *arguments, exit_code=2)
+        self.assertIn("put -- between", self.run_program("lock", "a", "curl", "--timeout", 5, exit_code=2).stderr)
+
+    def test_no_cluster_is_not_a_busy_lock(self) -> None:
+        self.cluster.down = {ONE}
+        for arguments in (("--wait", 0, "--timeout", 0.1), ("--wait", 0.05)):
+            self.run_program("lock", "a", *arguments, "--", "true", exit_code=14)
 
 
 class ClusterCommandTests(RemoteTestCase):

@@ -1,23 +1,33 @@
-"""``zconsensus get``, ``put``, ``del``, ``range`` and ``txn``: keys of a running cluster."""
+"""``zconsensus get``, ``put``, ``del``, ``range``, ``watch`` and ``txn``: keys of a running cluster."""
 
 from __future__ import annotations
 
+import fcntl
 import os
+import select
 import shlex
+import stat
+import sys
 from typing import Any, Final
 
 import click
 from click.shell_completion import CompletionItem
+from twisted.internet.task import LoopingCall
 
 from ...client import ConsensusClient
-from ...errors import ExitCode
-from ...kv import Compare, Comparison, Delete, DeleteResult, KeyValue, Put, PutResult, Range, RangeResult, Target
+from ...errors import ExitCode, RequestRefused
+from ...kv import Compare, Comparison, Delete, DeleteResult, Event, KeyValue, Put, PutResult, Range, RangeResult, Target
+from .._exit import CommandFailed
 from .._files import standard_input, standard_output
-from .._output import Output, amount, plain
-from ._remote import Remote, cluster_command, completions
+from .._options import YES
+from .._output import Output, amount, confirmed, plain
+from ._remote import Remote, cluster_command, completions, warnings_shown
 
 _COMPLETED: Final = 100
 """The maximum number of keys that shell completion offers."""
+_PIPE_INTERVAL: Final = 0.25
+"""Seconds between the checks of whether the output of a watch still has a reader."""
+LEASE_ID: Final = click.IntRange(-(1 << 63), (1 << 63) - 1)
 
 
 def text_of(data: bytes) -> str:
@@ -105,8 +115,9 @@ def _is_text(value: bytes) -> bool:
 @click.command("put")
 @click.argument("key", type=_KEY)
 @click.argument("value", required=False)
+@click.option("--lease", type=LEASE_ID, metavar="ID", help="Delete the key when this lease ends.")
 @cluster_command
-def put_command(remote: Remote, out: Output, key: bytes, value: str | None) -> None:
+def put_command(remote: Remote, out: Output, key: bytes, value: str | None, lease: int | None) -> None:
     """Set KEY to VALUE, or to the contents of standard input if VALUE is - or missing.
 
     \b
@@ -114,20 +125,40 @@ def put_command(remote: Remote, out: Output, key: bytes, value: str | None) -> N
       zconsensus put logo < logo.png
     """
     data = standard_input().read() if value is None or value == "-" else os.fsencode(value)
-    written = remote.ask(lambda client: client.put(key, data))
+    written = remote.ask(lambda client: client.put(key, data, lease=lease or 0))
     text = f"{text_of(key)} {out.good('is set')}, revision {written.revision}"
     out.put("put", {"key": plain(key), **_written(written)}, text)
 
 
 @click.command("del")
-@click.argument("keys", type=_KEY, nargs=-1, required=True, metavar="KEY...")
+@click.argument("keys", type=_KEY, nargs=-1, metavar="KEY...")
+@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY.")
+@click.option("--all", "everything", is_flag=True, help="Delete every key of the store.")
+@YES
 @cluster_command
 @click.pass_context
-def del_command(ctx: click.Context, remote: Remote, out: Output, keys: tuple[bytes, ...]) -> None:
+def del_command(
+    ctx: click.Context, remote: Remote, out: Output, keys: tuple[bytes, ...], prefix: bool, everything: bool, yes: bool
+) -> None:
     """Delete each KEY.
+
+    A prefix with more than 2,000 keys is deleted in several steps, not atomically.
 
     Exit codes: 0 deleted, 1 some did not exist, 14 the cluster does not respond or refuses.
     """
+    if everything == bool(keys):
+        raise click.UsageError("name either a KEY or --all")
+    if everything and not confirmed("Delete every key of the store?", yes):
+        raise click.Abort
+
+    async def delete_prefixes(client: ConsensusClient) -> bool:
+        complete = True
+        for key in keys or (b"",):
+            result = await client.delete_prefix(key)
+            complete = complete and bool(result.deleted)
+            fields = {"prefix": plain(key), "deleted": result.deleted, "revision": result.revision}
+            out.put("delete_prefix", fields, f"{amount(result.deleted, 'key')} deleted, revision {result.revision}")
+        return complete
 
     async def delete(client: ConsensusClient) -> bool:
         complete = True
@@ -139,7 +170,7 @@ def del_command(ctx: click.Context, remote: Remote, out: Output, keys: tuple[byt
             out.put("delete", fields, f"{text_of(key)} {what}")
         return complete
 
-    if not remote.ask(delete):
+    if not remote.ask(delete_prefixes if prefix or everything else delete):
         ctx.exit(ExitCode.HARMLESS)
 
 
@@ -187,6 +218,78 @@ def range_command(
     count = remote.ask(show)
     if out.is_terminal and not out.as_json:
         out.text(out.faint(amount(count, "key")))
+
+
+# Watches
+
+
+@click.command("watch")
+@click.argument("key", shell_complete=_KEY.shell_complete)
+@click.option("--prefix", is_flag=True, help="Watch all keys that begin with KEY, which may then be empty.")
+@click.option("--revision", type=click.IntRange(1), help="Start at this revision, not with the next change.")
+@click.option("--limit", type=click.IntRange(1), help="Exit after this many changes.")
+@cluster_command
+def watch_command(remote: Remote, out: Output, key: str, prefix: bool, revision: int | None, limit: int | None) -> None:
+    """Print each change of KEY with its revision, in order, until you interrupt the command.
+
+    If a member fails, the watch continues at another, without a gap or a duplicate.
+
+    Exit codes: 0 --limit is reached, 18 the history no longer has the next revision, 14 the cluster does not respond
+    at the start, or refuses.
+    """
+    if not key and not prefix:
+        raise click.BadParameter("a key has at least one byte", param_hint="KEY")
+
+    async def follow(client: ConsensusClient) -> None:
+        if revision:
+            await client.members()  # such a watch would wait for a cluster that is not there
+        count = 0
+        async with client.watch(os.fsencode(key), prefix=prefix, start_revision=revision or 0) as stream:
+            checks = LoopingCall(lambda: stream.close() if _reader_has_left() else None)
+            checks.clock = client.clock
+            _ = checks.start(_PIPE_INTERVAL)
+            try:
+                while events := await stream.read():
+                    for event in events[: limit and limit - count]:
+                        _show_event(out, event)
+                        count += 1
+                    out.flush()
+                    if count == limit:
+                        return
+            except RequestRefused as error:
+                if error.reason == "compacted":
+                    raise CommandFailed(
+                        f"{error}\nread the keys again, and start a new watch", ExitCode.COMPACTED
+                    ) from None
+                raise
+            finally:
+                checks.stop()
+        raise BrokenPipeError
+
+    with warnings_shown(out):
+        remote.ask(follow)
+
+
+def _show_event(out: Output, event: Event) -> None:
+    kv = event.kv
+    if event.deleted:
+        fields = {"revision": kv.mod_revision, "key": plain(kv.key)}
+        out.put("delete", fields, f"{kv.mod_revision}  {out.warning('del')}  {out.heading(text_of(kv.key))}")
+    else:
+        fields = {"revision": kv.mod_revision, **kv._asdict(), "key": plain(kv.key), "value": plain(kv.value)}
+        text = f"{kv.mod_revision}  {out.good('put')}  {out.heading(text_of(kv.key))}  {text_of(kv.value)}"
+        out.put("put", fields, text)
+
+
+def _reader_has_left() -> bool:
+    """Return whether standard output is a pipe without a reader. Otherwise only the next change would reveal that."""
+    try:
+        pipe = sys.stdout.fileno()
+    except (AttributeError, OSError):
+        return False
+    if not stat.S_ISFIFO(os.fstat(pipe).st_mode) or fcntl.fcntl(pipe, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY:
+        return False
+    return bool(select.select([pipe], [], [], 0)[0])  # an error counts as readable
 
 
 # Transactions

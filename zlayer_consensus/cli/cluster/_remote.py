@@ -16,7 +16,9 @@ import click
 from click.shell_completion import CompletionItem
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone
+from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, globalLogPublisher
 from twisted.python.failure import Failure
+from zope.interface import provider
 
 from ...client import ClientTls, ConsensusClient
 from ...errors import (
@@ -30,6 +32,7 @@ from ...errors import (
 )
 from .._exit import CommandFailed
 from .._options import FILE, common_options
+from .._output import Output
 
 _T = TypeVar("_T")
 _DEFAULT = "127.0.0.1:8001"
@@ -103,6 +106,23 @@ def _signals_restored() -> Iterator[None]:
                 signal.signal(each, handler)
 
 
+@contextmanager
+def warnings_shown(out: Output) -> Iterator[None]:
+    """Show the client's warnings as notes. A command that waits without a limit has no other sign of an outage."""
+
+    @provider(ILogObserver)
+    def show(event: LogEvent) -> None:
+        if event["log_level"] >= LogLevel.warn:
+            out.note(formatEvent(event))
+
+    observer = ILogObserver(show)
+    globalLogPublisher.addObserver(observer)
+    try:
+        yield
+    finally:
+        globalLogPublisher.removeObserver(observer)
+
+
 @attrs.frozen
 class Remote:
     """A cluster, as the options of a command describe it.
@@ -131,11 +151,15 @@ class Remote:
 
         :raises CommandFailed: if a request fails. The text says what to do next.
         """
+        return self.ask_with_reactor(lambda client, _reactor: action(client))
+
+    def ask_with_reactor(self, action: Callable[[ConsensusClient, Any], Awaitable[_T]]) -> _T:
+        """Like :meth:`ask`, but the function gets the reactor, too."""
 
         async def ask(reactor: Any) -> _T:
             client = self.client(reactor)
             try:
-                return await action(client)
+                return await action(client, reactor)
             finally:
                 await client.close()
 

@@ -1,0 +1,218 @@
+"""``zconsensus lock`` and ``watch`` as real processes, with a real node: signals, terminals and pipes need them."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.kits.processes import PATIENCE, ProcessesTestCase
+from zlayer_consensus.cli.cluster import _guard
+from zlayer_consensus.demo._local_cluster import child_environment
+from zlayer_consensus.kv import KeyValue, Put, Revoke
+
+STUBBORN = """
+mkfifo alive
+(trap '' TERM; exec 3<>alive; echo $$ >ready; exec sleep 100) &
+trap 'touch terminated; exit 0' TERM
+wait
+"""
+"""A command that exits with 0 at SIGTERM, and whose child ignores that. The child keeps the pipe ``alive`` open."""
+RIVAL = f"""exec {sys.executable} -I -S -c 'import os; os.open("alive", os.O_WRONLY | os.O_NONBLOCK)' 2>/dev/null"""
+"""Exits with 1 if no process has the pipe open."""
+
+
+@pytest.mark.slow
+class CommandTests(ProcessesTestCase):
+    async def setUp(self) -> None:  # type: ignore[override]
+        self.cluster = self.new_cluster()
+        self.cluster.start(1)
+        await self.cluster.wait_ready(timeout=PATIENCE)
+        self.client = self.cluster.client()
+        self.directory = Path(self.cluster.nodes[1].directory, "work")
+        self.directory.mkdir()
+
+    def start(self, *arguments: str, before: tuple[str, ...] = (), **options: Any) -> subprocess.Popen[str]:
+        """Start ``zconsensus`` in a session of its own, with pipes unless the options say otherwise."""
+        process = subprocess.Popen(
+            [*before, sys.executable, "-m", "zlayer_consensus.cli", *arguments],
+            cwd=self.directory,
+            env={**child_environment(), "ZCONSENSUS_ENDPOINTS": self.cluster.nodes[1].client_address, "MINE": "kept"},
+            text=True,
+            start_new_session=True,
+            **{"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options},
+        )
+        self.addCleanup(process.__exit__, None, None, None)
+        self.addCleanup(process.kill)
+        return process
+
+    def lock(self, script: str, *options: str, **popen: Any) -> subprocess.Popen[str]:
+        return self.start("lock", "job", *options, "--", "sh", "-c", script, **popen)
+
+    def finish(self, process: subprocess.Popen[str], exit_code: int, typed: str | None = None) -> str:
+        """Wait until all processes have closed the output, and return that."""
+        output = "".join(process.communicate(typed, PATIENCE))
+        self.assertEqual(process.returncode, exit_code, output)
+        self.assertNotIn("Traceback", output)
+        return output
+
+    def until(self, condition: Callable[[], object]) -> None:
+        deadline = time.monotonic() + PATIENCE
+        while not condition():
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.02)
+
+    def holder(self, script: str, *options: str) -> subprocess.Popen[str]:
+        """Start a command that writes a line to the file ``ready``, and wait for that."""
+        for each in self.directory.iterdir():
+            each.unlink()
+        process, ready = self.lock(script, *options), self.directory / "ready"
+        self.until(lambda: process.poll() is not None or (ready.exists() and ready.read_bytes().endswith(b"\n")))
+        self.assertIsNone(process.poll())
+        return process
+
+    async def contenders(self, count: int) -> list[KeyValue]:
+        """Wait until the lock has so many keys, and return them in order."""
+        deadline = time.monotonic() + PATIENCE
+        while len(found := (await self.client.range(b"job/")).kvs) != count:
+            self.assertLess(time.monotonic(), deadline)
+            await self.cluster.sleep(0.02)
+        return sorted(found, key=lambda each: each.create_revision)
+
+    async def assert_released(self) -> None:
+        self.assertEqual(await self.client.leases(), [])
+
+    def assert_dead(self) -> None:
+        self.assertEqual(subprocess.call(["sh", "-c", RIVAL], cwd=self.directory), 1)
+
+    async def test_status_input_and_environment(self) -> None:
+        script = 'echo >ready; read line; echo "$line $MINE $ZCONSENSUS_LOCK_KEY $ZCONSENSUS_FENCING_TOKEN"; exit 7'
+        process = self.holder(script)
+        [key] = await self.contenders(1)
+        self.assertIn("was not acquired", self.finish(self.lock("touch ran", "--wait", "0"), 17))
+        self.assertEqual(self.finish(process, 7, "typed\n"), f"typed kept {key.key.decode()} {key.create_revision}\n")
+        self.assertFalse((self.directory / "ran").exists())
+        self.assertIn("cannot run ./none", self.finish(self.start("lock", "job", "--", "./none"), 127))
+        await self.assert_released()
+
+    async def test_signals(self) -> None:
+        """A waiter leaves the queue. A holder passes them on, and keeps the lock until its command has exited."""
+        process = self.holder("trap 'touch got' USR1; echo >ready; while :; do sleep 0.05; done 2>/dev/null")
+        waiter = self.lock("touch ran")
+        await self.contenders(2)
+        waiter.send_signal(signal.SIGHUP)
+        self.finish(waiter, 130)
+        process.send_signal(signal.SIGTSTP)
+        process.send_signal(signal.SIGUSR1)
+        self.until((self.directory / "got").exists)
+        self.assertEqual(len(await self.client.leases()), 1)
+        process.terminate()
+        self.finish(process, 128 + signal.SIGTERM)
+        self.assertFalse((self.directory / "ran").exists())
+        await self.assert_released()
+
+    async def test_processes_that_are_left_behind(self) -> None:
+        process = self.holder(STUBBORN.replace("\nwait", "\nread line; exit 3"), "--ttl", "4")
+        rival = self.lock(RIVAL)
+        await self.contenders(2)
+        self.finish(process, 3, "\n")
+        self.finish(rival, 1)
+
+    async def test_holder_is_killed_or_stopped(self) -> None:
+        """The guard ends the command before the next holder starts."""
+        for number, exit_code in ((signal.SIGKILL, -signal.SIGKILL), (signal.SIGSTOP, 16)):
+            process = self.holder(STUBBORN, "--ttl", "3")
+            self.assertEqual(subprocess.call(["sh", "-c", RIVAL], cwd=self.directory), 0)
+            rival = self.lock(RIVAL)
+            await self.contenders(2)
+            os.killpg(process.pid, number)
+            self.finish(rival, 1)
+            process.send_signal(signal.SIGCONT)
+            self.finish(process, exit_code)
+            self.assertTrue((self.directory / "terminated").exists())
+
+    async def test_guard_is_killed(self) -> None:
+        process = self.holder(STUBBORN.replace("$$", "$PPID"))
+        os.kill(int((self.directory / "ready").read_bytes()), signal.SIGKILL)
+        self.assertIn("guards the command has died", self.finish(process, 16))
+        self.assert_dead()
+        await self.assert_released()
+
+    async def test_lock_is_lost(self) -> None:
+        """The exit code says so, although the command exits with 0."""
+        process = self.holder(STUBBORN, "--ttl", "3")
+        [key] = await self.contenders(1)
+        await self.client.execute(Revoke(key.lease))
+        self.assertIn("the lock job is lost", self.finish(process, 16))
+        self.assert_dead()
+        process = self.holder(STUBBORN, "--ttl", "3")
+        self.cluster.kill(1, signal.SIGSTOP)
+        self.assertIn("not renewed", self.finish(process, 16))
+        self.assertTrue((self.directory / "terminated").exists())
+        self.assert_dead()
+
+    def test_terminal(self) -> None:
+        """The command can read it, is not suspended by Ctrl-Z, and gives it back to the calling script."""
+        ours, theirs = os.openpty()
+        self.addCleanup(os.close, ours)
+        self.addCleanup(os.close, theirs)
+        # The first terminal that the leader of a session opens becomes its controlling terminal.
+        caller = ("sh", "-c", f'exec <>{os.ttyname(theirs)} >&0 2>&0; "$@"; read line; echo "last $line."', "sh")
+        process = self.lock('read a; echo "first $a."; read b; echo "second $b."', before=caller)
+        shown = bytearray()
+
+        def read() -> bytearray:
+            if select.select([ours], [], [], 0)[0]:
+                shown.extend(os.read(ours, 4096))
+            return shown
+
+        for typed, expected in ((b"1\n", b"first 1."), (b"\x1a2\n", b"second 2."), (b"3\n", b"last 3.")):
+            os.write(ours, typed)
+            self.until(lambda: expected in read())  # noqa: B023
+        self.finish(process, 0)
+
+    async def test_watch_of_the_history(self) -> None:
+        await self.client.txn(success=[Put(b"a/1", b"one"), Put(b"a/2", b"two"), Put(b"b", b"three")])
+        await self.client.delete(b"a/1")
+        key = self.start("watch", "a/1", "--revision", "2", "--limit", "2")
+        prefix = self.start("watch", "", "--prefix", "--revision", "2", "--limit", "2")
+        self.assertEqual(self.finish(key, 0), "2  put  a/1  one\n3  del  a/1\n")
+        self.assertEqual(self.finish(prefix, 0), "2  put  a/1  one\n2  put  a/2  two\n")
+        await self.client.compact(3)
+        self.assertIn("start a new watch", self.finish(self.start("watch", "b", "--revision", "2"), 18))
+
+    async def test_watch_outlives_its_node_but_not_its_reader(self) -> None:
+        first = await self.client.put(b"a/1", b"one")
+        process = self.start("watch", "a/", "--prefix", "--json", "--revision", str(first.revision))
+        assert process.stdout is not None
+        self.assertEqual(json.loads(process.stdout.readline())["value"], {"utf8": "one"})
+        self.cluster.kill(1)
+        self.cluster.restart(1)
+        await self.cluster.wait_ready(timeout=PATIENCE)
+        await self.client.delete(b"a/1")
+        self.assertEqual(json.loads(process.stdout.readline())["kind"], "delete")
+        process.stdout.close()
+        self.assertEqual(process.wait(PATIENCE), 141)
+
+
+class GuardTests(ProcessesTestCase):
+    def test_command_does_not_start_too_late(self) -> None:
+        """The caller may have been stopped just before it started the guard."""
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            arguments = [str(theirs.fileno()), str(_guard.now() + 10), "10", "echo", "ran"]
+            ours.shutdown(socket.SHUT_WR)
+            printed = subprocess.check_output(
+                [sys.executable, "-I", "-S", _guard.__file__, *arguments], pass_fds=[theirs.fileno()], timeout=PATIENCE
+            )
+            self.assertEqual((printed, ours.recv(100)), (b"", b"lost\n"))

@@ -1,0 +1,207 @@
+"""``zconsensus lock``: holds a lock while a command runs. :mod:`._guard` runs the command."""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import click
+from twisted.internet.defer import Deferred
+from twisted.internet.protocol import Factory, connectionDone
+from twisted.internet.task import LoopingCall
+from twisted.protocols.basic import LineOnlyReceiver
+from twisted.python.failure import Failure
+
+from ...client import ConsensusClient, Lock
+from ...errors import DeadlineExceeded, ExitCode, LockLost
+from ...kv import MAX_TTL, MIN_TTL
+from .._exit import CommandFailed
+from .._output import Output, printable
+from . import _guard
+from ._remote import Remote, cluster_command, warnings_shown
+
+_GRACE: Final = 1 / 5
+"""The share of the lease's time to live between SIGTERM and SIGKILL."""
+_REPORT_INTERVAL: Final = 1 / 50
+"""The share after which the guard gets the lease's deadline again."""
+
+
+class _GuardChannel(LineOnlyReceiver):
+    """The connection to the guard process, whose module describes the lines."""
+
+    delimiter = b"\n"
+
+    def __init__(self) -> None:
+        self.ended: Deferred[list[str]] = Deferred()
+        """Fires with the words of the guard's last line, once the command is dead; with none if the guard has died."""
+        self._group = 0
+        self._outcome: list[str] = []
+
+    def send(self, line: str) -> None:
+        """Send a line, unless the guard has finished."""
+        if self.connected and not self._outcome:
+            self.sendLine(line.encode())
+
+    def lineReceived(self, line: bytes) -> None:
+        """Note the command's process group, or its outcome."""
+        words = line.decode().split()
+        if words[0] == "started":
+            self._group = int(words[1])
+        else:
+            assert self.transport is not None
+            self._outcome = words
+            self.transport.loseConnection()
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Kill a command that has lost its guard."""
+        self.connected = False
+        if self._group and not self._outcome:
+            _ = _guard.signal_group(self._group, signal.SIGKILL)
+        self.ended.callback(self._outcome)
+
+
+class _LockedCommand:
+    """One run of a command under a lock."""
+
+    def __init__(self, name: str, command: tuple[str, ...], ttl: int, wait: float | None) -> None:
+        self._name = name
+        self._command = command
+        self._ttl = ttl
+        self._wait = wait
+        self._channel = _GuardChannel()
+        self._has_lock = self._is_interrupted = False
+
+    async def run(self, client: ConsensusClient, reactor: Any) -> int:
+        """Acquire the lock, run the command, and release the lock; return the exit code."""
+
+        def on_signal(number: int, _frame: object) -> None:
+            if self._has_lock:
+                reactor.callFromThread(self._channel.send, f"signal {number}")
+            elif not self._is_interrupted:
+                self._is_interrupted = True
+                reactor.callFromThread(reactor.stop)
+
+        for number in _guard.FORWARDED:
+            if signal.getsignal(number) != signal.SIG_IGN:
+                signal.signal(number, on_signal)
+        holder = f"process {os.getpid()} on {socket.gethostname()}".encode()
+        lock = client.lock(os.fsencode(self._name), ttl=self._ttl, timeout=self._wait, value=holder)
+        try:
+            async with lock:
+                self._has_lock = True
+                if self._is_interrupted:  # at the moment of the handover
+                    await Deferred()  # the reactor is about to stop, which cancels this
+                return await self._supervise(lock, reactor)
+        except DeadlineExceeded:
+            if self._wait is None or not lock.key:  # the cluster has not responded
+                raise
+            message = f"the lock {self._name} was not acquired within {self._wait:g} s; the command has not run"
+            raise CommandFailed(message, ExitCode.LOCKED) from None
+        except LockLost as error:
+            if self._has_lock:
+                raise CommandFailed(f"{error}; the command has ended", ExitCode.LOST) from None
+            raise CommandFailed(f"{error}; the command has not run", ExitCode.UNAVAILABLE) from None
+
+    async def _supervise(self, lock: Lock, reactor: Any) -> int:
+        def deadline() -> str:
+            return repr(_guard.now() + lock.lease.remaining)  # in this order, a delay makes it earlier
+
+        def report(_ended: object = None) -> None:
+            self._channel.send(f"deadline {deadline()}" if lock.held else "lost")
+
+        # A suspended holder would lose the lock. Unlike SIG_IGN, a handler is not inherited.
+        signal.signal(signal.SIGTSTP, lambda *_: None)
+        variables = {"ZCONSENSUS_FENCING_TOKEN": str(lock.token), "ZCONSENSUS_LOCK_KEY": os.fsdecode(lock.key)}
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            ours.setblocking(False)
+            theirs.set_inheritable(True)
+            arguments = [str(theirs.fileno()), deadline(), repr(_GRACE * self._ttl), *self._command]
+            reactor.adoptStreamConnection(ours.fileno(), socket.AF_UNIX, Factory.forProtocol(lambda: self._channel))
+            # In a process group of its own, so that it survives what a shell does to this job.
+            guard = subprocess.Popen(
+                [sys.executable, "-I", "-S", _guard.__file__, *arguments],
+                env={**os.environ, **variables},
+                close_fds=False,
+                process_group=0,
+            )
+        reports = LoopingCall(report)
+        reports.clock = reactor
+        _ = reports.start(_REPORT_INTERVAL * self._ttl)
+        _ = lock.when_ended().addCallback(report)
+        outcome = await self._channel.ended
+        reports.stop()
+        _ = guard.wait()
+        match outcome:
+            case ["exited", status]:
+                return int(status)
+            case ["failed", number]:
+                click.echo(printable(f"error: cannot run {self._command[0]}: {os.strerror(int(number))}"), err=True)
+                return 127 if int(number) == errno.ENOENT else 126  # as a shell does
+        _ = lock.release()  # without waiting for a cluster that may be unreachable
+        reason = "its lease was not renewed in time" if outcome else "the process that guards the command has died"
+        raise await lock.when_ended() or LockLost(self._name, reason)
+
+
+@contextmanager
+def _handlers_restored() -> Iterator[None]:
+    handlers = {each: signal.getsignal(each) for each in (*_guard.FORWARDED, signal.SIGTSTP)}
+    try:
+        yield
+    finally:
+        for each, handler in handlers.items():
+            signal.signal(each, handler)
+
+
+class _WithSeparator(click.Command):
+    """Requires ``--`` before the command, whose options could otherwise be taken for ours."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """See :meth:`click.Command.parse_args`."""
+        after = tuple(args[args.index("--") + 1 :]) if "--" in args else ()
+        rest = super().parse_args(ctx, args)
+        if not ctx.resilient_parsing and ctx.params["command"] != after:
+            raise click.UsageError("put -- between NAME and COMMAND", ctx)
+        return rest
+
+
+@click.command("lock", cls=_WithSeparator)
+@click.argument("name")
+@click.argument("command", nargs=-1, required=True, metavar="-- COMMAND...")
+@click.option(
+    "--ttl",
+    type=click.IntRange(MIN_TTL, MAX_TTL),
+    default=30,
+    metavar="SECONDS",
+    help="How long the lock outlasts a holder that has crashed; by default 30.",
+)
+@click.option("--wait", type=float, metavar="SECONDS", help="Give up after this long; by default never.")
+@cluster_command
+@click.pass_context
+def lock_command(
+    ctx: click.Context, remote: Remote, out: Output, name: str, command: tuple[str, ...], ttl: int, wait: float | None
+) -> None:
+    """Wait for the lock NAME, run COMMAND, and release the lock.
+
+    \b
+      zconsensus lock backup --wait 0 -- pg_dump --file shop.sql shop
+
+    If the lock cannot be renewed, the command's process group gets SIGTERM, and a fifth of the TTL later SIGKILL,
+    before the lock expires. ZCONSENSUS_FENCING_TOKEN in its environment is greater for each new holder.
+
+    Exit codes: that of COMMAND, 16 the lock was lost, 17 it was not free in time, 14 the cluster does not respond or
+    refuses.
+    """
+    if not name:
+        raise click.BadParameter("it is empty", param_hint="NAME")
+    if wait is not None and not 0 <= wait <= MAX_TTL:  # which is false for nan, too
+        raise click.BadParameter(f"{wait:g} is not from 0 to {MAX_TTL}", param_hint="--wait")
+    with _handlers_restored(), warnings_shown(out):
+        ctx.exit(remote.ask_with_reactor(_LockedCommand(name, command, ttl, wait).run))
