@@ -64,6 +64,8 @@ class Cluster:
         self.silent: set[str] = set()
         self.forgetful: set[str] = set()
         """They do what they are asked, but the connection is lost before the answer arrives. The status works."""
+        self.old: set[str] = set()
+        """They do not know ``/v3``."""
         self.asked: list[tuple[str, str]] = []
         """Address, and method and path, of the requests that are not for the status."""
 
@@ -90,6 +92,8 @@ class Cluster:
             if bodyProducer is not None:
                 bodyProducer.startProducing(Sink())
             return Deferred()
+        if address in self.old:
+            uri = uri.replace(b"/v3/", b"/unknown/")
         agent = self._other_agent if address in self.foreign else self._agent
         self._node.node_id = {TWO: 2, THREE: 3}.get(address, 1)
         answer: Deferred[Any] = agent.request(method, uri, headers, bodyProducer)
@@ -215,6 +219,13 @@ class FailOverTests(ClientTestCase):
         for version in (2, 3):
             self.assertEqual(self.result(self.client.put(b"a", b"")).version, version)
         self.assertEqual(self.addresses()[2:], [ONE, TWO, TWO])
+
+    def test_members_of_an_older_version(self) -> None:
+        self.cluster.old = {ONE, TWO}
+        self.assertEqual(self.result(self.client.put(b"a", b"")).version, 1)
+        self.assertEqual(self.addresses()[-1], THREE)
+        self.cluster.old.add(THREE)
+        self.assertIn("older version", str(self.error(RequestRefused, self.client.get(b"a"))))
 
     def test_election_is_waited_for(self) -> None:
         self.node.leader_id = None

@@ -9,10 +9,19 @@ from twisted.internet.defer import CancelledError, Deferred, gatherResults
 from twisted.internet.task import deferLater
 
 from tests import DOCS
+from tests.kits.node_cluster import log_lines
 from tests.kits.store_clients import StoreTestCase
 from zlayer_consensus import kv
 from zlayer_consensus.client import KeyValueClient, Lock
-from zlayer_consensus.errors import ClientClosed, DeadlineExceeded, LeaseLost, LockLost, OutcomeUnknown, RequestRefused
+from zlayer_consensus.errors import (
+    ClientClosed,
+    DeadlineExceeded,
+    LeaseLost,
+    LockLost,
+    OutcomeUnknown,
+    ProposalTooLarge,
+    RequestRefused,
+)
 from zlayer_consensus.kv import (
     Compare,
     Comparison,
@@ -105,6 +114,7 @@ class KeyTests(StoreTestCase):
         }
         for reason, call in calls.items():
             self.assertEqual(self.error(RequestRefused, call).reason, reason)
+        self.error(ProposalTooLarge, self.client.put(b"a", bytes(3_000_000)))
         text: Any = "text"
         self.error(TypeError, self.client.put(text, b""))
         self.error(TypeError, self.client.range(text))
@@ -167,6 +177,8 @@ class WatchTests(StoreTestCase):
             self.result(self.other.put(b"k%d" % number, bytes(900_000)))
         watch = self.result(self.client.watch(b"k", prefix=True, prev_kv=True).start())
         self.wait(0.1)
+        for each in self.connections:
+            each.limit = 5_000_000 if each.is_watch else each.limit  # after the first fragment
         self.result(self.other.delete_prefix(b"k"))
         self.assertEqual([each.kv.key for each in self.result(watch.read())], [b"k%d" % each for each in range(7)])
 
@@ -437,6 +449,13 @@ class LockTests(StoreTestCase):
 
 
 class LocalTests(StoreTestCase):
+    def test_watch_that_keeps_failing_is_logged(self) -> None:
+        lines = log_lines(self)
+        collect(self.result(self.client.watch(b"a", progress_seconds=1).start()))
+        self.cluster.isolate(self.home)
+        self.wait(20)
+        self.assertEqual(sum("the watch of b'a' keeps failing" in each for each in lines), 1)
+
     def test_closed_when_the_node_stops(self) -> None:
         lock = self.result(self.client.lock(b"x").acquire())
         _, watching = collect(self.client.watch(b"a"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
@@ -37,6 +38,8 @@ class End(StringTransport):
         super().__init__(IPv4Address("TCP", "127.0.0.1", 8000), IPv4Address("TCP", "127.0.0.1", 50000))
         self.incoming: deque[bytes | None] = deque()
         self.received = 0
+        self.limit = math.inf
+        """The connection is reset once it has received more bytes."""
         self.is_open = True
         self.is_watch = False
         self._clock = clock
@@ -80,7 +83,8 @@ class End(StringTransport):
     def _deliver(self) -> None:
         while self.incoming and self.is_open and not self._is_paused and not self._is_frozen():
             data = self.incoming.popleft()
-            if data is None:
+            if data is None or self.received > self.limit:
+                self.peer.close()
                 self.close()
             else:
                 self.received += len(data)

@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
+from ..errors import ProposalTooLarge, RequestRefused
 from ..kv import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
 from ..tls import ClientTls
 from ._backend import SILENCE_TIMEOUT, OpenWatch
@@ -103,7 +104,12 @@ class ConsensusClient(KeyValueClient):
 
         if isinstance(command, KeepAlive | TimeToLive):
             return result_of(command, (await send(0, 0, timeout)).json)
-        return result_of(command, (await self._sessions.write(send, timeout)).json)
+        try:
+            return result_of(command, (await self._sessions.write(send, timeout)).json)
+        except RequestRefused as error:
+            if error.reason == "body_too_large":  # so far above the limit that the node has not even read it
+                raise ProposalTooLarge(len(body), error.details.get("limit", 0)) from None
+            raise
 
     async def _range(self, request: Range, stale: bool, timeout: float) -> RangeResult:
         body = json.dumps(request_of(request) | ({"serializable": True} if stale else {})).encode()
