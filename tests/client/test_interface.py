@@ -5,7 +5,7 @@ from __future__ import annotations
 import runpy
 from typing import Any
 
-from twisted.internet.defer import CancelledError, Deferred, gatherResults
+from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults
 from twisted.internet.task import deferLater
 
 from tests import DOCS
@@ -19,6 +19,7 @@ from zlayer_consensus.errors import (
     LeaseLost,
     LockLost,
     OutcomeUnknown,
+    OutOfSpace,
     ProposalTooLarge,
     RequestRefused,
 )
@@ -118,6 +119,17 @@ class KeyTests(StoreTestCase):
         text: Any = "text"
         self.error(TypeError, self.client.put(text, b""))
         self.error(TypeError, self.client.range(text))
+
+    def test_deletions_need_no_new_session_on_full_disks(self) -> None:
+        for key in (b"a", b"b"):
+            self.result(self.other.put(key, b""))
+        for node in self.cluster.nodes.values():
+            self.patch(node, "register_session", lambda **_: fail(OutOfSpace([1, 2])))
+        self.error(OutOfSpace, self.client.put(b"c", b""))
+        self.assertEqual(self.result(self.client.delete(b"a")).deleted, 1)
+        self.assertEqual(self.result(self.client.compact(4)), 4)
+        self.delay_results(Delete, None, count=1)
+        self.error(OutcomeUnknown, self.client.delete(b"b"))
 
     def test_lost_results(self) -> None:
         self.delay_results(Put, None, count=2)

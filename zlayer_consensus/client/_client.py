@@ -97,15 +97,17 @@ class ConsensusClient(KeyValueClient):
     async def _execute(self, command: Command, timeout: float, silence: float | None) -> Result:
         path, body = PATHS[type(command)], json.dumps(request_of(command)).encode()
 
+        without_session = Retry.ALWAYS if isinstance(command, KeepAlive | TimeToLive) else Retry.UNLESS_DONE
+
         def send(session: int, sequence: int, seconds: float) -> Coroutine[Any, Any, Response]:
             headers = {**_V3, "X-ZLayer-Session": str(session), "X-ZLayer-Sequence": str(sequence)} if session else _V3
             request = Request("POST", path, body, headers, waits=True, silence=silence)
-            return self._members.send(request, seconds, Retry.IN_SESSION if session else Retry.ALWAYS)
+            return self._members.send(request, seconds, Retry.IN_SESSION if session else without_session)
 
-        if isinstance(command, KeepAlive | TimeToLive):
+        if without_session is Retry.ALWAYS:
             return result_of(command, (await send(0, 0, timeout)).json)
         try:
-            return result_of(command, (await self._sessions.write(send, timeout)).json)
+            return result_of(command, (await self._sessions.write(command, send, timeout)).json)
         except RequestRefused as error:
             if error.reason == "body_too_large":  # so far above the limit that the node has not even read it
                 raise ProposalTooLarge(len(body), error.details.get("limit", 0)) from None

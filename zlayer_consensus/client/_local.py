@@ -54,16 +54,18 @@ class LocalClient(KeyValueClient):
         _ = self.close()
 
     async def _execute(self, command: Command, timeout: float, silence: float | None) -> Result:
+        is_write = not isinstance(command, KeepAlive | TimeToLive)
+
         async def send(session: int, sequence: int, seconds: float) -> Result:
             def attempt(limit: float) -> Deferred[Result]:
                 applied = self._service.execute(ANYBODY, command, session=session, sequence=sequence, timeout=limit)
                 return applied.addCallback(lambda each: each.result)
 
-            return await self._retry(attempt, seconds, silence, in_session=bool(session))
+            return await self._retry(attempt, seconds, silence, is_write=is_write, in_session=bool(session))
 
-        if isinstance(command, KeepAlive | TimeToLive):
+        if not is_write:
             return await send(0, 0, timeout)
-        return await self._sessions.write(send, timeout)
+        return await self._sessions.write(command, send, timeout)
 
     async def _range(self, request: Range, stale: bool, timeout: float) -> RangeResult:
         read = await self._retry(
@@ -87,11 +89,13 @@ class LocalClient(KeyValueClient):
         timeout: float,
         silence: float | None = None,
         *,
+        is_write: bool = False,
         in_session: bool = False,
     ) -> _T:
         """Repeat an attempt, which takes a timeout, until it succeeds, is refused, or the time is over.
 
-        :param in_session: whether it is a write. Once that may have been applied, any error is an unknown outcome.
+        :param is_write: once a write may have been applied, any error is an unknown outcome.
+        :param in_session: whether such a write can be repeated.
         """
         end = self.clock.seconds() + timeout
         limit, delays, unknown = silence or SILENCE_TIMEOUT, pauses(), ""
@@ -105,8 +109,10 @@ class LocalClient(KeyValueClient):
                     unknown = ""  # this is the command's result, whichever attempt has applied it
                     raise
                 except ConsensusError as error:
-                    if in_session and (error.may_have_happened or isinstance(error, ClientClosed)):
+                    if is_write and (error.may_have_happened or isinstance(error, ClientClosed)):
                         unknown = error.reason if isinstance(error, OutcomeUnknown) else str(error)
+                        if not in_session:
+                            raise
                     pause = next(delays)
                     if not is_temporary(error) or isinstance(error, NodeStopped) or self.clock.seconds() + pause >= end:
                         raise

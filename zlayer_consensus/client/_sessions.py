@@ -9,7 +9,8 @@ from typing import Final, TypeVar
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from ..errors import DeadlineExceeded, SessionExpired, SessionSequenceStale
+from .. import kv
+from ..errors import DeadlineExceeded, OutOfSpace, SessionExpired, SessionSequenceStale
 
 _T = TypeVar("_T")
 _WINDOW: Final = 64
@@ -42,16 +43,23 @@ class Sessions:
         self._session: _Session | None = None
         self._waiting: deque[Deferred[None]] = deque()
 
-    async def write(self, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> _T:
+    async def write(self, command: kv.Command, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> _T:
         """Send a write in the session.
 
         :param send: sends the write with a session and a sequence within some seconds, and may retry. It may raise
             :exc:`SessionExpired` or :exc:`SessionSequenceStale` only if the write was certainly not applied.
+            With the session 0, it must not retry after an unknown outcome.
         :raises DeadlineExceeded: if the write was not sent in time.
         """
         end = self._clock.seconds() + timeout
         while True:
-            session = await self._open(end, timeout)
+            try:
+                session = await self._open(end, timeout)
+            except OutOfSpace:
+                if not kv.frees_space(command):
+                    raise
+                # Full disks accept no new session, but they accept this command, which is the way out.
+                return await send(0, 0, end - self._clock.seconds())
             sequence = session.last = session.last + 1
             session.unfinished[sequence] = None
             self._wake()  # writes that were waiting for the registration
