@@ -374,7 +374,7 @@ class CommandLineTests(SynchronousTestCase):
 
     def test_a_plan_is_run_from_its_file(self) -> None:
         path = Path(self.mktemp())
-        path.write_text(dump_plan(Plan.draw(12)), encoding="utf-8")
+        path.write_text(dump_plan(key_value_store().plan(12)), encoding="utf-8")
         result = self.invoke("--plan", str(path), "--json")
         self.assertEqual(json.loads(result.stdout)["digest"], run_seed(12).digest)
         path.write_text("{}", encoding="utf-8")
