@@ -115,7 +115,7 @@ class AsyncioTests(SynchronousTestCase):
                 reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
                 remote, local = (
                     ConsensusClient(reactor, [cluster[0].client_address]),
-                    LocalClient(service.node, reactor),
+                    LocalClient(service.node),
                 )
                 await service.node.wait.ready().asFuture(loop)
                 async for event in remote.watch(b"last", start_revision=1):

@@ -2,8 +2,6 @@
 
 import sys
 
-from twisted.internet import reactor
-
 import zlayer_consensus as zc
 from zlayer_consensus import kv
 from zlayer_consensus.client import LocalClient
@@ -12,7 +10,7 @@ MEMBERS = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}")
 
 
 async def main(node):
-    client = LocalClient(node, reactor)
+    client = LocalClient(node)
     async with client.lock(b"turn") as lock:
         last = await client.get(b"last")
         print("before me:", last and last.value.decode(), flush=True)

@@ -8,7 +8,7 @@ from zlayer_consensus.kv import ANYBODY, Grant, KeyValueService, LeaseResult, Pu
 
 async def main(node: ConsensusNode[Any, Any, Any]) -> None:
     """Register a worker for five seconds, and wait until it is gone."""
-    service = KeyValueService(node, node.clock)
+    service = KeyValueService(node)
     granted = (await service.execute(ANYBODY, Grant(ttl=5))).result
     assert isinstance(granted, LeaseResult)
     put = (await service.execute(ANYBODY, Put(b"workers/a", b"idle", granted.lease))).result

@@ -130,7 +130,7 @@ class Clients:
     def __init__(self, cluster: DiskCluster, node: ConsensusNode, count: int) -> None:
         self._cluster = cluster
         site = client_site(parse(BOOTSTRAP), cluster.clock, 400, node._node.turns)
-        store = KeyValueService(node, cluster.clock, node._node.turns)
+        store = KeyValueService(node, node._node.turns)
         cluster.result(store.catch_up())  # until then, it checks after each step of the node whether that is ready
         client_resource(node, node.machine, cluster.clock, Components(site=site, store=store)).serve_at(site)
         self._wires = [StringTransport() for _ in range(count)]

@@ -129,7 +129,7 @@ class EtcdCase(SynchronousTestCase):
     def serve(self, node: ConsensusNode) -> None:
         clock, errors = self.cluster.clock, ErrorResponses(node)
         turns = Turns(clock)
-        store = self.stores[node.node_id] = KeyValueService(node, clock, turns)
+        store = self.stores[node.node_id] = KeyValueService(node, turns)
         components = Components(errors=errors, store=store)
         root = client_resource(node, node.machine, clock, components, clients=self.clients, turns=turns)
         if self.mounted:

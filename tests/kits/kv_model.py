@@ -357,7 +357,7 @@ class ServiceTestCase(SynchronousTestCase):
         """Return the service of a node, by default of the leader."""
         node = self.cluster.node(node_id)
         if node not in self._services:
-            self._services[node] = kv.KeyValueService(node, self.cluster.clock)
+            self._services[node] = kv.KeyValueService(node)
         return self._services[node]
 
     def follower(self) -> int:

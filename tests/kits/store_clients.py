@@ -126,7 +126,7 @@ class StoreTestCase(SynchronousTestCase):
             client = ConsensusClient(self.clock, [f"client{each}:8000" for each in ids], discover=False, agent=agent)
             self.addCleanup(pool.closeCachedConnections)
         else:
-            client = LocalClient(node, self.clock)
+            client = LocalClient(node)
         self.addCleanup(lambda: self.result(client.close()))
         return client
 

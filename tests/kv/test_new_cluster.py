@@ -47,7 +47,7 @@ class InMemoryTests(SynchronousTestCase):
         return int(self.execute(Put(b"key", b"value")).revision)
 
     def watch(self, node: ConsensusNode, start_revision: int = 0) -> Watcher:
-        service = KeyValueService(node, self.cluster.clock)
+        service = KeyValueService(node)
         return self.cluster.result(service.watch(ANYBODY, Watch(b"key", start_revision=start_revision)))
 
     def start(self, *ids: int) -> list[ConsensusNode]:

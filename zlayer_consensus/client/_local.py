@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IReactorTime
 
 from .. import kv
 from ..errors import (
@@ -36,15 +35,14 @@ class LocalClient(KeyValueClient):
     calls fail, watches wait, and leases are lost. The client closes itself when the node stops.
 
     :param node: a node that runs the key-value store, and forwards requests to the leader.
-    :param clock: the node's reactor.
     :param timeout: the default timeout of each call, in seconds.
     :raises TypeError: if the node runs another application.
     """
 
-    def __init__(self, node: ConsensusNode, clock: IReactorTime, *, timeout: float = 10.0) -> None:
-        super().__init__(clock, timeout)
+    def __init__(self, node: ConsensusNode, *, timeout: float = 10.0) -> None:
+        super().__init__(node.clock, timeout)
         self._node = node
-        self._service = kv.KeyValueService(node, self.clock)  # loaded only now, because it imports the node
+        self._service = kv.KeyValueService(node)  # loaded only now, because it imports the node
         self._sessions = Sessions(self.clock, self._register)
         self._disconnected = Ending()
         self._stopped = node.when_stopped()

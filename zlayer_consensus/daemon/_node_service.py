@@ -151,7 +151,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         self.store: KeyValueService | None = None
         """Reads, writes and watches the key-value store within this process; None with another application."""
         if isinstance(self.node.machine, KeyValueMachineBase):
-            self.store = KeyValueService(self.node, reactor, turns, config.consensus.effective_proposal_timeout)
+            self.store = KeyValueService(self.node, turns, config.consensus.effective_proposal_timeout)
         self.error: BaseException | None = None
         """The error that stops the service, or None."""
 

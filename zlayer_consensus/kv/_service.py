@@ -7,7 +7,6 @@ from typing import Any, Final
 
 import attrs
 from twisted.internet.defer import Deferred, fail, succeed
-from twisted.internet.interfaces import IReactorTime
 
 from ..admission import Turns
 from ..errors import ConsensusError, DeadlineExceeded, SessionExpired
@@ -51,15 +50,12 @@ class KeyValueService:
     invalid request fails with a :exc:`~zlayer_consensus.errors.DomainError`; see :func:`validate`.
 
     :param node: a node that runs the store. It need not have started.
-    :param clock: the reactor, or the node's test clock.
     :param turns: the event loop's time budget, which large reads and watches share with the node's other clients.
     :param timeout: seconds after which a read from the disk fails, unless a call sets another.
     :raises TypeError: if the node runs another application.
     """
 
-    def __init__(
-        self, node: ConsensusNode, clock: IReactorTime, turns: Turns | None = None, timeout: float = _DEFAULT_TIMEOUT
-    ) -> None:
+    def __init__(self, node: ConsensusNode, turns: Turns | None = None, timeout: float = _DEFAULT_TIMEOUT) -> None:
         if not isinstance(node.machine, KeyValueMachineBase):
             raise TypeError(f"the node runs {type(node.machine).__qualname__}, not the key-value store")
         self._node = node

@@ -84,7 +84,7 @@ class ClusterTests(SynchronousTestCase):
         self.lead = self.cluster.begin(1, 2, 3)
         self.others = [node.metrics().node_id for node in self.cluster.followers()]
         self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 400, self.lead._node.turns)
-        self.store = KeyValueService(self.lead, self.cluster.clock)
+        self.store = KeyValueService(self.lead)
         components = Components(site=self.site, store=self.store)
         client_resource(self.lead, self.lead.machine, self.cluster.clock, components=components).serve_at(self.site)
 
@@ -223,7 +223,7 @@ def families() -> list[Metric]:
             syncs={"log": times, "snapshots": times},
             traffic=Traffic(),
             backups=backups,
-            store=KeyValueService(node, clock),
+            store=KeyValueService(node),
         ),
     )
     return [*collector.collect(), *MetricsApi(collector, clock)._process.collect()]

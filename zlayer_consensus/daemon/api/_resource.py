@@ -72,7 +72,7 @@ def client_resource(
     gate, turns = Gate(node, clients, allowed_hosts, clock.seconds), turns or Turns(clock)
     store, keys, v3 = components.store, None, None
     if isinstance(machine, KeyValueMachineBase):
-        store = store or KeyValueService(node, clock, turns, read_timeout)
+        store = store or KeyValueService(node, turns, read_timeout)
         keys = KeyValueApi(store)
         v3 = EtcdApi(node, store, gate, errors, clock, turns, components.certificates.keys())
     components = attrs.evolve(components, errors=errors, store=store)

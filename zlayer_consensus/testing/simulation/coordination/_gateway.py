@@ -55,7 +55,7 @@ class Gateway:
     def service(self, process: Process) -> KeyValueService:
         """Return the service of a node. Call this inside its process."""
         if process not in self._services:
-            self._services[process] = KeyValueService(process.node, process.clock)
+            self._services[process] = KeyValueService(process.node)
         return self._services[process]
 
 
