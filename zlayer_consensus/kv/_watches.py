@@ -197,6 +197,7 @@ class Watcher:
             read. ``details["oldest"]`` is the oldest revision at which a new watch can start.
         :raises NodeStopped: if the node has stopped.
         :raises NotLeader, DeadlineExceeded: with ``require_leader``, if the node cannot confirm that it is up to date.
+        :raises DeadlineExceeded: if values do not arrive from the disk within the service's timeout.
         :raises RuntimeError: at once, if the watch is closed, or if a read is in progress.
         """
         if self._is_closed or (self._reading is not None and not self._reading.called):
@@ -266,7 +267,7 @@ class Watcher:
 
         # Unlike read_state, this waits without a limit while a snapshot replaces the state.
         revision, changes, fragment, loading = await self._reader.node.wait_until(read)
-        loaded = (KeyValue.of(*pair) for pair in await loading)
+        loaded = (KeyValue.of(*pair) for pair in await self._reader.in_time(loading, None))
         events = []
         for at, key, before, after in changes:
             kv = KeyValue(key, b"", 0, at, 0) if after is None else next(loaded)
