@@ -131,7 +131,6 @@ class Clients:
         self._cluster = cluster
         site = client_site(parse(BOOTSTRAP), cluster.clock, 400, node._node.turns)
         store = KeyValueService(node, node._node.turns)
-        cluster.result(store.catch_up())  # until then, it checks after each step of the node whether that is ready
         client_resource(node, node.machine, cluster.clock, Components(site=site, store=store)).serve_at(site)
         self._wires = [StringTransport() for _ in range(count)]
         self._channels: list[Any] = [site.buildProtocol(None) for _ in range(count)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 from twisted.internet.defer import Deferred, fail, maybeDeferred, succeed
@@ -57,7 +56,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
         self.node_id = 1
         self.clock = clock or Clock()
         self.term = self.applied_term = 3
-        self.wait = SimpleNamespace(ready=Deferred)
+        self.has_passed_barrier = False
         self.leader_id: int | None = 1
         self.membership = Membership.initial(member(each) for each in (1, 2, 3))
         self.hold = False

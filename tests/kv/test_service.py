@@ -182,6 +182,16 @@ class ReadTests(ServiceTestCase):
         self.assertEqual(self.result(service.range(ANYBODY, Range(b"k"), stale=True)).result.count, 1)
         self.assertRaises(ConsensusError, self.result, service.range(ANYBODY, Range(b"k"), timeout=0.5))
 
+    def test_node_that_was_ready_has_caught_up(self) -> None:
+        """Its first watch needs no leader, even if the node is no longer ready."""
+        self.start(3)
+        follower = self.follower()
+        node = self.cluster.node(follower)
+        self.cluster.wait(node.wait.ready())
+        self.cluster.partition([follower])
+        self.cluster.wait(node.wait.metrics(lambda metrics: not metrics.ready))
+        self.successResultOf(self.at(follower).catch_up())
+
 
 class ReadOnDiskTests(ReadTests):
     on_disk = True

@@ -65,8 +65,6 @@ class KeyValueService:
         self._reader = Reader(node, self._clock, turns or Turns(self._clock), timeout)
         self._watches = Watches(self._reader)
         self._has_caught_up = False
-        self._ready = node.wait.ready()
-        _ = self._ready.addCallbacks(self._caught_up, lambda _: None)
 
     @property
     def watches(self) -> int:
@@ -243,14 +241,12 @@ class KeyValueService:
 
         :raises NotLeader, DeadlineExceeded: as a linearizable read does.
         """
-        if self._has_caught_up:
+        if self._has_caught_up or self._node.has_passed_barrier:
             return succeed(None)
         return self._node.ensure_linearizable(timeout).addCallback(self._caught_up)
 
     def _caught_up(self, _result: object) -> None:
-        if not self._has_caught_up:
-            self._has_caught_up = True
-            self._ready.cancel()
+        self._has_caught_up = True
 
     def watch(self, client: Client, request: Watch, *, timeout: float | None = None) -> Deferred[Watcher]:
         """Open a watch on this node's state; fires with the :class:`Watcher` from which to read the events.

@@ -573,6 +573,14 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         """Wait until this node has applied all writes acknowledged before this call; fires with the read index."""
         return self._read(None, timeout, forward)
 
+    @property
+    def has_passed_barrier(self) -> bool:
+        """Whether this node runs, and has completed one of its regular barriers (see :attr:`Metrics.ready`).
+
+        If so, its state includes every write that was acknowledged before it started, even if it is cut off now.
+        """
+        return self._lifecycle.running and self._running().readiness.has_passed_barrier()
+
     def _read(self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool | None) -> Deferred[Any]:
         try:
             parts = self._running()

@@ -107,6 +107,11 @@ class Readiness(Part):
             lag or self._announcements.commit_problem() or ("it is being made a voter" if me in becomes_voter else "")
         )
 
+    def has_passed_barrier(self) -> bool:
+        """Return whether any barrier was completed since the start."""
+        _ = self._lag()  # notes the barriers that have become complete
+        return self._complete > float("-inf")
+
     def _lag(self) -> str:
         """Return why no recent barrier is complete, or an empty string if one is."""
         now, reached = self._clock.seconds(), min(self._state.index, self._core.durable)
