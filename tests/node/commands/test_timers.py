@@ -11,6 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer_only
 
 from zlayer_consensus import ApplyFailed, ConsensusNode, DomainError, IStateMachine, MemStateMachine, TimerFired
+from zlayer_consensus.node.commands import _timers
 from zlayer_consensus.raft import EntryKind
 from zlayer_consensus.storage import ApplyContext
 from zlayer_consensus.testing import StateMachineContract
@@ -196,6 +197,19 @@ class MistakeTests(TimersTestCase):
         self.assertEqual(len([line for line in lines if line.startswith("error") and "timer entries" in line]), 1)
         self.set("a", None)
         self.cluster.until(lambda: not lead.metrics().failing_tasks, 1.0)
+
+    def test_a_timer_that_is_due_again_at_once_is_reported(self) -> None:
+        self.patch(_timers, "_STUCK_AFTER", 10)
+        lead = self.begin(lambda: function_machine(on_timer=lambda state, context: set_alarm(state, ["a", 0], context)))
+        self.set("a", 0)
+        self.cluster.until(lambda: "running timers" in lead.metrics().failing_tasks)
+
+    def test_a_backlog_is_not_reported(self) -> None:
+        self.patch(_timers, "_STUCK_AFTER", 10)
+        lines, lead = log_lines(self), self.begin()
+        self.cluster.result(lead.propose_many([[str(n), n] for n in range(30)]))
+        self.until_none_left()
+        self.assertEqual([line for line in lines if "timer entries" in line], [])
 
     def test_next_timer_fails_at_the_leader(self) -> None:
         """Nothing is in the log, so no node has to stop."""

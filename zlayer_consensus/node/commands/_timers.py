@@ -21,8 +21,8 @@ _EARLY_RECORD_MS = 500
 """The interval at the start of a term, if the previous one has recorded less than ``_RECORD_MS``. Otherwise frequent
 elections or restarts would keep the cluster time from advancing at all."""
 _STUCK_AFTER = 500
-"""So many timer entries in a row that leave something due are reported. A few are normal: ``on_timer`` may do a large
-job in parts."""
+"""So many timer entries in a row that leave something due, without progress through a backlog, are reported. A few are
+normal: ``on_timer`` may do a large job in parts."""
 _TASK = "running timers"
 
 
@@ -49,8 +49,10 @@ class Timers(Part):
         """The index of the newest timer entry of this term."""
         self._elapsed_ms = -1
         """The cluster time of that entry."""
+        self._due_ms = 0
+        """What ``next_timer`` returned before that entry."""
         self._still_due = 0
-        """How many timer entries in a row have left something due."""
+        """How many timer entries in a row have left something due, without progress."""
         self._seen_term, self._seen_at_ms = applied.term, core.elapsed_ms
         """The term of the last applied entry, and the cluster time when this node first saw it, in any role."""
         self._early_until_ms = 0
@@ -86,7 +88,9 @@ class Timers(Part):
             return  # members of an earlier version without timers would stop at the entry
         try:
             due_ms = self._machine.next_timer()
-            still_due = due_ms is not None and due_ms <= self._elapsed_ms
+            # A later deadline of a backlog is progress. One that on_timer has set to its own time is not.
+            is_progress = due_ms is not None and self._due_ms < due_ms < self._elapsed_ms
+            still_due = due_ms is not None and due_ms <= self._elapsed_ms and not is_progress
         except BaseException:  # nothing is in the log yet, so the node can go on; the next change may end the failure
             self._tasks.failed(_TASK, Failure())
             return
@@ -110,7 +114,7 @@ class Timers(Part):
             self._report_stuck(due_ms)
         self._index = core.last.index + 1
         self._driver.propose([NewEntry(b"", EntryKind.TIMER)])
-        self._elapsed_ms = core.elapsed_ms
+        self._elapsed_ms, self._due_ms = core.elapsed_ms, due_ms
 
     def _report_stuck(self, due_ms: int) -> None:
         problem = (
