@@ -88,12 +88,14 @@ class History:
 
         Call it only between commands, so that no revision is split.
         """
-        dropped: dict[bytes, int] = {}
-        events = self._events
-        while events and (len(events) > self._changes or self._bytes > self._size) and events[0][0] < keep:
-            self.compacted = self.dropped = events[0][0]
-            self._drop_up_to(self.dropped, dropped)
-        self._forget(dropped)
+        count, size, last = len(self._events), self._bytes, 0
+        for event in self._events:
+            if event[0] > last and (event[0] >= keep or (count <= self._changes and size <= self._size)):
+                break
+            count, size, last = count - 1, size - self._cost(event), event[0]
+        if last:
+            self.compacted = self.dropped = last
+            self._drop_up_to(last, len(self._events) - count)
 
     def compact(self, revision: int, keep_events: bool) -> None:
         """Drop everything that only reads before a revision need. Call it only between commands.
@@ -101,12 +103,7 @@ class History:
         :param keep_events: whether a watch can still start at that revision. Its events lose their previous values.
         """
         last = revision - 1 if keep_events or revision == 1 else revision
-        if self._events and self._events[len(self._events) // 2][0] <= last:
-            self._rebuild_after(last)
-        else:
-            dropped: dict[bytes, int] = {}
-            self._drop_up_to(last, dropped)
-            self._forget(dropped)
+        self._drop_up_to(last, bisect_right(self._events, last, key=_revision))
         self.compacted, self.dropped = revision, max(self.dropped, last)
         for position, event in enumerate(list(takewhile(lambda each: each[0] == revision, self._events))):
             _, key, before, after = event
@@ -125,15 +122,21 @@ class History:
             elif event[2] is not None:
                 drop(event[1], event[2])
 
-    def _drop_up_to(self, revision: int, dropped: dict[bytes, int]) -> None:
-        """Drop the events up to a revision, and count them by key."""
+    def _drop_up_to(self, revision: int, count: int) -> None:
+        """Drop the events up to a revision, which are the first ``count``."""
         events, drop = self._events, self._values.drop
-        while events and events[0][0] <= revision:
-            _, key, before, _ = event = events.popleft()
+        if count > len(events) // 2:
+            self._rebuild_after(revision)
+            return
+        dropped: dict[bytes, int] = {}
+        for _ in range(count):
+            event = events.popleft()
+            key, before = event[1:3]
             self._bytes -= self._cost(event)
             dropped[key] = dropped.get(key, 0) + 1
             if before is not None:
                 drop(key, before)
+        self._forget(dropped)
 
     def _forget(self, dropped: dict[bytes, int]) -> None:
         for key, count in dropped.items():
