@@ -12,6 +12,7 @@ from binascii import a2b_base64
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
+from .._encoding._json import STRICT_NUMBERS
 from ..errors import RequestRefused
 from ..kv import (
     MAX_TXN_DEPTH,
@@ -36,7 +37,6 @@ _T = TypeVar("_T")
 
 MAX_JSON_VALUES: Final = 16_000
 """Maximum number of values in a body. The largest transaction has about 8000, if every field is spelled out."""
-_MAX_DIGITS: Final = 40
 _INTEGER: Final = re.compile(r"-?(0|[1-9][0-9]{0,18})", re.ASCII)
 _PROGRESS_NOTIFY_SECONDS: Final = 600.0
 _MIN_PROGRESS_SECONDS: Final = 0.1
@@ -186,22 +186,7 @@ def _invalid(path: str, rule: str) -> RequestRefused:
     return RequestRefused("invalid_field", f"{path} {rule}", {"field": path})
 
 
-def _short(number: str) -> str:
-    """Refuse a number whose conversion would take long."""
-    if len(number) > _MAX_DIGITS:
-        raise ValueError(f"a number has more than {_MAX_DIGITS} digits")
-    return number
-
-
-def _refuse_constant(name: str) -> None:
-    raise ValueError(f"{name} is not JSON")
-
-
-_DECODER: Final = json.JSONDecoder(
-    parse_int=lambda text: int(_short(text)),
-    parse_float=lambda text: float(_short(text)),
-    parse_constant=_refuse_constant,
-)
+_DECODER: Final = json.JSONDecoder(**STRICT_NUMBERS)
 
 
 def _load(body: bytes) -> _Message:

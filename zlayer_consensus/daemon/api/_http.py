@@ -12,6 +12,7 @@ from typing import Any, Final
 from twisted.web.http import parse_qs
 from twisted.web.iweb import IRequest
 
+from ..._encoding._json import STRICT_NUMBERS
 from ...web import Head
 
 Headers = Mapping[bytes, bytes]
@@ -22,7 +23,6 @@ NO_STORE: Final = {b"Cache-Control": b"no-store"}
 """Without this header, a caching proxy may serve a linearizable read with an old value."""
 MAX_JSON_BYTES: Final = 16 << 10
 """Longest JSON body of a request that has few fields, in bytes."""
-_MAX_DIGITS: Final = 40
 _MAX_TIMEOUT: Final = 300.0
 _MAX_INT: Final = (1 << 63) - 1
 _NUMBER: Final = re.compile(rb"[0-9]{1,19}", re.ASCII)
@@ -218,9 +218,7 @@ def read_json(request: IRequest, *, optional: bool = False) -> dict[str, Any]:
     if kind != b"application/json":
         raise ApiError(415, "unsupported_media_type", "the body must have the content type application/json")
     try:
-        value = json.loads(
-            body, object_pairs_hook=_unique, parse_constant=_no_constant, parse_int=_integer, parse_float=_number
-        )
+        value = json.loads(body, object_pairs_hook=_unique, **STRICT_NUMBERS)
     except (ValueError, RecursionError) as error:
         raise ApiError(400, "invalid_json", f"the body is not valid JSON: {error}") from None
     if not isinstance(value, dict):
@@ -233,24 +231,6 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(value) != len(pairs):
         raise ValueError("an object has the same name twice")
     return value
-
-
-def _integer(text: str) -> int:
-    return int(_short(text))
-
-
-def _number(text: str) -> float:
-    return float(_short(text))
-
-
-def _short(text: str) -> str:
-    if len(text) > _MAX_DIGITS:
-        raise ValueError(f"a number has more than {_MAX_DIGITS} digits")
-    return text
-
-
-def _no_constant(name: str) -> Any:
-    raise ValueError(f"{name} is not JSON")
 
 
 def invalid_field(field: str, rule: str) -> ApiError:
