@@ -199,7 +199,7 @@ class KeyValueMachineBase:
         finally:
             self._applied()
         # Version 1 also drops the newest revision if that is too large, so that no watch can see it.
-        self._store.commit(keep=self._store.revision_so_far + (context.version < 2))
+        self._store.commit(keep=self._store.revision + (2 if context.version < 2 else 1))
         self.index = context.index
         return result
 

@@ -41,7 +41,7 @@ _Changed = tuple[set[bytes], list[Delete]]
 """The keys that operations may put, and the deletions among them."""
 
 
-def validate(request: Command | Watch) -> None:
+def validate(request: Command | Compare | Watch) -> None:
     """Check the limits that every replica applies.
 
     :raises DomainError: if a limit is exceeded, with the reason ``empty_key``, ``key_too_long``, ``invalid_limit``,
@@ -49,11 +49,13 @@ def validate(request: Command | Watch) -> None:
         ``value_provided``, ``lease_provided``, ``invalid_lease`` or ``invalid_ttl``.
     :raises TypeError: if a key or a value is not bytes.
     """
-    if isinstance(request, Txn):
+    if isinstance(request, Put):
+        _validate_put(request)
+    elif isinstance(request, Txn):
         _validate_size(request)
         for part in parts_of(request):
             if not isinstance(part, Txn):
-                _validate_part(part)
+                validate(part)
         _changed_by(request, 1)
     elif isinstance(request, Watch):
         _validate_bounds(request.key, request.range_end)
@@ -61,34 +63,29 @@ def validate(request: Command | Watch) -> None:
         start, end = bounds(request.key, request.range_end)
         if end is not None and end <= start:
             raise DomainError("invalid_range", "the range of a watch must not be empty")
-    else:
-        _validate_part(request)
-
-
-def _validate_part(part: Command | Compare) -> None:
-    if isinstance(part, Put):
-        _validate_put(part)
-    elif isinstance(part, Range):
-        _validate_bounds(part.key, part.range_end)
-        _validate_number(part.limit, 0, "invalid_limit", "the limit")
+    elif isinstance(request, Range):
+        _validate_bounds(request.key, request.range_end)
+        _validate_number(request.limit, 0, "invalid_limit", "the limit")
         for name in _REVISION_FIELDS:
-            _validate_number(getattr(part, name), 0, "invalid_revision", name)
-    elif isinstance(part, Delete):
-        _validate_bounds(part.key, part.range_end)
-    elif isinstance(part, Compare):
-        _validate_bounds(part.key, part.range_end)
-        if part.target is not Target.VALUE:
-            _validate_number(part.operand, _MIN_INT, "invalid_compare", f"the operand of {part.target.name.lower()}")
-        elif not isinstance(part.operand, bytes):
+            _validate_number(getattr(request, name), 0, "invalid_revision", name)
+    elif isinstance(request, Delete):
+        _validate_bounds(request.key, request.range_end)
+    elif isinstance(request, Compare):
+        _validate_bounds(request.key, request.range_end)
+        if request.target is not Target.VALUE:
+            _validate_number(
+                request.operand, _MIN_INT, "invalid_compare", f"the operand of {request.target.name.lower()}"
+            )
+        elif not isinstance(request.operand, bytes):
             raise DomainError("invalid_compare", "the operand of value must be bytes")
-    elif isinstance(part, Compact):
-        _validate_number(part.revision, 1, "invalid_revision", "the revision")
-    elif isinstance(part, Grant):
-        _validate_number(part.lease, 0, "invalid_lease", "the id of a lease")
-        if type(part.ttl) is not int or not _MIN_INT <= part.ttl <= MAX_TTL:
+    elif isinstance(request, Compact):
+        _validate_number(request.revision, 1, "invalid_revision", "the revision")
+    elif isinstance(request, Grant):
+        _validate_number(request.lease, 0, "invalid_lease", "the id of a lease")
+        if type(request.ttl) is not int or not _MIN_INT <= request.ttl <= MAX_TTL:
             raise DomainError("invalid_ttl", f"the time to live must be a whole number of seconds up to {MAX_TTL}")
-    elif not isinstance(part, Txn):
-        _validate_number(part.lease, _MIN_INT, "invalid_lease", "the id of a lease")
+    else:
+        _validate_number(request.lease, _MIN_INT, "invalid_lease", "the id of a lease")
 
 
 def _validate_put(put: Put) -> None:
@@ -113,23 +110,19 @@ def _validate_bounds(key: bytes, range_end: bytes) -> None:
     if range_end == b"":
         _validate_key(key)
     else:
-        # One byte more, because a range continues at the last key with a NUL after it.
         for each in (key, range_end):
-            _validate_length(each, MAX_KEY_BYTES + 1)
+            _validate_key(each, is_bound=True)
 
 
-def _validate_key(key: bytes) -> None:
-    _validate_length(key, MAX_KEY_BYTES)
-    if not key:
-        raise DomainError("empty_key", "the key must not be empty")
-
-
-def _validate_length(key: bytes, limit: int) -> None:
+def _validate_key(key: bytes, is_bound: bool = False) -> None:
     if not isinstance(key, bytes):
         raise TypeError("the key must be bytes")
-    if len(key) > limit:
+    # A bound may have one byte more, because a range continues at the last key with a NUL after it.
+    if len(key) > MAX_KEY_BYTES + is_bound:
         details = {"size": len(key), "limit": MAX_KEY_BYTES}
         raise DomainError("key_too_long", f"the key has {len(key)} bytes, the limit is {MAX_KEY_BYTES}", details)
+    if not key and not is_bound:
+        raise DomainError("empty_key", "the key must not be empty")
 
 
 def _validate_size(txn: Txn) -> None:
