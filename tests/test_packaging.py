@@ -176,7 +176,8 @@ class RoomTests(SynchronousTestCase):
             for node in ast.walk(tree)
             if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("LoopingCall")
         }
-        self.assertEqual(found - {"node/_background.py", "daemon/_backups.py", "cli/cluster/_member.py"}, set())
+        commands = {f"cli/cluster/{name}.py" for name in ("_keys", "_lock", "_member")}
+        self.assertEqual(found - {"node/_background.py", "daemon/_backups.py", *commands}, set())
 
     def test_key_value_application_uses_public_names_alone(self) -> None:
         hidden = [f"{PACKAGE.name}.{room}" for room in ("raft", "network")]

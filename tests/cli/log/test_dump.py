@@ -78,7 +78,8 @@ class DumpTests(CliTestCase):
         make_log(self.data, 5)
         [entry] = self.of_kind("entry", "dump", self.data, "--from", 4, "--to", 4, "--payload", "decoded")
         record = next(each for each in records(segments(self.data)[0]) if each.first == 4)
-        payload = {"type": "Put", "key": {"utf8": "key-4"}, "value": {"utf8": "value-4"}}
+        options = {"lease": 0, "prev_kv": False, "ignore_value": False, "ignore_lease": False}
+        payload = {"type": "Put", "key": {"utf8": "key-4"}, "value": {"utf8": "value-4"}, **options}
         self.assertEqual(
             {
                 "kind": "entry",

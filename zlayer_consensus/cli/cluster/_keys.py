@@ -247,7 +247,7 @@ def watch_command(remote: Remote, out: Output, key: str, prefix: bool, revision:
         async with client.watch(os.fsencode(key), prefix=prefix, start_revision=revision or 0) as stream:
             checks = LoopingCall(lambda: stream.close() if _reader_has_left() else None)
             checks.clock = client.clock
-            _ = checks.start(_PIPE_INTERVAL)
+            checking = checks.start(_PIPE_INTERVAL)
             try:
                 while events := await stream.read():
                     for event in events[: limit and limit - count]:
@@ -263,7 +263,9 @@ def watch_command(remote: Remote, out: Output, key: str, prefix: bool, revision:
                     ) from None
                 raise
             finally:
-                checks.stop()
+                if checks.running:
+                    checks.stop()
+                await checking  # raises the exception that has ended the checks, if any
         raise BrokenPipeError
 
     with warnings_shown(out):

@@ -134,11 +134,13 @@ class _LockedCommand:
             )
         reports = LoopingCall(report)
         reports.clock = reactor
-        _ = reports.start(_REPORT_INTERVAL * self._ttl)
+        reporting = reports.start(_REPORT_INTERVAL * self._ttl)
         _ = lock.when_ended().addCallback(report)
         outcome = await self._channel.ended
-        reports.stop()
+        if reports.running:
+            reports.stop()
         _ = guard.wait()
+        await reporting  # if a report has failed, the guard has ended the command at its last deadline
         match outcome:
             case ["exited", status]:
                 return int(status)
