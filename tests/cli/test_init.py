@@ -133,7 +133,7 @@ class InitTests(CliTestCase):
 
     def test_services_of_compose(self) -> None:
         said = self.init("--compose", "a", "b")
-        self.assertIn("docker compose exec a zconsensus status --config /etc/zconsensus/node.toml", said)
+        self.assertIn("docker compose exec a zconsensus status --wait --config /etc/zconsensus/node.toml", said)
         self.assertEqual([each.peer_address for each in self.config("b").members], ["a:7001", "b:7001"])
         said = self.init("--compose", "c", "--join", "a:7001", "--first-id", "3")
         self.assertIn("docker compose exec a zconsensus member add 3 c:7001 --config /etc/", said)

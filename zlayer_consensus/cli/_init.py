@@ -424,5 +424,5 @@ def _next_steps(
         lines.append("Then add them to the cluster, with the configuration file of a member:")
         lines += [f"  {tool} member add {node.node_id} {node.peer} --config {config}" for node in nodes]
     else:
-        lines += ["Then check their status:", f"  {tool} status --config {config}"]
+        lines += ["Then check their status:", f"  {tool} status --wait --config {config}"]
     return "\n".join(lines)
