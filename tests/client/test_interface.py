@@ -222,6 +222,10 @@ class WatchTests(StoreTestCase):
 
 
 class LeaseTests(StoreTestCase):
+    def test_lease_has_no_id_before_its_grant(self) -> None:
+        """With the id 0, a put would make a key that never expires."""
+        self.assertRaises(RuntimeError, lambda: self.client.lease(2).id)
+
     def test_renewed_until_the_block_ends(self) -> None:
         async def run() -> None:
             async with self.client.lease(2) as lease:

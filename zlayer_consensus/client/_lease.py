@@ -35,8 +35,7 @@ class Lease:
     def __init__(self, backend: Backend, ttl: int) -> None:
         if type(ttl) is not int or not MIN_TTL <= ttl <= MAX_TTL:
             raise ValueError(f"ttl must be a whole number of seconds from {MIN_TTL} to {MAX_TTL}, not {ttl!r}")
-        self.id = 0
-        """The id, for :meth:`KeyValueClient.put`; 0 until the lease is granted."""
+        self._id = 0
         self.ttl = ttl
         """The time to live, in seconds."""
         self._backend = backend
@@ -50,9 +49,19 @@ class Lease:
         self._is_used = self._is_revoked = False
 
     @property
+    def id(self) -> int:
+        """The id, for :meth:`KeyValueClient.put`.
+
+        :raises RuntimeError: if the lease has not been granted.
+        """
+        if not self._id:  # a put with the lease 0 would succeed, and its key would stay forever
+            raise RuntimeError("the lease has not been granted; use async with, or await its grant()")
+        return self._id
+
+    @property
     def remaining(self) -> float:
         """The seconds for which the holder can rely on the lease without another keepalive; 0 unless it is alive."""
-        if not self.id or self._ended.has_happened:
+        if not self._id or self._ended.has_happened:
             return 0.0
         return max(0.0, self._sent + _TRUSTED * self.ttl - self._clock.seconds())
 
@@ -91,19 +100,19 @@ class Lease:
         :return: the number of keys that were deleted; None if that is not known, or if this was called before.
         """
         self._check_time()
-        if self._is_revoked or not self.id:
+        if self._is_revoked or not self._id:
             self._ended.happen()
             return succeed(None)
         self._is_revoked = True
         was_lost = self._ended.has_happened
         self._ended.happen()
-        revoking = self._backend.revoke(self.id, self.ttl)
+        revoking = self._backend.revoke(self._id, self.ttl)
         return succeed(None) if was_lost else revoking
 
     def abandon(self, reason: str = "it was abandoned") -> None:
         """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live."""
         if not self._ended.has_happened:
-            self._ended.happen(LeaseLost(self.id, reason))
+            self._ended.happen(LeaseLost(self._id, reason))
 
     def when_ended(self) -> Deferred[ConsensusError | None]:
         """Return a new Deferred that fires with a :exc:`~zlayer_consensus.errors.LeaseLost` when the lease is lost.
@@ -132,7 +141,7 @@ class Lease:
             result: LeaseResult = await self._backend.execute(Grant(self.ttl), end - sent)
             # After an election, too little of the lease may be left. It has no keys, and runs out by itself.
             if self._clock.seconds() - sent < self.ttl / 2:
-                self.id, self._sent = result.lease, sent
+                self._id, self._sent = result.lease, sent
                 return
         raise DeadlineExceeded("the grant of a lease", timeout)
 
@@ -156,7 +165,7 @@ class Lease:
             self._timer = self._clock.callLater(max(self.remaining, 0.001), self._on_timer)
 
     def _check_time(self) -> None:
-        if self.id and not self.alive:
+        if self._id and not self.alive:
             self.abandon(f"it was not renewed within {_TRUSTED * self.ttl:g} s{self._problem}")
 
     async def _renew(self) -> None:
@@ -168,7 +177,7 @@ class Lease:
             if not left:
                 break
             try:
-                result = await self._backend.execute(KeepAlive(self.id), min(left, self._backend.timeout), silence)
+                result = await self._backend.execute(KeepAlive(self._id), min(left, self._backend.timeout), silence)
             except ConsensusError as error:
                 self._problem, pause = f" ({error})", next(delays)
                 continue
