@@ -2,11 +2,11 @@
 
 import json
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from treq.testing import RequestTraversalAgent
 from twisted.internet.defer import Deferred, fail
-from twisted.internet.error import ConnectionLost, ConnectionRefusedError
+from twisted.internet.error import ConnectionDone, ConnectionLost, ConnectionRefusedError
 from twisted.internet.task import Clock, deferLater
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
@@ -310,6 +310,16 @@ class FailOverTests(ClientTestCase):
     def test_invalid_addresses(self) -> None:
         for addresses in ((), ("10.0.0.1",), ("ftp://a:1",), ("a b:1",)):
             self.assertRaises(ValueError, self.make, *addresses)
+        self.assertIn("needs TLS settings", str(self.assertRaises(ValueError, self.make, "https://a:1")))
+        self.assertIn("not one string", str(self.assertRaises(TypeError, ConsensusClient, self.clock, "a:1")))
+
+    def test_node_that_closes_a_plain_connection(self) -> None:
+        """That is what a node with TLS does."""
+        agent = Mock(
+            spec=["request"], request=lambda *_, **__: fail(ResponseNeverReceived([Failure(ConnectionDone())]))
+        )
+        client = ConsensusClient(self.clock, ["a:1"], agent=agent)
+        self.assertIn("does the node expect TLS?", str(self.error(ClusterUnreachable, client.get(b"a"), 10)))
 
 
 class OtherClusterTests(ClientTestCase):

@@ -75,6 +75,8 @@ class Members:
     def __init__(
         self, caller: Caller, clock: IReactorTime, addresses: Iterable[str], scheme: str, discover: bool
     ) -> None:
+        if isinstance(addresses, str):
+            raise TypeError("addresses must be a list of addresses, not one string")
         self._caller = caller
         self._clock = clock
         self._scheme = scheme
@@ -273,6 +275,8 @@ class _Attempts:
     def unreachable(self, url: str, error: PeerUnreachable) -> None:
         """Record that a member did not respond."""
         self._reasons[url] = error.reason
+        if self.is_probing and url.startswith("http:") and error.reason.startswith("ConnectionDone"):
+            self._reasons[url] += " (does the node expect TLS?)"
         if error.sent:
             self._may_have_happened(str(error))
 

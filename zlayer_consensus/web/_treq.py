@@ -57,6 +57,8 @@ def base_url(address: str, scheme: str = "http") -> DecodedURL:
         raise ValueError("a host has only printable ASCII characters, and no spaces")
     if "://" not in address and not address.rpartition(":")[2].isdecimal():
         raise ValueError("an address without a scheme must be host:port")
+    if (url.scheme, scheme) == ("https", "http"):
+        raise ValueError("an https URL needs TLS settings, with the authority of the nodes' certificates")
     if url.scheme != scheme or not url.host or not 0 < (url.port or 0) < 1 << 16:
         raise ValueError(f"an address must be host:port or an {scheme} URL")
     if url.encoded_url.userinfo or url.query or url.fragment:
