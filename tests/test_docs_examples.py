@@ -123,7 +123,7 @@ class JobsTests(SynchronousTestCase):
 
 class NumbersTests(ClientTestCase):
     def test_no_number_is_given_twice(self) -> None:
-        next_number = runpy.run_path(str(EXAMPLES / "numbers.py"))["next_number"]
+        next_number = runpy.run_path(str(EXAMPLES / "next_number.py"))["next_number"]
         numbers = [Deferred.fromCoroutine(next_number(self.client)) for _ in range(3)]
         self.wait(0)
         self.assertEqual(sorted(map(self.successResultOf, numbers)), [1, 2, 3])

@@ -217,7 +217,7 @@ class PagesTests(SynchronousTestCase):
         self.follow("disaster", before=f"{five}{lost}")
 
     def test_http(self) -> None:
-        self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {DOCS}/examples/numbers.py .")
+        self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {DOCS}/examples/next_number.py .")
 
     def test_programs(self) -> None:
         before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*.py {DOCS}/examples/{{embedding.py,*counter.*}} ."
@@ -255,7 +255,8 @@ class PagesTests(SynchronousTestCase):
         """
         pasted = re.sub(r"(?m)^twistd -ny .*$", until_counted, pasted)
         printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{pasted}echo the end")
-        expected = ["^1$", "^1$", "^hello", "count: 1$", "count: 2$", "^PASSED", " 2 passed", "greeting", "^the end"]
+        expected = ["^1$", "^1$", "^hello", r"fencing token: \d+$", "^my turn$", "count: 1$", "count: 2$"]
+        expected += ["^PASSED", " 2 passed", "greeting", "^the end"]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
         self.assertNotIn("Traceback", printed + "".join(log.read_text("utf-8") for log in machines.home.glob("*.log")))
 
