@@ -184,6 +184,16 @@ class WatchTests(StoreTestCase):
         self.assertEqual(watch.revision, 1, "the revision is not complete")
         self.assertEqual([each.kv.key for each in self.result(watch.read())], keys[3:])
 
+    def test_closing_does_not_count_dropped_events_as_delivered(self) -> None:
+        """A later watch that starts after ``revision`` would miss them."""
+        for _ in range(3):
+            self.result(self.other.put(b"k", b""))
+        watches = [self.result(self.client.watch(b"k", start_revision=2).start()) for _ in range(2)]
+        self.wait(0.5)
+        watches[0].close()
+        self.result(self.client.close())
+        self.assertEqual([each.revision for each in watches], [1, 1])
+
     def test_large_revision_comes_whole(self) -> None:
         for number in range(7):
             self.result(self.other.put(b"k%d" % number, bytes(900_000)))

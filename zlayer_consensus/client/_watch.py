@@ -83,7 +83,7 @@ class WatchStream:
 
     def close(self) -> None:
         """End the watch, and with it an iteration that is in progress. Idempotent."""
-        self._events.clear()
+        self._drop_events()
         self._closed.happen()
         self._disconnect()
         self._wake()
@@ -180,8 +180,14 @@ class WatchStream:
         self._events += events
         self._next = max(self._next, changes.revision + 1)  # the node may be behind the one before it
 
+    def _drop_events(self) -> None:
+        """Drop the events that were fetched but not delivered, without moving :attr:`revision` past them."""
+        if self._events:
+            self._next = self._events[0].kv.mod_revision
+            self._events.clear()
+
     def _client_closed(self) -> None:
-        self._events.clear()
+        self._drop_events()
         self._closed.happen(self._backend.closed.error)
         self._disconnect()
         self._wake()
