@@ -410,6 +410,14 @@ class RightsTests(EtcdCase):
         self.clients.refresh()
         self.assertEqual([wire.aborted for wire in wires], [True, False])
 
+    def test_token_that_moves_to_another_client_ends_its_watches(self) -> None:
+        wires = self.watch("alice", self.alice), self.watch("bob", self.bob)
+        (self.directory / "alice").write_text("")
+        (self.directory / "bob").write_text(f"{'bob' * 8}\n{'alice' * 8}")
+        self.clients.refresh()
+        self.refused(self.watch("alice", self.alice), 403, "permission denied")
+        self.assertEqual([wire.aborted for wire in wires], [True, False])
+
 
 class ClusterTests(EtcdCase):
     def test_version_ignores_a_body(self) -> None:

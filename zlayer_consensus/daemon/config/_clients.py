@@ -128,14 +128,15 @@ class Clients:
 
     def refresh(self) -> None:
         """Read the token files that have changed. A file that is missing or cannot be used revokes its tokens."""
-        before = set(self._by_token)
+        before = dict(self._by_token)
         for file in self._files:
             stamp = stamp_of(file.path)
             # A problem may end without a change of the file, as when the process was out of descriptors.
             if stamp != file.stamp or file.problem:
                 file.stamp = stamp
                 self._reload(file)
-        if not before <= self._by_token.keys():
+        # A token that has moved to another client has lost the rights of the first.
+        if any(self._by_token.get(digest) is not client for digest, client in before.items()):
             for callback in self._subscribers:
                 callback()
 
