@@ -398,7 +398,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :param timeout: seconds, a day at most; by default ``proposal_timeout``.
         :param forward: whether a follower sends the command to the leader; by default ``forward_proposals``.
         :param frees_space: whether the command makes the state smaller. While the disks of a majority are full, all
-            other commands fail with ``OutOfSpace``.
+            other commands fail with ``OutOfSpace``. Such a command must be small, because it is written to the log's
+            reserve, and a node stops if that overflows.
         :raises DomainError: if ``apply`` raised it. The command was applied, and this is its result.
         :raises NotLeader: this call has done nothing. The same is true for ``Overloaded``, ``OutOfSpace``,
             ``ProposalTooLarge``, ``TransferInProgress``, ``ConversionError``, ``SessionSequenceReused`` and

@@ -6,10 +6,22 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from twisted.internet.defer import gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import DeadlineExceeded, OutOfSpace, TransferInProgress
-from zlayer_consensus.kv import Delete, Put, encode
+from zlayer_consensus.kv import (
+    ANYBODY,
+    MAX_KEY_BYTES,
+    Compare,
+    Comparison,
+    Delete,
+    KeyValueService,
+    Put,
+    Target,
+    Txn,
+    encode,
+)
 
 from ...kits.node_cluster import parts
 from .test_space import SmallDisks, SmallValueDisks
@@ -112,6 +124,25 @@ class NothingLeftTests(SynchronousTestCase):
             _ = leader.propose(["delete", f"k{number}"], frees_space=True).addBoth(deleted.append)
         c.run(5.0)
         self.assertEqual((100, [True] * 20), (min(asked, 100), deleted))
+
+    def test_burst_of_deletions_that_is_larger_than_the_reserve(self) -> None:
+        c = self.filled(SmallDisks, 100)
+        c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
+        c.run(2.0)
+        leader = c.leader()
+        burst = [leader.propose(["delete", "k" * 500], frees_space=True, timeout=60.0) for _ in range(400)]
+        self.assertEqual([False] * 400, c.outcome(gatherResults(burst, consumeErrors=True), 60.0))
+        self.assertEqual([False] * 3, [node.metrics().stopped for node in c.nodes.values()])
+
+    def test_transaction_that_is_larger_than_the_reserve(self) -> None:
+        """It is refused, although it only deletes. The largest single deletion is not."""
+        c = self.filled(SmallValueDisks, 100)
+        c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
+        c.run(2.0)
+        service = KeyValueService(c.leader(), c.clock)
+        large = Txn((Compare(b"k1", Target.VALUE, Comparison.LESS, bytes(1 << 20)),), (Delete(b"k1"),))
+        c.error(service.execute(ANYBODY, large), OutOfSpace)
+        c.result(service.execute(ANYBODY, Delete(b"a" * MAX_KEY_BYTES, b"b" * MAX_KEY_BYTES)))
 
     def test_a_new_leader_whose_followers_have_next_to_no_space(self) -> None:
         """They take its first entry: without that nothing would be committed, nothing purged, no space come back."""

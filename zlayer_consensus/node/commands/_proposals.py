@@ -16,6 +16,8 @@ from ._batch_timer import BatchTimer
 from ._forward_client import ForwardClient
 from ._proposal import Proposal, ProposalCounts
 
+_RESERVE_BATCH_BYTES = 4 << 10
+"""The size at which a batch is complete while the disks are full. It must fit into the rest of the log's reserve."""
 _SPACE_RETRY_SECONDS = 0.01
 """How long proposals wait at a time while the log has almost no space (S-10)."""
 
@@ -103,7 +105,8 @@ class Proposals(Part):
     def _take_batch(self) -> list[Proposal]:
         batch: list[Proposal] = []
         size, limits = 0, self._node.chunk_sizes
-        while self._queue and len(batch) < limits.batch_entries and size < limits.batch_bytes:
+        enough = min(limits.batch_bytes, _RESERVE_BATCH_BYTES) if self._core.full_members else limits.batch_bytes
+        while self._queue and len(batch) < limits.batch_entries and size < enough:
             proposal = self._queue.popleft()
             if proposal.called:  # expired or cancelled
                 proposal.release()

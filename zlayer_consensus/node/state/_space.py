@@ -166,10 +166,13 @@ class Space(Part):
     def holds_proposals_back(self) -> bool:
         """Whether even the proposals that free space have to wait.
 
-        They are written one batch at a time, so that a shrinking reserve is noticed before it is used up.
+        They are written and committed one batch at a time, so that a shrinking reserve is noticed before it is used
+        up, and a snapshot can free what it holds.
         """
         core = self._core
-        return bool(core.full_members) and (self.writes_must_wait or core.durable < core.last.index)
+        if not core.full_members:
+            return False
+        return self.writes_must_wait or min(core.durable, core.commit_index) < core.last.index
 
     def reserved_for_log(self) -> int:
         """Return how many bytes a new snapshot must leave to the log."""
