@@ -64,6 +64,10 @@ class RightsTests(ServiceTestCase):
         allowed = Txn((), (Put(b"w/k"), Delete(b"a/", b"a0", prev_kv=True), Range(b"r/", b"r0")))
         self.assertEqual(self.execute(Compact(self.execute(allowed, ALICE).revision), ADMIN).compacted, 2)
 
+    def test_client_without_rights_appends_nothing(self) -> None:
+        for command in (Txn(), kv.TimeToLive(1)):
+            self.assertEqual(self.execute(command, kv.Client("monitor", {})), "forbidden", command)
+
     def test_lease_belongs_to_its_client(self) -> None:
         lease = self.execute(Grant(60), ALICE).lease
         self.cluster.wait(self.cluster.node().trigger("snapshot"))

@@ -289,6 +289,8 @@ def _check_rights(client: Client, part: Command | Compare) -> None:
         client.may_somewhere(Right.WRITE) or client.may(Right.ADMINISTER)
     ):
         raise client.forbidden(Right.WRITE)
+    elif not any(client.rights.values()):  # even an empty transaction takes an entry of the log
+        raise client.forbidden(Right.READ)
 
 
 def _on_behalf(client: Client, command: Command) -> Command | AsClient:
