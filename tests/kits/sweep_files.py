@@ -114,7 +114,7 @@ class FilesDirectory(Directory):
 
     def stopped(self) -> SimulatedFileSystem:
         """Return it after a clean stop."""
-        files, draw = SimulatedFileSystem(), Commands("sweep 12", keys=8, largest=120)
+        files, draw = SimulatedFileSystem(), Commands("sweep 25", keys=8, largest=120)
         node = _Node(files, self._make_log)
         for count in (*(20 for _ in range(self._rounds)), 8):
             node.append([draw.next() for _ in range(count)])
