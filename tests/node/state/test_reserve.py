@@ -139,7 +139,7 @@ class NothingLeftTests(SynchronousTestCase):
         c = self.filled(SmallValueDisks, 100)
         c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
         c.run(2.0)
-        service = KeyValueService(c.leader(), c.clock)
+        service = KeyValueService(c.leader())
         large = Txn((Compare(b"k1", Target.VALUE, Comparison.LESS, bytes(1 << 20)),), (Delete(b"k1"),))
         c.error(service.execute(ANYBODY, large), OutOfSpace)
         c.result(service.execute(ANYBODY, Delete(b"a" * MAX_KEY_BYTES, b"b" * MAX_KEY_BYTES)))
