@@ -220,7 +220,8 @@ class Calm:
             + 2 * config.effective_snapshot_timeout
             + sum(_FIXED_WAITS.values())
         )
-        step = 2 * (2 * knobs.delay[1] + 4 * (0.0 if knobs.inline_disk else knobs.disk_latency))
+        disk = 4 * (0.0 if knobs.inline_disk else knobs.disk_latency)
+        step = 2 * (2 * knobs.delay[1] + disk)
         logs, snapshots = [0], 0
         for process in self._processes():
             core = process.inside.core
@@ -231,7 +232,9 @@ class Calm:
                 parts = len(manifest.parts) if manifest is not None else 0
                 snapshots = max(snapshots, -(-size // config.snapshot_chunk_bytes) + parts + 1)
         batch = min(config.max_payload_entries, max(1, config.max_payload_bytes // _ENTRY_BYTES))
-        return self._slow * (seconds + step * (max(logs) / batch + snapshots))
+        # A node that is far behind with applying reads the entries from its disk again.
+        reads = max(logs) / max(1, knobs.apply_bytes // _ENTRY_BYTES)
+        return self._slow * (seconds + step * (max(logs) / batch + snapshots) + disk * reads)
 
     def _processes(self) -> list[Process]:
         hosts = self._cluster.hosts
