@@ -260,7 +260,7 @@ class Checker:
         elif isinstance(message, HeartbeatRequest):
             self.evidence.asked(message.term, sender, message.round)
         elif isinstance(message, ReadIndexRequest):
-            self.evidence.followed(message.term, target, sender)
+            self.evidence.followed(message.term, sender)
 
     def _reply(self, sender: int, target: int, message: Any, request: Any) -> None:
         """Check a reply from ``target`` to ``sender``."""

@@ -23,8 +23,6 @@ class _Leadership:
         """The moment at which each of these rounds started."""
         self.answered: dict[int, int] = {}
         """The latest round that each node has replied to."""
-        self.followed: dict[int, int] = {}
-        """When each node last asked the leader for a read index."""
         self.configurations: list[tuple[int, Membership]] = []
         """The configurations that the leader used, each with the moment at which it took effect."""
 
@@ -42,6 +40,9 @@ class Evidence:
         """The voters of each candidate, by (term, candidate)."""
         self._leaderships: dict[tuple[int, int], _Leadership] = {}
         """By (term, leader)."""
+        self._followed: dict[int, dict[int, int]] = {}
+        """By term: when each node last asked for a read index. Where it sent the request does not matter: a term has
+        one leader, which may respond at another node's address."""
 
     def voted(self, term: int, voter: int, candidate: int) -> None:
         """Record a vote when it is sent or, for a candidate's own vote, when it is durable."""
@@ -74,16 +75,16 @@ class Evidence:
         found = self._leaderships.setdefault((term, leader), _Leadership())
         found.answered[voter] = max(number, found.answered.get(voter, 0))
 
-    def followed(self, term: int, leader: int, voter: int) -> None:
+    def followed(self, term: int, voter: int) -> None:
         """Record that a follower sends a read index request."""
         self.moment += 1
-        self._leaderships.setdefault((term, leader), _Leadership()).followed[voter] = self.moment
+        self._followed.setdefault(term, {})[voter] = self.moment
 
     def confirms(self, since: int) -> bool:
         """Return whether a quorum has confirmed any leader after ``since``, as a read started then requires."""
-        for (_, leader), found in reversed(self._leaderships.items()):
+        for (term, leader), found in reversed(self._leaderships.items()):
             at = bisect_left(found.moments, since + 1)
-            having = {leader, *(voter for voter, moment in found.followed.items() if moment > since)}
+            having = {leader, *(voter for voter, moment in self._followed.get(term, {}).items() if moment > since)}
             if at < len(found.rounds):
                 having |= {voter for voter, number in found.answered.items() if number >= found.rounds[at]}
             began = [moment for moment, _ in found.configurations]
