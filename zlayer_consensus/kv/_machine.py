@@ -282,7 +282,9 @@ class KeyValueMachineBase:
         self.txns += 1
         results = []
         for each in operation.operations:
-            if self._version < 2:  # it refuses any operation after a read that has exceeded the budget alone
+            # Version 1 refuses every operation that follows the read of a value larger than the budget. Replicas of
+            # both versions must agree on that during an upgrade.
+            if self._version < 2:
                 self._charge([0])
             results.append(self._operation(each))
         return [TXN, self._store.revision_so_far, operation.succeeded, results]
@@ -313,7 +315,7 @@ class KeyValueMachineBase:
         for key, _ in pairs:
             store.delete(key)
         if delete.range_end:
-            self._visited -= len(pairs)  # they count as changes now
+            self._visited -= len(pairs)  # the budget counts them among the pending changes instead
         return [DELETE, store.revision_so_far, len(pairs), *previous]
 
     def _range(self, request: Range) -> list[Any]:

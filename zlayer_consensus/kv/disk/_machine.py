@@ -39,7 +39,8 @@ COMPACTION_BYTES = 8 << 20
 _BY_HASH: Final = frozenset((Comparison.EQUAL, Comparison.NOT_EQUAL))
 """Value comparisons that need no read, because the digest share in the record is a hash of the value."""
 _DRY_RUN: Final = ApplyContext(0, 0, 0, VERSION)
-"""The commands that read values use neither index nor time, and no version reads more of them than the newest."""
+"""The context of a dry run. Commands that read values do not use its index or time. With the newest version, the run
+finds every value that an earlier version would read."""
 
 
 @implementer(IStateMachineFiles, IStateDigest)
