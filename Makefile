@@ -71,7 +71,7 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
 VALUES_ON_DISK := --scenario zlayer_consensus.testing.simulation:values_on_disk
 
-# Most of the known bugs show within 60 seeds (docs/internals/mutants.rst).
+# Most of the known bugs show within 60 seeds.
 simulate: venv ## Simulate clusters under faults, one for each of some seeds
 	@$(SIMULATE) --seeds 1..60
 	@$(SIMULATE) --seeds 1..15 $(VALUES_ON_DISK)
@@ -115,7 +115,6 @@ fuzz: venv ## Search for input that a decoder cannot take: make fuzz SECONDS=600
 # How many seeds each gets, and on how many cores: make mutants SEEDS=100 JOBS=4
 mutants: venv ## Put known bugs into copies of the code, and see that the simulator finds each
 	@$(BIN)/python -m tests.mutants --seeds $(or $(SEEDS),500) --jobs $(or $(JOBS),1)
-	@$(BIN)/python -m tests.mutants.reseed
 
 # Some parts only, or with etcd in the place of our nodes: make compat ONLY="tooz patroni" ETCD=1
 compat: venv ## Run programs that were written for etcd, and compare the results with etcd's

@@ -1,4 +1,4 @@
-"""``python -m tests.mutants [NAME ...] [--seeds N] [--jobs N] [--rst]``: whether the simulator finds every bug."""
+"""``python -m tests.mutants [NAME ...] [--seeds N] [--jobs N]``: checks that the simulator finds every bug."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from ._patch import BadPatch, Mutant, load_all
-from ._report import line, summary, write_table
 from ._runner import Result, RunFailed, end_all, run
 
 _NOT_CAUGHT, _USAGE = 1, 2
@@ -21,7 +20,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seeds", type=_positive, default=500, help="seeds for each (default: 500)")
     parser.add_argument("--jobs", type=_positive, default=1, help="processes (default: 1)")
     parser.add_argument("--timeout", type=_positive, default=3600, help="seconds for each (default: 3600)")
-    parser.add_argument("--rst", action="store_true", help="write the results into docs/internals/mutants.rst")
     parser.add_argument("--list", action="store_true", help="only show what there is")
     options = parser.parse_args(arguments)
     try:
@@ -38,12 +36,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"{mutant.name:<26} {', '.join(mutant.hazards):<18} {mutant.breaks}")
         return 0
     results, failures = _run_all(chosen, options)
-    print(summary(results), flush=True)
+    missed = [result.mutant.name for result in results if not result.caught]
+    print(f"{len(results) - len(missed)} of {len(chosen)} mutants were caught")
+    if missed:
+        print(f"not caught: {', '.join(missed)}")
     if failures:
         return _USAGE
-    if options.rst:
-        write_table(results)
-    return 0 if all(result.caught for result in results) else _NOT_CAUGHT
+    return _NOT_CAUGHT if missed else 0
 
 
 def _run_all(mutants: list[Mutant], options: argparse.Namespace) -> tuple[list[Result], int]:
@@ -62,12 +61,17 @@ def _run_all(mutants: list[Mutant], options: argparse.Namespace) -> tuple[list[R
                     print(error, file=sys.stderr, flush=True)
                 else:
                     results.append(result)
-                    print(line(result), flush=True)
+                    print(_describe(result), flush=True)
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             end_all()
             raise
     return results, failures
+
+
+def _describe(result: Result) -> str:
+    found = f"seed {result.seed}: {result.invariant}" if result.seed else f"{result.seeds} seeds"
+    return f"{result.mutant.name:<26} {result.verdict:<9} {found} ({result.seconds:.0f} s)"
 
 
 def _positive(text: str) -> int:

@@ -13,13 +13,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from ._patch import Mutant
 
-__all__ = ["CAUGHT", "ROOT", "Result", "RunFailed", "end_all", "failing", "replay", "run"]
+__all__ = ["Result", "RunFailed", "end_all", "run"]
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PACKAGE = "zlayer_consensus"
@@ -29,16 +28,6 @@ CAUGHT = {10: "safety", 11: "liveness", 12: "crash"}
 _PASSED, _VACUOUS = 0, 13
 _FAILED_SEED = re.compile(r"^seed (\d+): (safety|liveness|crash): (.+?)(?:: (.*))?$", re.MULTILINE)
 _TAIL = 2000
-_RUN_PLANS = f"""
-import resource, sys
-from {PACKAGE}.testing.simulation._plan_file import read_plan
-from {PACKAGE}.testing.simulation._run import run_plan
-for path in sys.argv[1:]:
-    used = resource.getrusage(resource.RUSAGE_SELF).ru_utime
-    resource.setrlimit(resource.RLIMIT_CPU, (int(used) + 600, resource.RLIM_INFINITY))
-    if run_plan(read_plan(path)).failed:
-        print(path, flush=True)
-"""
 _processes: set[subprocess.Popen[str]] = set()
 """The simulators that run. They have process groups of their own, so that an interrupt does not reach them."""
 
@@ -59,11 +48,10 @@ class Result:
     verdict: str
     seconds: float
     seeds: int
-    """How many seeds it took; without a catch, how many were tried."""
+    """How many seeds the simulator was given."""
     seed: int = 0
     """The seed that failed."""
     invariant: str = ""
-    text: str = ""
 
     @property
     def caught(self) -> bool:
@@ -71,93 +59,45 @@ class Result:
         return self.verdict in CAUGHT.values()
 
 
-def run(
-    mutant: Mutant, *, first: int = 1, last: int = 500, jobs: int = 1, timeout: float = 3600, root: Path = ROOT
-) -> Result:
+def run(mutant: Mutant, *, last: int, jobs: int, timeout: float) -> Result:
     """Look for a mutant, until a seed fails or there are no more.
 
-    :param first: the first seed.
-    :param last: the last one.
+    :param last: the last seed; the first is 1.
     :param jobs: processes of the simulator. With one, the seed that is found is the lowest that fails.
     :param timeout: seconds after which a run counts as hung.
-    :param root: the project that is copied.
     :raises BadPatch: if the patch does not fit the code.
     :raises RunFailed: if there is no verdict.
     """
     begin = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
-        copy = _mutated(mutant, root, Path(directory))
+        copy = _mutated(mutant, Path(directory))
         _check_imported(copy, mutant)
         scenario = ["--scenario", mutant.scenario] if mutant.scenario else []
-        options = ["--seeds", f"{first}..{last}", "--first", "--no-shrink", "--jobs", str(jobs), *scenario]
+        options = ["--seeds", f"1..{last}", "--first", "--no-shrink", "--jobs", str(jobs), *scenario]
         code, output = _simulate(copy, options, timeout)
         seconds = time.monotonic() - begin
-        tried = last - first + 1
         if code is None:
-            return Result(mutant, "hung", seconds, tried)
+            return Result(mutant, "hung", seconds, last)
         if code in (_PASSED, _VACUOUS):
-            return Result(mutant, "survived" if code == _PASSED else "vacuous", seconds, tried)
+            return Result(mutant, "survived" if code == _PASSED else "vacuous", seconds, last)
         # With several processes more than one seed may have failed; the exit code is that of the worst.
         found = next((each for each in _FAILED_SEED.finditer(output) if each[2] == CAUGHT.get(code)), None)
         if found is None:
             raise RunFailed(f"{mutant.name}: the simulator ended with {code}:\n{output[-_TAIL:]}")
         seed, verdict = int(found[1]), found[2]
-        if not _passes(root, seed, scenario, timeout):
+        if not _passes(ROOT, seed, scenario, timeout):
             verdict = "not its doing"
-        return Result(mutant, verdict, seconds, seed - first + 1, seed, found[3], found[4] or "")
+        return Result(mutant, verdict, seconds, last, seed, found[3])
 
 
-def replay(mutant: Mutant, plan: Path, *, timeout: float = 600, root: Path = ROOT) -> str:
-    """Run a saved plan over a mutant; return its verdict: one of ``CAUGHT``, or ``survived``, ``vacuous`` or ``hung``.
-
-    :raises BadPatch: if the patch does not fit the code.
-    :raises RunFailed: if there is no verdict.
-    """
-    with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
-        copy = _mutated(mutant, root, Path(directory))
-        code, output = _simulate(copy, ["--plan", str(plan), "--no-shrink"], timeout)
-    if code is None:
-        return "hung"
-    verdicts = {**CAUGHT, _PASSED: "survived", _VACUOUS: "vacuous"}
-    if code not in verdicts:
-        raise RunFailed(f"{mutant.name}: the simulator ended with {code}:\n{output[-_TAIL:]}")
-    return verdicts[code]
-
-
-def failing(mutant: Mutant, plans: Sequence[Path], *, root: Path = ROOT) -> Generator[Path, None, None]:
-    """Run plans over a mutant, one after the other in a single process, and yield those that fail.
-
-    A plan that takes ten minutes of processor time ends the process, and the plans after it do not run.
-
-    :raises BadPatch: if the patch does not fit the code.
-    """
-    with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
-        copy = _mutated(mutant, root, Path(directory))
-        arguments = [sys.executable, "-c", _RUN_PLANS, *map(str, plans)]
-        process = subprocess.Popen(
-            arguments, cwd=copy, env=_environment(copy), stdout=subprocess.PIPE, text=True, start_new_session=True
-        )
-        _processes.add(process)
-        try:
-            assert process.stdout is not None
-            for line in process.stdout:
-                yield Path(line.rstrip("\n"))
-        finally:
-            _kill(process)
-            process.communicate()
-            _processes.discard(process)
-
-
-def _mutated(mutant: Mutant, root: Path, target: Path) -> Path:
+def _mutated(mutant: Mutant, target: Path) -> Path:
     """Copy what a run needs, and apply a mutant to it.
 
     The compiled files of the modules that it changes are left behind: they could be taken for those of the new source.
     """
     ignore = shutil.ignore_patterns("dropin.cache", *{f"{Path(path).stem}.*.pyc" for path in mutant.paths})
-    shutil.copytree(root / PACKAGE, target / PACKAGE, ignore=ignore)
-    plugins = root / "twisted" / "plugins"
-    if plugins.is_dir():
-        shutil.copytree(plugins, target / "twisted" / "plugins", ignore=ignore)
+    shutil.copytree(ROOT / PACKAGE, target / PACKAGE, ignore=ignore)
+    shutil.copytree(ROOT / "twisted" / "plugins", target / "twisted" / "plugins", ignore=ignore)
     mutant.apply(target)
     return target
 
