@@ -91,7 +91,7 @@ def checked(kind: Any, **options: Any) -> Any:
         if not name.startswith("_"):
             getattr(made, name).return_value = Anything()
     if kind is ConsensusNode:
-        made.wait = checked(Wait, instance=True, return_value=Anything())
+        made.wait = checked(Wait, instance=True)
     return made
 
 

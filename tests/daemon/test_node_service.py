@@ -384,7 +384,7 @@ class FailureTests(Case):
         self.patch(_node_service, "_REFRESH_SECONDS", 0.01)
         service = self.service(members(2))
         service.startService()
-        await service.node.wait(lambda metrics: bool(metrics.incarnation))
+        await service.node.wait.metrics(lambda metrics: bool(metrics.incarnation))
         await deferLater(reactor, 0.1)
         self.assertIsNone(service.error)
         write_identity(RealFileSystem(), str(self.directory / "data1"), Identity(1, b"b" * 16, b"c" * 16))

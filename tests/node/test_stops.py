@@ -36,7 +36,7 @@ def in_time(operation: Callable[[ConsensusNode, Any], Deferred[Any]]) -> Callabl
 
 OPERATIONS: dict[str, Callable[[ConsensusNode], Deferred[Any]]] = {
     **{name: in_time(operation) for name, operation in WITH_TIMEOUT.items()},
-    "wait without a deadline": lambda node: node.wait(lambda metrics: False),
+    "wait without a deadline": lambda node: node.wait.metrics(lambda metrics: False),
     "trigger elect": lambda node: node.trigger("elect"),
     "trigger heartbeat": lambda node: node.trigger("heartbeat"),
     "trigger purge": lambda node: node.trigger("purge"),
@@ -204,7 +204,7 @@ class HalfwayTests(SynchronousTestCase):
                     _ = each.addBoth(seen.append)
                 self.cluster.run(2.0)
                 self.assertEqual(len(seen), len(waiting))
-                self.assertIsInstance(self.cluster.result(node.stopped), InvariantBroken)
+                self.assertIsInstance(self.cluster.result(node.when_stopped()), InvariantBroken)
                 self.flushLoggedErrors()
 
     def test_snapshot_chunk_in_the_turn_of_the_stop(self) -> None:
@@ -259,10 +259,10 @@ class HangingDiskTests(SynchronousTestCase):
         cluster.make_log = HangingLogStore
         node = cluster.begin(1)
         cluster.logs[1].hangs = True
-        stopped = node.stopped
+        stopped = node.when_stopped()
         cluster.result(node.shutdown(), seconds=2 * node._node.config.bulk_timeout + 5.0)
         self.assertIsInstance(cluster.result(stopped), StorageFailed)
-        self.assertIn("log", str(cluster.result(node.stopped)))
+        self.assertIn("log", str(cluster.result(node.when_stopped())))
 
     def test_the_first_cause_stays(self) -> None:
         """What stopped the node is told, not that its disk hung then."""
@@ -271,7 +271,7 @@ class HangingDiskTests(SynchronousTestCase):
         node = cluster.make(1, log=log)
         log.hangs = True
         fail(node)
-        self.assertIs(cluster.result(node.stopped), BROKEN)
+        self.assertIs(cluster.result(node.when_stopped()), BROKEN)
         self.flushLoggedErrors()
 
 
@@ -359,7 +359,7 @@ class StopTests(SynchronousTestCase):
         self.cluster.make_log = HeldLogStore
         node = self.cluster.begin(1)
         told = node.when_stopped()
-        also = node.stopped
+        also = node.when_stopped()
         self.cluster.logs[1].broken = StorageFailed("write", "wal", "Input/output error")
         waiting = node.propose(["set", "a", 1])
         error = self.cluster.error(waiting, OutcomeUnknown)

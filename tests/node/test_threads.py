@@ -40,7 +40,6 @@ class WrongThreadTests(NodeTestCase):
                 self.assert_refused(getattr(node, name), **required)
         self.assert_refused(node.read_state, len, linearizable=False)
         self.assert_refused(node.wait.ready)
-        self.assert_refused(lambda: node.stopped)
         self.cluster.run(1)
         self.assertEqual((node.metrics().last, node.metrics().stopped, node.running), (before, False, Service.running))
 

@@ -9,125 +9,57 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import DeadlineExceeded
-from zlayer_consensus.node import Metric
 from zlayer_consensus.node._deadlines import Deadlines
-from zlayer_consensus.raft import LogId
 
 from ..kits.node_cluster import NodeTestCase
 from ..kits.turns import turn
 
 
 class WaitTests(NodeTestCase):
-    def test_indexes(self) -> None:
+    def test_applied_index_fires_once_the_entry_is_applied(self) -> None:
         index = self.lead.metrics().last_applied + 1
-        node = self.follower
-        waiting = [
-            self.lead.wait.log_index(index, timeout=5.0),
-            self.lead.wait.log_index_at_least(index, timeout=5.0),
-            node.wait.applied_index(index, timeout=5.0),
-            node.wait.applied_index_at_least(index, timeout=5.0),
-        ]
+        waiting = self.follower.wait.applied_index_at_least(index, timeout=5.0)
         self.cluster.run(1.0)
-        for each in waiting:
-            self.assertNoResult(each)
+        self.assertNoResult(waiting)
         self.cluster.result(self.lead.propose(["time"]))
-        for each in waiting:
-            self.assertGreaterEqual(self.cluster.result(each).last.index, index)
+        self.assertEqual(self.cluster.result(waiting).last_applied, index)
 
-    def test_leader_term_role_and_vote(self) -> None:
+    def test_leader_and_role_fire_when_leadership_moves(self) -> None:
         node = self.follower
         term = node.metrics().term + 1
-        waiting = [
-            node.wait.term(term),
-            node.wait.current_leader(node.node_id),
-            node.wait.state("leader"),
-            node.wait.vote(term, node.node_id),
-        ]
+        waiting = [node.wait.current_leader(node.node_id), node.wait.state("leader")]
         self.cluster.result(self.lead.transfer_leadership(node.node_id))
         for each in waiting:
             self.assertEqual(self.cluster.result(each).term, term)
         self.cluster.result(self.lead.wait.current_leader(timeout=5.0))
 
-    def test_voters_snapshot_and_purge(self) -> None:
+    def test_voter_ids_must_match_exactly(self) -> None:
         self.cluster.result(self.lead.wait.voter_ids({1, 2, 3}, timeout=1.0))
-        index = self.lead.metrics().last_applied
-        waiting = [self.lead.wait.snapshot(index), self.lead.wait.purged(index)]
-        self.cluster.result(self.lead.trigger("snapshot"))
-        self.cluster.result(self.lead.trigger("purge"))
-        for each in waiting:
-            self.cluster.result(each)
-
-    def test_a_metric_at_least_and_exactly(self) -> None:
-        node = self.follower
-        before = self.lead.metrics()
-        index, term = before.last_applied + 1, before.term
-        waiting = {
-            "at least": node.wait.ge(Metric.APPLIED_INDEX, index, timeout=5.0),
-            "exactly": node.wait.eq("last_log_index", index, timeout=5.0),
-            "by name": node.wait.ge("applied", LogId(term, index)),
-            "snapshot": node.wait.ge(Metric.SNAPSHOT, LogId(term, index)),
-            "purged": node.wait.ge(Metric.PURGED, index),
-            "term": node.wait.eq(Metric.TERM, term + 1),
-            "vote": node.wait.eq(Metric.VOTE, (term + 1, node.node_id)),
-        }
-        self.cluster.run(0.5)
-        for each in waiting.values():
-            self.assertNoResult(each)
-        self.cluster.result(self.lead.propose(["time"]))
-        for name in ("at least", "exactly", "by name"):
-            self.assertEqual(self.cluster.result(waiting.pop(name)).last.index, index)
-        self.cluster.result(node.trigger("snapshot"))
-        self.cluster.result(node.trigger("purge"))
-        for name in ("snapshot", "purged"):
-            self.cluster.result(waiting.pop(name))
-        self.cluster.result(self.lead.transfer_leadership(node.node_id))
-        for each in waiting.values():
-            self.assertEqual(self.cluster.result(each).term, term + 1)
-
-    def test_a_metric_that_never_comes(self) -> None:
-        """J-47: the error names what was waited for."""
-        error = self.cluster.error(self.lead.wait.eq(Metric.APPLIED_INDEX, 10**6, 0.5), DeadlineExceeded)
-        self.assertEqual(error.operation, "waiting for applied_index to be 1000000")
-        error = self.cluster.error(self.lead.wait.ge("snapshot", LogId(9, 9), 0.5), DeadlineExceeded)
-        self.assertEqual(error.operation, "waiting for snapshot to reach 9-9")
-
-    def test_impossible_metrics(self) -> None:
-        """Refused at the call, with a failed Deferred."""
-        for metric, value in (
-            ("height", 1),
-            (Metric.TERM, "1"),
-            (Metric.TERM, True),
-            (Metric.TERM, LogId(1, 1)),
-            (Metric.VOTE, 1),
-            (Metric.APPLIED, 1),
-            (Metric.SNAPSHOT, None),
-        ):
-            for wait in (self.lead.wait.ge, self.lead.wait.eq):
-                with self.subTest(f"{metric} {value}"):
-                    self.failureResultOf(wait(metric, value), ValueError)
+        error = self.cluster.error(self.lead.wait.voter_ids({1, 2}, timeout=0.5), DeadlineExceeded)
+        self.assertEqual(error.operation, "waiting for the voters [1, 2]")
 
     def test_what_holds_already(self) -> None:
-        self.successResultOf(self.lead.wait(lambda metrics: metrics.role == "leader"))
+        self.successResultOf(self.lead.wait.metrics(lambda metrics: metrics.role == "leader"))
 
     def test_time_is_over(self) -> None:
         """J-47: the error names what was waited for."""
-        error = self.cluster.error(self.lead.wait(lambda m: False, 0.5, "rain"), DeadlineExceeded, seconds=0.6)
+        error = self.cluster.error(self.lead.wait.metrics(lambda m: False, 0.5, "rain"), DeadlineExceeded, seconds=0.6)
         self.assertEqual(error.operation, "waiting for rain")
 
     def test_broken_predicates_are_the_callers(self) -> None:
-        self.failureResultOf(self.lead.wait(lambda m: bool(1 / 0)), ZeroDivisionError)
+        self.failureResultOf(self.lead.wait.metrics(lambda m: bool(1 / 0)), ZeroDivisionError)
         calls: list[Any] = []
 
         def fails_later(_metrics: Any) -> bool:
             calls.append(None)
             return bool(len(calls) > 1 and 1 / 0)
 
-        waiting = self.lead.wait(fails_later)
+        waiting = self.lead.wait.metrics(fails_later)
         self.cluster.result(self.lead.propose(["time"]))
         self.failureResultOf(waiting, ZeroDivisionError)
 
     def test_cancelled(self) -> None:
-        waiting = self.lead.wait(lambda m: False, 5.0)
+        waiting = self.lead.wait.metrics(lambda m: False, 5.0)
         waiting.cancel()
         self.failureResultOf(waiting, CancelledError)
         self.cluster.result(self.lead.propose(["time"]))

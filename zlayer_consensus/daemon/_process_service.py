@@ -79,7 +79,7 @@ class ProcessService(MultiService):
             sys.setswitchinterval(_SWITCH_SECONDS)
             collect_periodically(node.repeat)
             # The recovered state lives as long as the node, so full collections need not visit it.
-            recovered = node.wait(lambda metrics: bool(metrics.incarnation))
+            recovered = node.wait.metrics(lambda metrics: bool(metrics.incarnation))
             _ = recovered.addCallbacks(lambda _: gc.freeze(), lambda _stopped: None)
         super().startService()
 

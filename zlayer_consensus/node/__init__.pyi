@@ -16,5 +16,4 @@ from ._metrics import PeerMetrics as PeerMetrics
 from ._metrics import ScrubMetrics as ScrubMetrics
 from ._node import ConsensusNode as ConsensusNode
 from .commands._proposal import Applied as Applied
-from ._wait import Metric as Metric
 from ._wait import Wait as Wait

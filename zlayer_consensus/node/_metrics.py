@@ -140,7 +140,6 @@ class Metrics:
     :param recovered: whether all entries are applied that were known to be committed at the start.
     :param transferring: the id of the node to which leadership is being transferred, or None.
     :param stopped: whether the node has stopped, or is about to.
-    :param applied_id: position of the last applied entry.
     :param repair: the id of a repair after which this node's log may lack acknowledged entries, so that it does not
         vote; else empty.
     :param full: whether this node's disk is full.
@@ -187,7 +186,6 @@ class Metrics:
     pending_proposals: int = 0
     pending_reads: int = 0
     stopped: bool = False
-    applied_id: LogId = NO_LOG
     term_jumps: int = 0
     repair: bytes = b""
     full: bool = False

@@ -206,14 +206,14 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         The node refuses new proposals at once, and waits for two election timeouts at most. Proposals that have no
         outcome by then have an unknown one, and other waiting calls fail. Repeated calls are harmless. If a store
-        takes longer than ``rpc_timeout`` to close, the node stops without it, and ``stopped`` fires with a
+        takes longer than ``rpc_timeout`` to close, the node stops without it, and :meth:`when_stopped` fires with a
         :class:`~zlayer_consensus.errors.StorageFailed`.
         """
         self._lifecycle.check_thread()
         return self._lifecycle.shutdown()
 
     def startService(self) -> None:
-        """Start with the parent service. A failure stops the node, and ``stopped`` fires with it."""
+        """Start with the parent service. A failure stops the node, and :meth:`when_stopped` fires with it."""
         self._lifecycle.check_thread()
         super().startService()
         # Without an errback here, the failure would also be logged as an unhandled error.
@@ -1001,8 +1001,3 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         """
         self._lifecycle.check_thread()
         return self._lifecycle.when_stopped()
-
-    @property
-    def stopped(self) -> Deferred[BaseException | None]:
-        """Like :meth:`when_stopped`. Each access returns a new Deferred."""
-        return self.when_stopped()

@@ -378,7 +378,6 @@ class Parts:
             transferring=core.transferring,
             pending_proposals=self.proposals.counts.pending,
             pending_reads=self.reads.count,
-            applied_id=applied.last,
             repair=core.repair,
             full=self.space.full,
             free_bytes=self.space.free,

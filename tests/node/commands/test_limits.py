@@ -30,8 +30,8 @@ OPERATIONS: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]] = {
     "change_membership": lambda node, timeout: node.change_membership([1, 2], timeout=timeout),
     "change_address": lambda node, timeout: node.change_address(3, "elsewhere:7000", timeout=timeout),
     "transfer_leadership": lambda node, timeout: node.transfer_leadership(timeout=timeout),
-    "wait": lambda node, timeout: node.wait(lambda metrics: False, timeout),
-    "wait.term": lambda node, timeout: node.wait.term(1000, timeout),
+    "wait.metrics": lambda node, timeout: node.wait.metrics(lambda metrics: False, timeout),
+    "wait.applied_index_at_least": lambda node, timeout: node.wait.applied_index_at_least(1000, timeout),
 }
 
 
@@ -56,8 +56,8 @@ class TimeoutTests(NodeTestCase):
             for timeout in (86_400, 86_400.0, 1, None):
                 self.cluster.result(node.propose(["set", "key", 1], timeout=timeout))
                 self.assertEqual(self.cluster.result(node.read_state(lambda state: state["key"], timeout)), 1)
-            self.cluster.result(node.wait(lambda metrics: True, 1e-9))
-        self.cluster.error(self.follower.wait(lambda metrics: False, 1e-9))
+            self.cluster.result(node.wait.metrics(lambda metrics: True, 1e-9))
+        self.cluster.error(self.follower.wait.metrics(lambda metrics: False, 1e-9))
 
 
 class CallerTests(NodeTestCase):

@@ -189,7 +189,7 @@ class MembershipTests(NodeTestCase):
             self.cluster.make(node.node_id, log=log, machine=machine)
         again = self.cluster.nodes.pop(node.node_id)
         self.cluster.dead.append(again)
-        self.assertIsInstance(self.cluster.result(again.stopped), NodeRemoved)
+        self.assertIsInstance(self.cluster.result(again.when_stopped()), NodeRemoved)
         self.cluster.error(again.propose(["time"]), NodeStopped)
 
     def test_wiped_node_counts_for_nothing(self) -> None:

@@ -42,7 +42,7 @@ class PauseTests(SynchronousTestCase):
         self.cluster.result(snapshot)
         self.cluster.result(write)
         self.assertEqual((lead.is_leader, lead.metrics().term), (True, before.term))
-        self.assertEqual(lead.metrics().snapshot, before.applied_id)
+        self.assertEqual(lead.metrics().snapshot, (before.term, before.last_applied))
         saved = MemStateMachine({}, apply).machine
         reader = parts(lead).store.reader()
         chunks = list(iter(lambda: self.successResultOf(reader.next_chunk()), None))

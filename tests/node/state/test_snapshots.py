@@ -56,7 +56,7 @@ class SnapshotTests(NodeTestCase):
         cluster = NodeCluster(self, snapshot_bytes_since_last=5000)
         lead = cluster.begin(1)
         cluster.result(lead.propose_many([["set", str(n), "x" * 500] for n in range(11)]))
-        cluster.result(lead.wait.snapshot(10, timeout=1.0))
+        cluster.result(lead.wait.metrics(lambda m: m.snapshot is not None and m.snapshot.index >= 10, timeout=1.0))
 
     def test_never(self) -> None:
         cluster = NodeCluster(self, snapshot_policy="never", snapshot_logs_since_last=1)
