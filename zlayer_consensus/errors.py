@@ -45,10 +45,10 @@ class ExitCode(IntEnum):
         9,
         "the application failed on a command or in its main, or cannot read its saved state",
     )
-    UNSAFE = 10, "a simulated cluster or a recorded history violates a guarantee"
+    UNSAFE = 10, "a simulated cluster violates a guarantee"
     STUCK = 11, "a simulated cluster did not recover after its faults had ended"
     CRASHED = 12, "a simulated node raised an unexpected exception"
-    INCONCLUSIVE = 13, "a simulation or a search ended without a verdict"
+    INCONCLUSIVE = 13, "a simulation ended without a verdict"
     UNAVAILABLE = 14, "a running node does not respond, or refuses the request"
     OUTDATED = 15, "this version does not fit the cluster"
     LOST = 16, "a lock or a lease was lost"

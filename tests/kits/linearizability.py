@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
 from zlayer_consensus.kv import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
@@ -12,7 +12,6 @@ from zlayer_consensus.testing.linearizability import (
     History,
     Model,
     Operation,
-    StringRegister,
     VersionedRegister,
 )
 
@@ -255,6 +254,50 @@ def proves(order: Sequence[Operation], operations: Sequence[Operation], model: M
         if state is None:
             return False
     return True
+
+
+class StringRegister(Model):
+    """A string with ``get``, ``put`` and ``append``. The latter two take a string, and their results are ignored.
+
+    :param initial: the string before the first change.
+    """
+
+    def __init__(self, initial: str = "") -> None:
+        self.initial = initial
+
+    def step(self, state: Any, operation: Operation) -> Hashable | None:
+        """See :meth:`Model.step`."""
+        function = operation.function
+        if function == "get":
+            return state if operation.unknown or state == operation.result else None
+        if function == "append":
+            return state + operation.argument  # type: ignore[no-any-return]
+        if function == "put":
+            return operation.argument  # type: ignore[no-any-return]
+        raise ValueError(f"a string register has no function {function!r}")
+
+    def blind(self, operation: Operation) -> bool:
+        """True for puts."""
+        return operation.function == "put"
+
+    def may_follow(self, operation: Operation, change: Operation) -> bool:
+        """The result of a get must end with the argument of the last change."""
+        if operation.function != "get":
+            return True
+        result: str = operation.result
+        return result == change.argument if change.function == "put" else result.endswith(change.argument)
+
+    def leaves(self, operation: Operation) -> Hashable | None:
+        """The string, which gets and puts show."""
+        if operation.function == "get":
+            return operation.result  # type: ignore[no-any-return]
+        return operation.argument if operation.function == "put" else None
+
+    def describe(self, operation: Operation) -> str:
+        """See :meth:`Model.describe`."""
+        if operation.function == "get":
+            return f"get → {operation.result!r}"
+        return f"{operation.function} {operation.argument!r}" + (" → unknown" if operation.unknown else "")
 
 
 class OneKey(VersionedRegister):

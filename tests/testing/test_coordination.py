@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 
 import pytest
@@ -13,7 +12,6 @@ from zlayer_consensus.kv._history import History
 from zlayer_consensus.kv._leases import Leases
 from zlayer_consensus.testing.simulation import Outcome, Scenario, key_value_store, values_on_disk
 from zlayer_consensus.testing.simulation._plan import Fault, Plan
-from zlayer_consensus.testing.simulation._plan_file import dump_plan, load_plan
 from zlayer_consensus.testing.simulation._run import run_plan
 
 PLAN = key_value_store().plan(9)
@@ -28,12 +26,6 @@ class PlanTests(SynchronousTestCase):
     def test_about_a_third_of_the_seeds_have_coordination(self) -> None:
         scenario = key_value_store()
         self.assertIn(sum(scenario.plan(seed).knobs.coordination for seed in range(200)), range(50, 80))
-
-    def test_a_plan_that_was_saved_without_the_setting_has_none(self) -> None:
-        data = json.loads(dump_plan(PLAN))
-        self.assertTrue(load_plan(json.dumps(data)).knobs.coordination)
-        del data["knobs"]["coordination"]
-        self.assertFalse(load_plan(json.dumps(data)).knobs.coordination)
 
 
 @pytest.mark.slow

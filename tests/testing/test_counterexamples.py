@@ -8,7 +8,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.linearizability import brute_force, generate, proves, setting
+from tests.kits.linearizability import StringRegister, brute_force, generate, proves, setting
 from tests.testing.test_linearizability import INFINITY, distort, without_index
 from zlayer_consensus.kv import PutResult
 from zlayer_consensus.testing.linearizability import (
@@ -17,7 +17,6 @@ from zlayer_consensus.testing.linearizability import (
     History,
     Model,
     Operation,
-    StringRegister,
     VersionedRegister,
     check,
     timeline,

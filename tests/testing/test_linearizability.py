@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.linearizability import brute_force, generate, proves, setting
+from tests.kits.linearizability import StringRegister, brute_force, generate, proves, setting
 from zlayer_consensus.kv import DeleteResult, KeyValue, PutResult, RangeResult
 from zlayer_consensus.testing.linearizability import (
     CasRegister,
@@ -20,7 +20,6 @@ from zlayer_consensus.testing.linearizability import (
     Model,
     Operation,
     Outcome,
-    StringRegister,
     VersionedRegister,
     check,
 )
@@ -438,7 +437,7 @@ class OwnModelTests(SynchronousTestCase):
             self.assertEqual(verdict.linearizable, expected)
 
     def test_a_model_refuses_functions_it_does_not_know(self) -> None:
-        for model in (CasRegister(), StringRegister(), VersionedRegister()):
+        for model in (CasRegister(), VersionedRegister()):
             with self.assertRaisesRegex(ValueError, "no function 'increment'"):
                 check([Operation(1, 0, 1, "increment", "x")], model)
 

@@ -23,7 +23,6 @@ import attrs
 import click
 
 from ..errors import ExitCode
-from .check_history import NewFile
 from .linearizability import timeline
 from .simulation._plan import Plan
 from .simulation._plan_file import PlanFileError, describe, dump_plan, read_plan
@@ -40,6 +39,16 @@ _RANGE = re.compile(r"([0-9]{1,100})(\.\.([0-9]{0,100}))?")
 _COLOURS = {"state": "green", "disk": "bright_black", "log": "magenta", "event": "yellow"}
 # How many kinds of failures are shrunk and explained.
 _SHRUNK_GROUPS = 3
+
+
+class _NewFile(click.Path):
+    """A file to write. ``-`` is rejected, because the report goes to standard output."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """See :meth:`click.Path.convert`."""
+        if str(value) == "-":
+            self.fail("standard output has the report; a file of that name is ./-", param, ctx)
+        return super().convert(value, param, ctx)
 
 
 def _seeds(_context: click.Context, _parameter: click.Parameter, value: str | None) -> tuple[int, int | None] | None:
@@ -87,8 +96,8 @@ class _Options:
 @click.option("--trace-disk", is_flag=True, help="Show the operations of the disks, too.")
 @click.option("--shrink/--no-shrink", "shrinking", default=True, help="Search for smaller plans that still fail.")
 @click.option("--shrink-seconds", type=click.FloatRange(min=0), default=60.0, help="Time for each kind of failure.")
-@click.option("--save-plan", type=NewFile(dir_okay=False), help="Write the plan, or the first one that fails, shrunk.")
-@click.option("--html", type=NewFile(dir_okay=False), help="Draw a history that is not linearizable as a web page.")
+@click.option("--save-plan", type=_NewFile(dir_okay=False), help="Write the plan, or the first one that fails, shrunk.")
+@click.option("--html", type=_NewFile(dir_okay=False), help="Draw a history that is not linearizable as a web page.")
 @click.option("--quiet", is_flag=True, help="Leave out the event counts.")
 @click.option("--json", "as_json", is_flag=True, help="Print the summary as JSON, and everything else to stderr.")
 def main(

@@ -19,7 +19,7 @@ from ._check import Outcome, Verdict, check
 from ._counterexample import Counterexample
 from ._history import History, HistoryError
 from ._model import Conflict, Model, Operation
-from ._registers import CasRegister, StringRegister
+from ._registers import CasRegister
 from ._timeline import timeline
 from ._versioned import VersionedRegister
 
@@ -32,7 +32,6 @@ __all__ = [
     "Model",
     "Operation",
     "Outcome",
-    "StringRegister",
     "Verdict",
     "VersionedRegister",
     "check",

@@ -7,27 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-from cattrs import Converter
+from cattrs import Converter, transform_error
+from cattrs.v import format_exception
 
 from ...config import ConsensusConfig
-from ._plan import BUFFER_BYTES, DEFAULT_CHUNK_SIZES, Plan
+from ._plan import Plan
 
 _FORMAT = 1
-_AS_BEFORE = {
-    "barrier_interval_ms": 0,
-    "digest_interval": 0.0,
-    "loop_probe_interval_ms": 0,
-    "scrub_bytes_per_second": 0,
-}
-"""The values of settings that a saved plan predates. Their current defaults would change its run."""
-_KNOBS_BEFORE = {
-    "buffer_bytes": BUFFER_BYTES,
-    "value_bytes": 0,
-    "reserve": False,
-    "streams": False,
-    "trial": "",
-    "coordination": False,
-} | DEFAULT_CHUNK_SIZES
 
 
 class PlanFileError(ValueError):
@@ -39,16 +25,14 @@ def dump_plan(plan: Plan, *, reason: str = "") -> str:
 
     :param reason: a note in the file that says why the plan is kept.
     """
-    data = {"format": _FORMAT, "reason": reason, **_plain(attrs.asdict(plan))}
+    data = {"format": _FORMAT, "reason": reason, **attrs.asdict(plan)}
     return json.dumps(data, indent=1, ensure_ascii=False) + "\n"
 
 
 def load_plan(text: str) -> Plan:
     """Read a plan from JSON.
 
-    Settings that are newer than the plan are drawn from its seed.
-
-    :raises PlanFileError: if the text is not a plan, or has a setting that no longer exists.
+    :raises PlanFileError: if the text is not a plan of this version of the simulator.
     """
     try:
         data = json.loads(text)
@@ -57,18 +41,11 @@ def load_plan(text: str) -> Plan:
     if not isinstance(data, dict) or data.pop("format", None) != _FORMAT:
         raise PlanFileError(f"not a plan of format {_FORMAT}")
     data.pop("reason", None)
-    if not isinstance(data.get("seed"), int):
-        raise PlanFileError("seed: an integer is missing")
-    drawn = _plain(attrs.asdict(Plan.draw(data["seed"])))
-    known = {**drawn, "knobs": {**drawn["knobs"], "config": attrs.asdict(ConsensusConfig())}}
-    _check(data, known, "")
-    knobs = {**drawn["knobs"], **(_KNOBS_BEFORE if "knobs" in data else {}), **data.get("knobs", {})}
-    knobs["config"] = {**_AS_BEFORE, **knobs["config"]}
-    merged = {**drawn, **data, "knobs": knobs}
     try:
-        return _converter().structure(merged, Plan)
-    except Exception as error:
-        raise PlanFileError(f"not a plan: {_causes(error)}") from error
+        return _converter().structure(data, Plan)
+    except Exception as error:  # cattrs passes on whatever a validator of the settings raises
+        problems = transform_error(error, format_exception=_problem)
+        raise PlanFileError(f"not a plan: {'; '.join(problems)}") from error
 
 
 def read_plan(path: str | Path) -> Plan:
@@ -118,25 +95,6 @@ def _short(value: Any) -> str:
     return str(value)
 
 
-def _plain(value: Any) -> Any:
-    """Return a value as it comes back from JSON: tuples become lists."""
-    if isinstance(value, dict):
-        return {name: _plain(each) for name, each in value.items()}
-    if isinstance(value, tuple | list):
-        return [_plain(each) for each in value]
-    return value
-
-
-def _check(data: dict[str, Any], known: dict[str, Any], where: str) -> None:
-    for name, value in data.items():
-        if name not in known:
-            raise PlanFileError(f"{where}{name}: there is no such setting")
-        if isinstance(known[name], dict):
-            if not isinstance(value, dict):
-                raise PlanFileError(f"{where}{name}: must be an object")
-            _check(value, known[name], f"{where}{name}.")
-
-
 def _converter() -> Converter:
     converter = Converter(forbid_extra_keys=True)
     # cattrs would convert any value to a number or a string; a plan with a wrong value must be refused.
@@ -152,10 +110,6 @@ def _strict(value: Any, kind: type) -> Any:
     return value
 
 
-def _causes(error: BaseException) -> str:
-    """Return the innermost messages of an error. cattrs wraps them in groups with the same text."""
-    inner = getattr(error, "exceptions", None)
-    if inner:
-        return "; ".join(_causes(each) for each in inner)
-    notes = ": ".join(getattr(error, "__notes__", [])[:1])
-    return f"{error}{' (' + notes + ')' if notes else ''}"
+def _problem(error: BaseException, kind: type | None) -> str:
+    """Describe one error. cattrs would replace the message of a ``ValueError``, which says what is wrong."""
+    return str(error) if isinstance(error, ValueError) else format_exception(error, kind)
