@@ -1,48 +1,18 @@
 """The settings of one Raft member, validated on construction."""
 
-from __future__ import annotations
-
-from collections.abc import Callable
 from functools import cached_property
-from typing import Any
+from typing import Annotated, Literal
 
 import attrs
+from attrs import field
+from msgspec import Meta
 
+from ._encoding._checked import InvalidValue, convert
 from .errors import ConfigError
 
 __all__ = ["ConsensusConfig"]
 
 _WAN_FACTOR = 4
-
-
-def _number(low: float, high: float) -> Callable[[Any, Any, Any], None]:
-    def check(_instance: object, field: Any, value: object) -> None:
-        # The annotation is text until something, such as cattrs, resolves the annotations of the class.
-        wanted: type | tuple[type, ...] = int if field.type in ("int", int) else (int, float)
-        if isinstance(value, bool) or not isinstance(value, wanted):
-            raise ConfigError(field.name, value, "must be an integer" if wanted is int else "must be a number")
-        if not low <= value <= high:  # type: ignore[operator]
-            raise ConfigError(field.name, value, f"must be between {low} and {high}")
-
-    return check
-
-
-def _instance(kind: type) -> Callable[[Any, Any, Any], None]:
-    def check(_instance: object, field: Any, value: object) -> None:
-        if not isinstance(value, kind):
-            raise ConfigError(field.name, value, f"must be a {kind.__name__}")
-
-    return check
-
-
-def _one_of(*choices: str) -> Callable[[Any, Any, Any], None]:
-    def check(_instance: object, field: Any, value: object) -> None:
-        if value not in choices:
-            raise ConfigError(field.name, value, "must be one of " + ", ".join(choices))
-
-    return check
-
-
 _GIB = 1 << 30
 
 
@@ -52,7 +22,7 @@ class ConsensusConfig:
 
     :param cluster_name: the cluster's human-readable name. The cluster id is derived from it, among other things.
     :param profile: ``lan``, or ``wan`` for members that are far apart. That multiplies every timeout and
-        ``max_inflight_appends`` by 4, and pipelines forwarded proposals; see :doc:`/regions`.
+        the number of appends in flight by 4, and pipelines forwarded proposals; see :doc:`/regions`.
     :param election_timeout_min_ms: shortest election timeout. For this long after a heartbeat, a follower refuses to
         vote for others.
     :param election_timeout_max_ms: longest election timeout. Each timeout is drawn at random between the two.
@@ -64,16 +34,11 @@ class ConsensusConfig:
     :param snapshot_bytes_since_last: take a snapshot after this many bytes of log.
     :param max_in_snapshot_log_to_keep: entries that stay in the log although a snapshot covers them, so that slow
         followers need no snapshot.
-    :param max_pinned_log_bytes: maximum bytes of log that are kept for peers to which a snapshot is being sent.
     :param max_payload_entries: maximum number of entries in one append message.
-    :param max_payload_bytes: maximum bytes of entries in one append message. A larger entry is sent alone.
-    :param max_inflight_appends: maximum number of append messages or snapshot chunks in flight to one peer.
     :param max_inflight_bytes: maximum bytes of entries or snapshot chunks in flight to one peer.
-    :param replication_lag_threshold: a learner that lacks at most this many entries counts as caught up.
     :param rpc_timeout: seconds after which an append or a snapshot chunk fails if none of its bytes have arrived in
         that time, and the timeout for connecting. Votes and heartbeats get half the shortest election timeout.
     :param snapshot_timeout: seconds without progress after which a snapshot transfer fails.
-    :param snapshot_chunk_bytes: bytes of a snapshot in one message.
     :param proposal_timeout: seconds after which a proposal fails with an unknown outcome, unless the caller sets a
         timeout.
     :param max_proposal_bytes: maximum bytes of an encoded request. The default has room for a value of 1.5 MiB with
@@ -81,73 +46,89 @@ class ConsensusConfig:
     :param max_pending_proposals: maximum number of proposals that may wait at this node; more are refused with
         ``Overloaded``.
     :param max_pending_bytes: maximum bytes of waiting proposals; more are refused with ``Overloaded``.
-    :param max_pending_reads: maximum number of reads that may wait at this node; more are refused with ``Overloaded``.
     :param forward_proposals: whether a follower forwards proposals to the leader, or refuses them with the leader's
         address.
     :param session_ttl_ms: idle time after which a session expires. Time in which no client can write does not count.
     :param max_sessions: maximum number of sessions; a new one replaces the least recently used.
-    :param session_window: replies kept per session, for retries of concurrent commands.
     :param replace_lost: whether this node, while it leads, replaces a member that comes back with an empty data
         directory. The member gets a new id. See :meth:`ConsensusNode.replace_member
         <zlayer_consensus.node.ConsensusNode.replace_member>`.
     :param hold_feature_levels: report the cluster's current feature levels, even if this node supports higher ones. The
         new commands of an upgrade are then not used, so the upgrade can be undone.
-    :param session_reply_bytes: size of the replies kept for all sessions together. Beyond it, the largest replies are
-        dropped. A retry of such a command is not applied again, but gets ``ResultUnavailable``.
     :param low_space_bytes: free space below which the disk counts as full, in addition to room for the next snapshot
         and the next log segment. Set it to at least twice ``max_pending_bytes``: proposals that were accepted before
         are still written. It is capped at an eighth of the file system, as ``snapshot_bytes_since_last`` is;
         ``max_pending_bytes`` is capped at a sixteenth.
-    :param log_cache_bytes: memory for recent entries, including Python objects. Older entries are read from the store.
     :param scrub_bytes_per_second: how fast log and snapshots are verified in the background; 0 turns it off.
     :param scrub_interval: seconds between two passes of this verification.
     :param digest_interval: seconds after which the leader compares the members' states again; 0 turns it off.
-    :param barrier_interval_ms: how often a node checks that it has caught up with the leader, at least three times
-        within the longest election timeout. 0, for simulations, turns it off, and the node never becomes ready.
-    :param loop_probe_interval_ms: how often the delay of the event loop is measured while it is busy; 0 turns it off.
     """
 
-    cluster_name: str = attrs.field(default="zlayer", validator=_instance(str))
-    profile: str = attrs.field(default="lan", validator=_one_of("lan", "wan"))
-    election_timeout_min_ms: int = attrs.field(default=1500, validator=_number(10, 3_600_000))
-    election_timeout_max_ms: int = attrs.field(default=3000, validator=_number(10, 3_600_000))
-    heartbeat_interval_ms: int = attrs.field(default=200, validator=_number(1, 3_600_000))
-    enable_prevote: bool = attrs.field(default=True, validator=_instance(bool))
-    snapshot_policy: str = attrs.field(default="logs", validator=_one_of("logs", "never"))
-    snapshot_logs_since_last: int = attrs.field(default=10_000, validator=_number(1, 1 << 40))
-    snapshot_bytes_since_last: int = attrs.field(default=256 << 20, validator=_number(1, 1 << 50))
-    max_in_snapshot_log_to_keep: int = attrs.field(default=1000, validator=_number(0, 1 << 40))
-    max_pinned_log_bytes: int = attrs.field(default=_GIB, validator=_number(0, 1 << 50))
-    max_payload_entries: int = attrs.field(default=300, validator=_number(1, 5000))
-    max_payload_bytes: int = attrs.field(default=1 << 20, validator=_number(1, 16 << 20))
-    max_inflight_appends: int = attrs.field(default=8, validator=_number(1, 1024))
-    max_inflight_bytes: int = attrs.field(default=8 << 20, validator=_number(1, _GIB))
-    replication_lag_threshold: int = attrs.field(default=1000, validator=_number(0, 1 << 40))
-    rpc_timeout: float = attrs.field(default=5.0, validator=_number(0.001, 3600))
-    snapshot_timeout: float = attrs.field(default=60.0, validator=_number(0.001, 86_400))
-    snapshot_chunk_bytes: int = attrs.field(default=256 << 10, validator=_number(1, 1 << 20))
-    proposal_timeout: float = attrs.field(default=5.0, validator=_number(0.001, 3600))
-    max_proposal_bytes: int = attrs.field(default=1544 << 10, validator=_number(1, 16 << 20))
-    max_pending_proposals: int = attrs.field(default=20_000, validator=_number(1, 10_000_000))
-    max_pending_bytes: int = attrs.field(default=64 << 20, validator=_number(1, 1 << 40))
-    max_pending_reads: int = attrs.field(default=20_000, validator=_number(1, 10_000_000))
-    forward_proposals: bool = attrs.field(default=True, validator=_instance(bool))
-    replace_lost: bool = attrs.field(default=False, validator=_instance(bool))
-    hold_feature_levels: bool = attrs.field(default=False, validator=_instance(bool))
-    session_ttl_ms: int = attrs.field(default=3_600_000, validator=_number(1, 1 << 50))
-    max_sessions: int = attrs.field(default=10_000, validator=_number(1, 10_000_000))
-    session_window: int = attrs.field(default=64, validator=_number(1, 65_536))
-    session_reply_bytes: int = attrs.field(default=16 << 20, validator=_number(1, 1 << 40))
-    low_space_bytes: int = attrs.field(default=128 << 20, validator=_number(0, 1 << 50))
-    log_cache_bytes: int = attrs.field(default=8 << 20, validator=_number(0, _GIB))
-    scrub_bytes_per_second: int = attrs.field(default=4 << 20, validator=_number(0, 1 << 40))
-    scrub_interval: float = attrs.field(default=86_400.0, validator=_number(0.001, 31_536_000))
-    digest_interval: float = attrs.field(default=10.0, validator=_number(0, 86_400))
-    barrier_interval_ms: int = attrs.field(default=1000, validator=_number(0, 60_000))
-    loop_probe_interval_ms: int = attrs.field(default=20, validator=_number(0, 60_000))
+    cluster_name: str = "zlayer"
+    profile: Literal["lan", "wan"] = "lan"
+    election_timeout_min_ms: Annotated[int, Meta(ge=10, le=3_600_000)] = 1500
+    election_timeout_max_ms: Annotated[int, Meta(ge=10, le=3_600_000)] = 3000
+    heartbeat_interval_ms: Annotated[int, Meta(ge=1, le=3_600_000)] = 200
+    enable_prevote: bool = True
+    snapshot_policy: Literal["logs", "never"] = "logs"
+    snapshot_logs_since_last: Annotated[int, Meta(ge=1, le=1 << 40)] = 10_000
+    snapshot_bytes_since_last: Annotated[int, Meta(ge=1, le=1 << 50)] = 256 << 20
+    max_in_snapshot_log_to_keep: Annotated[int, Meta(ge=0, le=1 << 40)] = 1000
+    max_payload_entries: Annotated[int, Meta(ge=1, le=5000)] = 300
+    max_inflight_bytes: Annotated[int, Meta(ge=1, le=_GIB)] = 8 << 20
+    rpc_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 5.0
+    snapshot_timeout: Annotated[float, Meta(ge=0.001, le=86_400)] = 60.0
+    proposal_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 5.0
+    max_proposal_bytes: Annotated[int, Meta(ge=1, le=16 << 20)] = 1544 << 10
+    max_pending_proposals: Annotated[int, Meta(ge=1, le=10_000_000)] = 20_000
+    max_pending_bytes: Annotated[int, Meta(ge=1, le=1 << 40)] = 64 << 20
+    forward_proposals: bool = True
+    replace_lost: bool = False
+    hold_feature_levels: bool = False
+    session_ttl_ms: Annotated[int, Meta(ge=1, le=1 << 50)] = 3_600_000
+    max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
+    low_space_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] = 128 << 20
+    scrub_bytes_per_second: Annotated[int, Meta(ge=0, le=1 << 40)] = 4 << 20
+    scrub_interval: Annotated[float, Meta(ge=0.001, le=31_536_000)] = 86_400.0
+    digest_interval: Annotated[float, Meta(ge=0, le=86_400)] = 10.0
+
+    # The remaining settings are internal, and may change or go at any time. Tests set them by their name with a leading
+    # underscore, as an argument and in the table [raft] of a configuration file.
+
+    # Bytes of log that are kept for peers to which a snapshot is being sent.
+    max_pinned_log_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] = field(default=_GIB, alias="_max_pinned_log_bytes")
+    # Bytes of entries in one append message. A larger entry is sent alone.
+    max_payload_bytes: Annotated[int, Meta(ge=1, le=16 << 20)] = field(default=1 << 20, alias="_max_payload_bytes")
+    # Append messages or snapshot chunks in flight to one peer.
+    max_inflight_appends: Annotated[int, Meta(ge=1, le=1024)] = field(default=8, alias="_max_inflight_appends")
+    # A learner that lacks at most this many entries counts as caught up.
+    replication_lag_threshold: Annotated[int, Meta(ge=0, le=1 << 40)] = field(
+        default=1000, alias="_replication_lag_threshold"
+    )
+    # Bytes of a snapshot in one message.
+    snapshot_chunk_bytes: Annotated[int, Meta(ge=1, le=1 << 20)] = field(
+        default=256 << 10, alias="_snapshot_chunk_bytes"
+    )
+    # Reads that may wait at this node; more are refused with Overloaded.
+    max_pending_reads: Annotated[int, Meta(ge=1, le=10_000_000)] = field(default=20_000, alias="_max_pending_reads")
+    # Replies kept per session, for retries of concurrent commands.
+    session_window: Annotated[int, Meta(ge=1, le=65_536)] = field(default=64, alias="_session_window")
+    # Size of the replies kept for all sessions together. Beyond it, the largest replies are dropped.
+    session_reply_bytes: Annotated[int, Meta(ge=1, le=1 << 40)] = field(default=16 << 20, alias="_session_reply_bytes")
+    # Memory for recent entries, including Python objects. Older entries are read from the store.
+    log_cache_bytes: Annotated[int, Meta(ge=0, le=_GIB)] = field(default=8 << 20, alias="_log_cache_bytes")
+    # How often a node checks that it has caught up with the leader. With 0, it never becomes ready.
+    barrier_interval_ms: Annotated[int, Meta(ge=0, le=60_000)] = field(default=1000, alias="_barrier_interval_ms")
+    # How often the delay of the event loop is measured while it is busy; 0 turns it off.
+    loop_probe_interval_ms: Annotated[int, Meta(ge=0, le=60_000)] = field(default=20, alias="_loop_probe_interval_ms")
 
     def __attrs_post_init__(self) -> None:
-        """Refuse combinations that cannot work."""
+        """Refuse invalid values, and combinations that cannot work."""
+        try:
+            for setting in attrs.fields(ConsensusConfig):
+                convert(getattr(self, setting.name), setting.type, setting.alias)
+        except InvalidValue as error:
+            raise ConfigError(error.key, error.value, error.rule) from None
         if self.election_timeout_max_ms <= self.election_timeout_min_ms:
             raise ConfigError(
                 "election_timeout_max_ms",

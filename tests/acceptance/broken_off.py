@@ -22,7 +22,7 @@ from .snapshot_load import fill, settings, take_snapshot
 
 __all__ = ["RAFT", "BrokenOff", "main"]
 
-RAFT = {**settings(), "max_in_snapshot_log_to_keep": 10, "snapshot_chunk_bytes": 16 << 10}
+RAFT = {**settings(), "max_in_snapshot_log_to_keep": 10, "_snapshot_chunk_bytes": 16 << 10}
 _SHARE = 0.3
 """How much of a snapshot has arrived when its transfer is broken off."""
 _SENT = re.compile(r"sending node (\d+) the snapshot at \S+: ([\d,]+) bytes, of which it has ([\d,]+)")

@@ -26,7 +26,7 @@ def settings(entries: int) -> dict[str, Any]:
         **CALM,
         "snapshot_logs_since_last": max(100, entries // 10),
         "max_in_snapshot_log_to_keep": 50,
-        "snapshot_chunk_bytes": 65536,
+        "_snapshot_chunk_bytes": 65536,
     }
 
 

@@ -44,7 +44,7 @@ def settings() -> dict[str, Any]:
         "snapshot_policy": "never",
         "max_in_snapshot_log_to_keep": _KEPT,
         # What is held up for longer than 50 ms is late by more than 45.
-        "loop_probe_interval_ms": 5,
+        "_loop_probe_interval_ms": 5,
     }
 
 

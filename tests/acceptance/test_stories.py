@@ -72,7 +72,7 @@ class Stories(TestCase):
 
     async def test_snapshots_that_break_off(self) -> None:
         """One goes on where it was when its receiver was stopped or killed, and another sender begins afresh."""
-        scene = self.scene({**broken_off.RAFT, "snapshot_chunk_bytes": 8 << 10})
+        scene = self.scene({**broken_off.RAFT, "_snapshot_chunk_bytes": 8 << 10})
         await broken_off.BrokenOff(scene, keys=5_000, stopped=2.0).run()
 
     async def test_answers(self) -> None:

@@ -36,7 +36,7 @@ from ._wire import NoAnswer
 __all__ = ["RAFT", "Torture", "main"]
 
 # Snapshots, purges and catching up by snapshot are part of it.
-RAFT = {**QUICK, "snapshot_logs_since_last": 300, "max_in_snapshot_log_to_keep": 30, "snapshot_chunk_bytes": 65536}
+RAFT = {**QUICK, "snapshot_logs_since_last": 300, "max_in_snapshot_log_to_keep": 30, "_snapshot_chunk_bytes": 65536}
 # The profile for long links makes these four times as long.
 _FAR = {"election_timeout_min_ms": 250, "election_timeout_max_ms": 500, "heartbeat_interval_ms": 50}
 _QUERIES = ("", "", "?forward=no", "?timeout=2", "?consistency=stale")

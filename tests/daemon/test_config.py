@@ -121,7 +121,7 @@ class AcceptedTests(SynchronousTestCase):
             value: Any = changed or (not field.default if isinstance(field.default, bool) else field.default)
             if field.name == "rpc_timeout":
                 value = 7
-            config = parse(BOOTSTRAP, **{f"raft__{field.name}": value})
+            config = parse(BOOTSTRAP, **{f"raft__{field.alias}": value})
             self.assertEqual(getattr(config.consensus, field.name), value)
 
     def test_names_that_a_program_gives(self) -> None:
@@ -235,7 +235,7 @@ class RefusedTests(SynchronousTestCase):
         self.refused("node.id", "true", "must be an integer", node__id=True)
         self.refused("node.data_dir", "1", "must be text", node__data_dir=1)
         self.refused("listen.peer", "7001", "must be text", listen__peer=7001)
-        self.refused("raft.enable_prevote", "1", "must be a bool", raft__enable_prevote=1)
+        self.refused("raft.enable_prevote", "1", "must be true or false", raft__enable_prevote=1)
         self.refused("raft.heartbeat_interval_ms", "1.5", "must be an integer", raft__heartbeat_interval_ms=1.5)
         self.refused("raft.rpc_timeout", '"5s"', "must be a number", raft__rpc_timeout="5s")
         self.refused("cluster.members", "{}", "must be a list", cluster__members={})
@@ -256,9 +256,10 @@ class RefusedTests(SynchronousTestCase):
         self.refused("node.transport", '"udp"', 'must be "stream" or "http"', node__transport="udp")
         self.refused("storage.segment_bytes", "1", "must be between", storage__segment_bytes=1)
         self.refused("storage.values", '"tape"', 'must be "memory" or "disk"', storage__values="tape")
-        self.refused("raft.barrier_interval_ms", "0", "never be ready", raft__barrier_interval_ms=0)
         self.refused("raft.profile", '"moon"', "must be one of lan, wan", raft__profile="moon")
-        self.refused("raft.rpc_timeout", "NaN", "must be between", raft__rpc_timeout=float("nan"))
+        self.refused(
+            "raft.rpc_timeout", "NaN", "must be a number between 0.001 and 3600", raft__rpc_timeout=float("nan")
+        )
 
     def test_quic(self) -> None:
         self.refused("node.transport", '"quic"', "needs certificates in [tls.peer]", node__transport="quic")
@@ -691,7 +692,9 @@ class DocumentationTests(SynchronousTestCase):
     def test_every_raft_key_with_its_default(self) -> None:
         text = (DOCS / "configuration.rst").read_text(encoding="utf-8")
         for field in attrs.fields(ConsensusConfig):
-            if field.name != "cluster_name":
+            if field.alias.startswith("_"):
+                self.assertNotIn(field.name, text + sample_config(), "internal settings are not documented")
+            elif field.name != "cluster_name":
                 row = f"   * - ``{field.name}``\n     - ``{json.dumps(field.default)}``\n"
                 self.assertIn(row, text, f"{field.name} or its default is not as in the code")
 

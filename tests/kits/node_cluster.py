@@ -110,7 +110,7 @@ class NodeCluster:
         self.step = 0.005
         """Seconds that pass at a time while :meth:`until` waits."""
         # Nothing to be learnt where time is made by hand, and many calls.
-        self.settings = {"loop_probe_interval_ms": 0, **settings}
+        self.settings = {"_loop_probe_interval_ms": 0, **settings}
         self.nodes: dict[int, ConsensusNode] = {}
         self.dead: list[ConsensusNode] = []
         self.logs: dict[int, Any] = {}

@@ -203,7 +203,7 @@ class RoundTripTests(SynchronousTestCase):
 
     def test_largest_messages_fit_their_limits(self) -> None:
         """What any legal configuration allows a sender to send is what every receiver reads (A-28)."""
-        config = ConsensusConfig(max_proposal_bytes=16 << 20, max_payload_bytes=16 << 20, max_payload_entries=5000)
+        config = ConsensusConfig(max_proposal_bytes=16 << 20, _max_payload_bytes=16 << 20, max_payload_entries=5000)
         limits = request_limits()
         size = config.max_payload_bytes // config.max_payload_entries - ENTRY_OVERHEAD
         full = tuple(Entry.make(n + 1, 1, 1, b"x" * size) for n in range(config.max_payload_entries))

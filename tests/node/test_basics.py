@@ -111,7 +111,7 @@ class ProposeTests(NodeTestCase):
 
 
 class BoundedQueueTests(NodeTestCase):
-    settings: ClassVar[dict[str, Any]] = {"max_pending_proposals": 10, "max_pending_reads": 5}
+    settings: ClassVar[dict[str, Any]] = {"max_pending_proposals": 10, "_max_pending_reads": 5}
 
     def test_proposals_beyond_the_bound_are_refused_at_once(self) -> None:
         """A-28: the caller gets Overloaded at once; those that were taken in are carried out."""

@@ -124,7 +124,7 @@ class PowerFailureTests(SynchronousTestCase):
 class DamageTests(SynchronousTestCase):
     def test_a_leader_that_cannot_read_an_old_entry_stops(self) -> None:
         """J-27, S-13: nothing is sent that was made from a failed read; the others go on, and have everything."""
-        cluster = ChainCluster(self, *IDS, log_cache_bytes=0, snapshot_policy="never")
+        cluster = ChainCluster(self, *IDS, _log_cache_bytes=0, snapshot_policy="never")
         lead = cluster.leader()
         behind = cluster.followers()[0]
         cluster.isolate(behind)
@@ -300,7 +300,7 @@ class SlowDiskTests(SynchronousTestCase):
 class RestartTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = DiskCluster(
-            self, snapshot_logs_since_last=50, max_in_snapshot_log_to_keep=5, snapshot_chunk_bytes=2000
+            self, snapshot_logs_since_last=50, max_in_snapshot_log_to_keep=5, _snapshot_chunk_bytes=2000
         )
 
     def stopped(self) -> None:

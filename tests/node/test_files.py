@@ -64,7 +64,7 @@ class FilesCase(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.cluster = NodeCluster(
-            self, snapshot_policy="never", max_in_snapshot_log_to_keep=5, snapshot_chunk_bytes=1000
+            self, snapshot_policy="never", max_in_snapshot_log_to_keep=5, _snapshot_chunk_bytes=1000
         )
         self.disks: dict[int, SimulatedFileSystem] = {}
 

@@ -39,7 +39,7 @@ class TransferCase(SynchronousTestCase):
             store_settings={"part_bytes": PART},
             snapshot_policy="never",
             max_in_snapshot_log_to_keep=5,
-            snapshot_chunk_bytes=CHUNK,
+            _snapshot_chunk_bytes=CHUNK,
         )
         self.lead = self.cluster.begin(*IDS)
         self.sent: list[Sent] = []

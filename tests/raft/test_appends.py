@@ -210,7 +210,7 @@ class OrderTests(TestCase):
 
     def test_held_appends_are_bounded(self) -> None:
         """A sender that never sends the first one does not fill the memory."""
-        c = Cluster(3, max_inflight_appends=4)
+        c = Cluster(3, _max_inflight_appends=4)
         for seq in range(1, 40):
             c.ask(1, 2, append(1, (1, 1 + seq), 1, seq=seq))
         self.assertLessEqual(len(c[1].waiting), 8)

@@ -107,7 +107,7 @@ class RefusalTests(TestCase):
 
     def test_h44_a_learner_that_lacks_too_much_is_not_promoted(self) -> None:
         """H-44: neither one that never answered, nor one that is behind by more than the threshold."""
-        c, leader = led(3, replication_lag_threshold=10)
+        c, leader = led(3, _replication_lag_threshold=10)
         leader.change("dead", AddLearner(member(4)))
         c.advance(0.5)
         self.assertEqual(self.refused(leader, voters(1, 2, 3, 4)), "not_caught_up")
@@ -200,7 +200,7 @@ class ChangeTests(TestCase):
 
     def test_a_learner_is_promoted_by_its_flag(self) -> None:
         """design, "Members": once it has caught up, without anybody asking; at once neither before nor twice."""
-        c, leader = led(3, replication_lag_threshold=0)
+        c, leader = led(3, _replication_lag_threshold=0)
         leader.propose(*(b"%d" % n for n in range(20)))
         leader.change("add", AddLearner(member(4), auto_promote=True))
         c.advance(1.0)

@@ -123,7 +123,7 @@ class ConvergenceTests(TestCase):
 
     def test_old_entries_are_read_from_the_store(self) -> None:
         """What is not in memory any more is read in bounded pieces, one at a time."""
-        c = Cluster(3, log_cache_bytes=0, max_payload_entries=7, leader=1)
+        c = Cluster(3, _log_cache_bytes=0, max_payload_entries=7, leader=1)
         c.cut({1, 2}, {3})
         for number in numbers(50):
             c[1].write(number)

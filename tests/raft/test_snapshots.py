@@ -57,7 +57,7 @@ class SendingTests(TestCase):
     def test_h60_the_log_is_purged_while_it_is_read_for_a_follower(self) -> None:
         """H-60: the store says that it is gone, or the position before it is unknown by now: a snapshot instead."""
         for gone in (True, False):
-            c, leader = led(3, max_in_snapshot_log_to_keep=0, log_cache_bytes=0)
+            c, leader = led(3, max_in_snapshot_log_to_keep=0, _log_cache_bytes=0)
             c.cut({1, 2}, {3})
             for number in numbers(20):
                 leader.write(number)
@@ -153,7 +153,7 @@ class PurgeTests(TestCase):
 
     def test_h65_the_held_log_is_capped(self) -> None:
         """H-65: beyond the cap the log is purged, and the follower gets another snapshot."""
-        c, leader = behind(max_pinned_log_bytes=4 << 20)
+        c, leader = behind(_max_pinned_log_bytes=4 << 20)
         c.hold_transfers = True
         c.advance(6.0)
         pinned = c.transfers[0].point.last.index

@@ -28,7 +28,7 @@ class WindowTests(TestCase):
         return [envelope.message for envelope in c.sent(AppendRequest, target=peer)]
 
     def test_h32_messages_and_entries_are_bounded(self) -> None:
-        c = Cluster(3, max_inflight_appends=4, max_payload_entries=10, leader=1)
+        c = Cluster(3, _max_inflight_appends=4, max_payload_entries=10, leader=1)
         for _ in range(100):
             c[1].propose(*numbers(10))
         self.assertEqual([len(message.entries) for message in self.under_way(c)], [10, 10, 10, 10])
@@ -36,14 +36,14 @@ class WindowTests(TestCase):
         self.assertEqual(len(c[3].commands), 1000)
 
     def test_wan_profile_has_four_times_as_many_in_flight(self) -> None:
-        c = Cluster(3, max_inflight_appends=4, profile="wan", leader=1)
+        c = Cluster(3, _max_inflight_appends=4, profile="wan", leader=1)
         for _ in range(100):
             c[1].propose(*numbers(1))
         self.assertEqual(len(self.under_way(c)), 16)
 
     def test_h32_bytes_are_bounded(self) -> None:
         """H-32: by the window, and in each message; an entry above the bound travels alone."""
-        c = Cluster(3, max_payload_bytes=1000, max_inflight_bytes=3000, leader=1)
+        c = Cluster(3, _max_payload_bytes=1000, max_inflight_bytes=3000, leader=1)
         for _ in range(40):
             c[1].propose(bytes(300))
         c[1].propose(bytes(5000))
@@ -132,7 +132,7 @@ class HeartbeatTests(TestCase):
 
     def test_j34_heartbeats_pass_a_full_window(self) -> None:
         """J-34: with the append window full, a heartbeat still goes out and is answered."""
-        c = Cluster(3, max_inflight_appends=1, leader=1)
+        c = Cluster(3, _max_inflight_appends=1, leader=1)
         c[1].propose(*numbers(10))
         c[1].propose(*numbers(10))
         c[1].input("heartbeat")

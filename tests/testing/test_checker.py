@@ -163,7 +163,7 @@ class OperatorsWorldTests(SynchronousTestCase):
 
     def test_each_trial_takes_place_and_passes(self) -> None:
         plan = Plan.draw(7)
-        config = ConsensusConfig(loop_probe_interval_ms=0, scrub_bytes_per_second=0)
+        config = ConsensusConfig(_loop_probe_interval_ms=0, scrub_bytes_per_second=0)
         for trial in TRIALS:
             knobs = attrs.evolve(
                 plan.knobs, config=config, voters=3, clients=0, duration=0.1, streams=True, trial=trial

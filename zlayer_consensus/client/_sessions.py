@@ -14,8 +14,8 @@ from ..errors import DeadlineExceeded, OutOfSpace, SessionExpired, SessionSequen
 
 _T = TypeVar("_T")
 _WINDOW: Final = 64
-"""Maximum span of sequence numbers from the oldest unfinished write to the newest. By default (``session_window``), the
-cluster keeps this many replies."""
+"""Maximum span of sequence numbers from the oldest unfinished write to the newest. The cluster keeps this
+many replies."""
 
 
 class _Session:

@@ -68,7 +68,7 @@ class Cluster(Generic[Request, Response, State]):
             raise ValueError(f"size must be at least 1, not {size!r}")
         self.clock = clock or Clock()
         # The event loop probe measures nothing on a manual clock, and would take half of the run time.
-        self._config = attrs.evolve(config or ConsensusConfig(), loop_probe_interval_ms=0)
+        self._config = attrs.evolve(config or ConsensusConfig(), _loop_probe_interval_ms=0)
         self._epoch = _START_OF_TIME
         """The wall clock time at which ``clock`` reads 0."""
         self._random = Random(seed)

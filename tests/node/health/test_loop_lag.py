@@ -117,7 +117,7 @@ class ProbeTests(SynchronousTestCase):
 
     def test_of_a_node(self) -> None:
         """Its settings and its clock are what the probe uses; that it leaves no timer, the cluster checks."""
-        cluster = NodeCluster(self, loop_probe_interval_ms=10)
+        cluster = NodeCluster(self, _loop_probe_interval_ms=10)
         lead = cluster.begin(1)
         cluster.clock.advance(0.25)
         loop: Any = lead.metrics().loop

@@ -231,7 +231,7 @@ class SessionTableTests(SynchronousTestCase):
 
 
 class SessionTests(NodeTestCase):
-    settings: ClassVar[dict[str, Any]] = {"session_ttl_ms": 60_000, "session_window": 8}
+    settings: ClassVar[dict[str, Any]] = {"session_ttl_ms": 60_000, "_session_window": 8}
 
     def test_a_retry_at_the_next_leader_is_answered(self) -> None:
         """H-82, J-43: executed once, whoever leads when it is retried."""
@@ -301,7 +301,7 @@ class SessionTests(NodeTestCase):
 
     def test_few_requests_with_large_results_do_not_fill_the_memory(self) -> None:
         """Of every replica. A retry is still not executed twice, wherever it is sent."""
-        cluster = NodeCluster(self, session_reply_bytes=100_000)
+        cluster = NodeCluster(self, _session_reply_bytes=100_000)
         members = [cluster.member(node_id) for node_id in (1, 2, 3)]
         for each in [cluster.make(node_id).bootstrap(members) for node_id in (1, 2, 3)]:
             cluster.result(each)
@@ -363,7 +363,7 @@ class SessionTests(NodeTestCase):
         cluster = NodeCluster(self, session_ttl_ms=60_000)
         members = [cluster.member(node_id) for node_id in (1, 2, 3)]
         for node_id in (1, 2, 3):
-            cluster.make(node_id, max_sessions=node_id, session_window=node_id)
+            cluster.make(node_id, max_sessions=node_id, _session_window=node_id)
         for each in [node.bootstrap(members) for node in cluster.nodes.values()]:
             cluster.result(each)
         lead = cluster.leader()

@@ -34,7 +34,7 @@ class SnapshotTests(NodeTestCase):
     settings: ClassVar[dict[str, Any]] = {
         "snapshot_logs_since_last": 100,
         "max_in_snapshot_log_to_keep": 10,
-        "snapshot_chunk_bytes": 2000,
+        "_snapshot_chunk_bytes": 2000,
     }
 
     def fill(self, count: int = 300, start: int = 0) -> None:

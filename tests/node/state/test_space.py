@@ -363,7 +363,7 @@ class QuotaTests(SynchronousTestCase):
                 disk = quota if node_id == 3 else self.disks[node_id]
                 return FileStateMachine("/data", {}, apply, executor=InlineExecutor(), file_system=disk)
 
-        c = Cluster(self, **FullDiskTests.settings | {"snapshot_chunk_bytes": 10_000})
+        c = Cluster(self, **FullDiskTests.settings | {"_snapshot_chunk_bytes": 10_000})
         leader = c.begin(1, 2, 3)
         c.run(1.0)
         if leader.node_id == 3:

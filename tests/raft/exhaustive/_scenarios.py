@@ -160,7 +160,7 @@ _SMALL = (
         "H-20: entries of old terms, each on one node, and two terms in which they may be overwritten.",
         _disks(_membership((1, 2, 3)), {1: [1], 2: [2]}, term=2),
         max_term=4,
-        settings={"max_payload_entries": 1, "max_inflight_appends": 8},
+        settings={"max_payload_entries": 1, "_max_inflight_appends": 8},
         campaigners={3: {1}, 4: {2}},
         calls=True,
         lost_replies=False,

@@ -52,7 +52,7 @@ class World:
         self.scenario = scenario
         self.history = History(direct=scenario.direct)
         # Several appends in flight multiply the states, so only scenarios that are about them ask for more.
-        self.config = ConsensusConfig(**{"enable_prevote": False, "max_inflight_appends": 1, **scenario.settings})
+        self.config = ConsensusConfig(**{"enable_prevote": False, "_max_inflight_appends": 1, **scenario.settings})
         self.ids = sorted(scenario.disks)
         self._place = {node_id: at for at, node_id in enumerate(self.ids)}
         self._members: list[Member] = []

@@ -547,14 +547,12 @@ def _consensus(raft: Table, cluster_name: str) -> ConsensusConfig:
     for field in attrs.fields(ConsensusConfig):
         if field.name == "cluster_name":
             continue
-        value = raft.get(field.name)
+        value = raft.get(field.alias)
         if value is not MISSING:
-            values[field.name] = value
+            values[field.alias] = value
     if "cluster_name" in raft._values:
         raft.refuse("cluster_name", raft._values["cluster_name"], "unknown key; it belongs in [node]")
     raft.finish()
-    if values.get("barrier_interval_ms") == 0:  # 0 is meant for simulations only
-        raft.refuse("barrier_interval_ms", 0, "must be at least 1; without this check, the node would never be ready")
     try:
         return ConsensusConfig(cluster_name=cluster_name, **values)
     except ConfigError as error:

@@ -97,7 +97,7 @@ def sample_config() -> str:
     """Return a sample configuration file. It is valid, and describes a cluster of one node."""
     lines = [_SAMPLE_HEAD, "[raft]"]
     for field in attrs.fields(ConsensusConfig):
-        if field.name != "cluster_name":
+        if field.name != "cluster_name" and not field.alias.startswith("_"):
             lines.append(f"# {field.name} = {json.dumps(field.default)}")
     lines += ["", "[storage]"]
     lines += [f"# {field.name} = {json.dumps(field.default)}" for field in attrs.fields(StorageConfig)]

@@ -96,7 +96,7 @@ class Knobs:
         config = attrs.evolve(
             self.config,
             digest_interval=often * unit,
-            barrier_interval_ms=1000 if often else 0,
+            _barrier_interval_ms=1000 if often else 0,
             scrub_bytes_per_second=rate,
             scrub_interval=max(0.001, unit * random.choice((0.5, 3.0))),
         )
@@ -152,7 +152,7 @@ class Knobs:
         """
         if self.duration > 1.0 or self.voters < 3 or random.random() > 0.4:
             return self
-        config = attrs.evolve(self.config, max_payload_entries=300, log_cache_bytes=8 << 20)
+        config = attrs.evolve(self.config, max_payload_entries=300, _log_cache_bytes=8 << 20)
         quick = attrs.evolve(self, delay=(0.0, 0.0001), disk_latency=0.00002, think_time=0.001)
         return attrs.evolve(quick, config=config, loss=0.0, reply_loss=0.0, straggle=0.0)
 
@@ -199,9 +199,9 @@ class Knobs:
                 snapshot_bytes_since_last=256 << 20,
             )
         if "interrupted snapshot" in kinds:  # several chunks, but not so many that the transfer never ends
-            config = attrs.evolve(config, snapshot_chunk_bytes=300)
+            config = attrs.evolve(config, _snapshot_chunk_bytes=300)
         elif kinds & {"slow install", "interrupted install"}:
-            config = attrs.evolve(config, snapshot_chunk_bytes=1 << 18)
+            config = attrs.evolve(config, _snapshot_chunk_bytes=1 << 18)
         if "deep truncation" in kinds:  # a snapshot would replace the log instead
             config = attrs.evolve(
                 config, max_pending_proposals=20_000, max_pending_bytes=64 << 20, max_in_snapshot_log_to_keep=1000
@@ -263,33 +263,33 @@ def _config(random: Random, shortest: int, profile: str, quick: bool) -> Consens
         snapshot_logs_since_last=choice((1, 5, 30, 100)),
         snapshot_bytes_since_last=choice((1, 2000, 256 << 20, 256 << 20)),
         max_in_snapshot_log_to_keep=choice((0, 1, 10, 1000)),
-        max_pinned_log_bytes=choice((0, 1000, 1 << 20)),
+        _max_pinned_log_bytes=choice((0, 1000, 1 << 20)),
         max_payload_entries=choice((1, 2, 10, 300)) if quick else choice((10, 300)),
-        max_payload_bytes=choice((1, 200, 1 << 20)) if quick else 1 << 20,
-        max_inflight_appends=choice((1, 2, 8)),
+        _max_payload_bytes=choice((1, 200, 1 << 20)) if quick else 1 << 20,
+        _max_inflight_appends=choice((1, 2, 8)),
         max_inflight_bytes=choice((1, 500, 8 << 20)),
-        replication_lag_threshold=choice((0, 3, 1000)),
+        _replication_lag_threshold=choice((0, 3, 1000)),
         rpc_timeout=max(0.001, bulk),
         snapshot_timeout=bulk * choice((1, 5)),
-        snapshot_chunk_bytes=(
+        _snapshot_chunk_bytes=(
             random.choices((1, 20, 300, 1 << 18), (0.005, 0.5, 2, 3))[0] if quick else choice((300, 1 << 18))
         ),
         proposal_timeout=shortest / 1000 * random.choices((0.1, 1, 4), (0.1, 1, 1))[0],
         max_proposal_bytes=largest,
         max_pending_proposals=random.choices((1, 3, 20_000), (1, 2, 4))[0],
         max_pending_bytes=choice((largest, 64 << 20)),
-        max_pending_reads=random.choices((1, 3, 20_000), (1, 2, 4))[0],
+        _max_pending_reads=random.choices((1, 3, 20_000), (1, 2, 4))[0],
         forward_proposals=random.random() < 0.8,
         session_ttl_ms=random.choices((1, 10 * unit_ms, 3_600_000), (0.05, 1, 6))[0],
-        session_window=choice((1, 2, 64)),
+        _session_window=choice((1, 2, 64)),
         max_sessions=random.choices((1, 2, 10_000), (0.5, 1, 4))[0],
-        session_reply_bytes=choice((1, 300, 16 << 20)),
-        log_cache_bytes=choice((0, 1000, 8 << 20)),
+        _session_reply_bytes=choice((1, 300, 16 << 20)),
+        _log_cache_bytes=choice((0, 1000, 8 << 20)),
         low_space_bytes=choice((0, 1000, 30_000)),
         # Simulated time has no event loop lag to measure, and the probes would make up most of the events.
-        loop_probe_interval_ms=0,
+        _loop_probe_interval_ms=0,
         # These are drawn in `watched`.
-        barrier_interval_ms=0,
+        _barrier_interval_ms=0,
         digest_interval=0.0,
         scrub_bytes_per_second=0,
     )
