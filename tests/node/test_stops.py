@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -238,6 +240,37 @@ class HalfwayTests(SynchronousTestCase):
         self.cluster.run(2.0)
         self.assertEqual(len(seen), 3)
         self.assertEqual(follower.metrics().pending_proposals, 0)
+
+
+class CoincidentStopTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.cluster = NodeCluster(self)
+
+    def test_shutdown_during_the_start_logs_no_traceback_if_the_node_fails_first(self) -> None:
+        clock, log_store = self.cluster.clock, MemLogStore(1)
+        self.patch(log_store, "open", partial(deferLater, clock, 1.0, log_store.open))
+        shutdowns: list[Deferred[None]] = []
+
+        def while_starting() -> None:
+            node = self.cluster.nodes[1]
+            _ = node.start().addCallback(lambda _: fail(node))
+            shutdowns.append(node.shutdown())
+
+        clock.callLater(0.5, while_starting)
+        node = self.cluster.make(1, log_store)
+        self.cluster.result(shutdowns[0])
+        self.assertIs(self.successResultOf(node.when_stopped()), BROKEN)
+        self.assertEqual(self.flushLoggedErrors(), [])
+
+    def test_task_that_is_running_when_the_node_stops_fails_with_node_stopped(self) -> None:
+        """A coroutine cannot be cancelled while it runs. Its caller must not get a ``CancelledError``."""
+        node = self.cluster.begin(1)
+
+        async def work() -> None:
+            await node._lifecycle.sleep(1.0)
+            self.successResultOf(node.shutdown())
+
+        self.cluster.error(node._lifecycle.task(work()), NodeStopped)
 
 
 class HangingLogStore(MemLogStore):

@@ -378,6 +378,18 @@ class ForwardingTests(NodeTestCase):
             reply: Any = self.cluster.result(again.handle(envelope, ProposeRequest(asked, 1, 1, proposals)))
             self.assertEqual([each.error for each in reply.outcomes], [error])
 
+    def test_second_copy_has_an_unknown_outcome_after_the_leader_has_stepped_down(self) -> None:
+        """J-42, J-44: ``not_leader`` would tell the sender that the command was not executed."""
+        old = self.lead
+        envelope = envelope_from(self.follower, old)
+        proposal = ForwardedProposal(old._types.encode_request(["add", "n", 1]), 1, 0, 0, 1000)
+        request = ProposeRequest(old.metrics().term, 1, 1, (proposal,))
+        self.cluster.result(old.handle(envelope, request))
+        self.assertEqual(old.machine.state, {"n": 1})
+        self.cluster.result(old.transfer_leadership())
+        reply: Any = self.cluster.result(old.handle(envelope, request))
+        self.assertEqual([each.error for each in reply.outcomes], ["outcome_unknown"])
+
     def test_follower_stops(self) -> None:
         """J-45: what was sent is unknown, what waited did not happen; all end."""
         node = self.follower
