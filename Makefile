@@ -69,12 +69,10 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 	@CI=1 $(BIN)/trial --reporter=text --temp-directory=_trial_temp $(or $(TESTS),tests)
 
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
-VALUES_ON_DISK := --scenario zlayer_consensus.testing.simulation:values_on_disk
 
 # Most of the known bugs show within 60 seeds.
 simulate: venv ## Simulate clusters under faults, one for each of some seeds
 	@$(SIMULATE) --seeds 1..60
-	@$(SIMULATE) --seeds 1..15 $(VALUES_ON_DISK)
 
 soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000
 	@$(BIN)/python -m zlayer_consensus.testing.simulate --seeds $(or $(SEEDS),1..20000)
@@ -92,14 +90,11 @@ SEED ?= 1
 acceptance: venv ## Kill, stop and starve real nodes for several minutes, and see that nothing is lost
 	@$(BIN)/python -m tests.acceptance.answers --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.kill_all --rounds 10 --seed $(SEED)
-	@$(BIN)/python -m tests.acceptance.kill_all --rounds 10 --values disk --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.stopped follower --seconds 10 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.stopped leader --seconds 10 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.catch_up --entries 50000 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.broken_off --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.full_disks --seed $(SEED)
-	@$(BIN)/python -m tests.acceptance.full_disks --values disk --seed $(SEED)
-	@$(BIN)/python -m tests.acceptance.larger_than_memory
 	@$(BIN)/python -m tests.acceptance.snapshot_load --keys 200000 --rounds 3 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.kill_writer --rounds 1000 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.large_log

@@ -20,7 +20,7 @@ from typing import Any
 
 from zlayer_consensus.demo._local_cluster import ClusterFailed
 
-from ._scene import PATIENCE, QUICK, STORAGE, Scene, tell, together
+from ._scene import PATIENCE, QUICK, Scene, tell, together
 from ._watch import Violation
 from ._wire import Answer, NoAnswer
 
@@ -278,15 +278,13 @@ def main() -> int:
     """Run it at full length."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=48, help="size of each node's file system")
-    parser.add_argument("--values", choices=("memory", "disk"), default="memory", help="where the values are")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
 
     def story(scene: Scene) -> Coroutine[Any, Any, None]:
         return _on_small_disks(scene, options.megabytes << 20)
 
-    storage = {**STORAGE, "values": options.values}
-    return tell("full disks", story, raft=RAFT, storage=storage, seed=options.seed, deadline=1800)
+    return tell("full disks", story, raft=RAFT, seed=options.seed, deadline=1800)
 
 
 async def _on_small_disks(scene: Scene, size: int) -> None:

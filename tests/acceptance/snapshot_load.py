@@ -25,7 +25,7 @@ from zlayer_consensus.demo._local_cluster import ClusterFailed, child_environmen
 
 from ._clients import content
 from ._noise import Noise
-from ._scene import CALM, STORAGE, Scene, tell, together
+from ._scene import CALM, Scene, tell, together
 from ._watch import Violation
 from ._wire import NoAnswer
 
@@ -288,7 +288,6 @@ def main() -> int:
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--rate", type=int, default=200)
-    parser.add_argument("--values", choices=("memory", "disk"), default="memory", help="where the values are")
     parser.add_argument("--lenient", action="store_true", help="do not judge how long anything takes")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
@@ -296,8 +295,8 @@ def main() -> int:
     def story(scene: Scene) -> Coroutine[Any, Any, None]:
         return SnapshotLoad(scene, options.keys, options.rounds, options.rate, not options.lenient).run()
 
-    storage, deadline = {**STORAGE, "values": options.values}, 600 + options.keys / 1000
-    return tell("snapshot-load", story, raft=settings(), storage=storage, seed=options.seed, deadline=deadline)
+    deadline = 600 + options.keys / 1000
+    return tell("snapshot-load", story, raft=settings(), seed=options.seed, deadline=deadline)
 
 
 if __name__ == "__main__":

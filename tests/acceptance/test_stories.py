@@ -14,7 +14,7 @@ from tests.kits.forked_cluster import ForkedCluster
 from tests.kits.node_cluster import NodeTestCase
 from zlayer_consensus.errors import ProposalTooLarge
 
-from . import answers, broken_off, full_disks, kill_all, large_log, larger_than_memory, snapshot_load, torture
+from . import answers, broken_off, full_disks, kill_all, large_log, snapshot_load, torture
 from ._scene import CALM, QUICK, STORAGE, Scene
 from .catch_up import CatchUp, settings
 from .stopped import StoppedFollower, StoppedLeader
@@ -46,11 +46,6 @@ class Stories(TestCase):
     async def test_all_killed(self) -> None:
         """Every acknowledged write is there after all nodes were killed at once, and none is doubled (J-80, J-101)."""
         await kill_all.KillAll(self.scene(SOON), rounds=1, writers=6, acks=200).run()
-
-    async def test_all_killed_with_values_on_disk(self) -> None:
-        """The same where the values are in files of their own (S-13, J-80)."""
-        scene = self.scene(SOON, larger_than_memory.STORAGE_ON_DISK)
-        await kill_all.KillAll(scene, rounds=1, writers=6, acks=200).run()
 
     async def test_stopped_follower(self) -> None:
         """One that was stopped leaves the term as it was (H-10)."""
@@ -97,11 +92,6 @@ class Stories(TestCase):
         scene.say = told.append
         await large_log.LargeLog(scene, 50_000, STORAGE["segment_bytes"]).run()
         self.assertIn("start 2: ready", told[-1])
-
-    async def test_values_on_disk(self) -> None:
-        """Written, read, restarted, sent and overwritten, they take no more memory than fewer would."""
-        scene = self.scene(larger_than_memory.RAFT, larger_than_memory.STORAGE_ON_DISK)
-        await larger_than_memory.LargerThanMemory(scene, megabytes=24, limit=160).run()
 
     async def test_torture(self) -> None:
         """Whatever is done to the processes, no acknowledged write is lost or doubled, and no read goes back."""

@@ -29,7 +29,7 @@ from zlayer_consensus.demo._local_cluster import ClusterFailed
 
 from ._clients import AGAIN, Client, Register, content, number_in
 from ._members import Members
-from ._scene import PATIENCE, QUICK, STORAGE, Scene, tell, together
+from ._scene import PATIENCE, QUICK, Scene, tell, together
 from ._watch import Violation
 from ._wire import NoAnswer
 
@@ -313,7 +313,6 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=120)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--churn", action="store_true", help="members come and go, too")
-    parser.add_argument("--values", choices=("memory", "disk"), default="memory", help="where the values are")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--transport", choices=TRANSPORTS, default="stream", help="how the nodes call each other")
     parser.add_argument("--loss", type=float, help="put the nodes behind long links that lose this fraction of packets")
@@ -324,8 +323,8 @@ def main() -> int:
     def story(scene: Scene) -> Coroutine[Any, Any, None]:
         return Torture(scene, options.seconds, nodes=options.nodes, churn=options.churn).run()
 
-    storage, deadline = {**STORAGE, "values": options.values}, 900 + 3 * options.seconds
-    run = partial(tell, "torture", story, storage=storage, seed=options.seed, deadline=deadline)
+    deadline = 900 + 3 * options.seconds
+    run = partial(tell, "torture", story, seed=options.seed, deadline=deadline)
     if options.loss is None:
         os.environ["ZCONSENSUS_NODE__TRANSPORT"] = options.transport
         return run(raft=RAFT)

@@ -9,7 +9,6 @@ import ssl
 import subprocess
 import sys
 import tomllib
-from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any, ClassVar
@@ -342,14 +341,10 @@ class RestoreCommandTests(CliTestCase):
         (self.out / "node-1").mkdir(parents=True)
         self.assertIn("exists already", self.restore("--member", "1=a:1,a:2", exit_code=6).output)
 
-    def test_settings_that_init_does_not_write(self) -> None:
-        """Without them, the restored nodes refuse to start."""
-        parts = Parts(frame(b"keys"), b"values")
-        parts.manifest = replace(parts.manifest, files=1)
-        for application, note in (("kv", 'values = "disk"'), ("shop:Orders", "application of the backup, shop:Orders")):
-            self.path.write_bytes(parts.file(application=application))
-            arguments = ("--out", self.root / application, "--member", "1=a:7001,a:8001")
-            self.assertIn(note, self.run_program("restore", self.path, *arguments).stderr)
+    def test_restore_names_the_application_that_the_nodes_must_run(self) -> None:
+        self.path.write_bytes(Parts(frame(b"keys")).file(application="shop:Orders"))
+        restored = self.run_program("restore", self.path, "--out", self.root / "shop", "--member", "1=a:7001,a:8001")
+        self.assertIn("application of the backup, shop:Orders", restored.stderr)
 
     def test_what_cannot_be_restored_does_not_verify(self) -> None:
         """The digests of these files are right."""

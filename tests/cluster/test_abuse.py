@@ -53,7 +53,7 @@ from zlayer_consensus.raft import (
     VoteRequest,
 )
 from zlayer_consensus.storage import Manifest, encode_manifest
-from zlayer_consensus.storage.snapshots.format import MAX_FILE_BYTES
+from zlayer_consensus.storage.snapshots.format import PART_BYTES
 from zlayer_consensus.testing.contracts._network import REQUESTS
 from zlayer_consensus.tls import CertificateAuthority
 
@@ -513,7 +513,7 @@ class AbuseTests(SynchronousTestCase):
         last = LogId(term, 1 << 40)
         point = SnapshotPoint(last, Membership.initial([Member(77, b"s" * 16, "a:1")]))
         manifest = encode_manifest(Manifest(point, ((16, bytes(32)),)))
-        huge = encode_manifest(Manifest(point, ((MAX_FILE_BYTES, bytes(32)),) * 8000))
+        huge = encode_manifest(Manifest(point, ((PART_BYTES, bytes(32)),) * 8000))
 
         def chunk(begun: bytes = b"", data: bytes = b"", at: int = 0, digest: bytes = b"", done: bool = False) -> bytes:
             digest = digest or sha256(begun or manifest).digest()

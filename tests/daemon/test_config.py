@@ -255,7 +255,6 @@ class RefusedTests(SynchronousTestCase):
         self.refused("log.format", '"xml"', "must be one of text, json", log__format="xml")
         self.refused("node.transport", '"udp"', 'must be "stream" or "http"', node__transport="udp")
         self.refused("storage.segment_bytes", "1", "must be between", storage__segment_bytes=1)
-        self.refused("storage.values", '"tape"', 'must be "memory" or "disk"', storage__values="tape")
         self.refused("raft.profile", '"moon"', "must be one of lan, wan", raft__profile="moon")
         self.refused(
             "raft.rpc_timeout", "NaN", "must be a number between 0.001 and 3600", raft__rpc_timeout=float("nan")
@@ -306,11 +305,6 @@ class RefusedTests(SynchronousTestCase):
         for changes in mistakes:
             error = self.assertRaises(ConfigFileError, parse, BOOTSTRAP, **changes)
             self.assertNotIn(secret, f"{error} {error.value}")
-
-    def test_values_of_another_application(self) -> None:
-        """Where it keeps its values is its own matter."""
-        own = {"node__application": "tests.kits.application:Counter"}
-        self.refused("storage.values", '"disk"', 'with application = "kv" only', storage__values="disk", **own)
 
     def test_application_that_is_no_path(self) -> None:
         for value in ("KV", "package.module", "a b:c", "module:"):

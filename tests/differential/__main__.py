@@ -20,7 +20,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.differential", description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--requests", type=int, default=20_000)
-    parser.add_argument("--values", choices=["memory", "disk"], default="memory", help="where the node keeps them")
     options = parser.parse_args()
     if missing := Etcd.missing():
         parser.error(missing)
@@ -28,7 +27,7 @@ def main() -> int:
     differences = 0
     with (
         tempfile.TemporaryDirectory(prefix="zconsensus-differential-") as home,
-        comparison(home, options.seed, options.values) as run,
+        comparison(home, options.seed) as run,
     ):
         for difference in islice(run.run(options.requests), _SHOWN):
             print(difference, flush=True)

@@ -246,12 +246,9 @@ def _first_difference(where: str, expected: Any, found: Any) -> tuple[str, Any, 
 
 
 @contextmanager
-def comparison(directory: str, seed: int, values: str = "memory") -> Iterator[Comparison]:
-    """Start one etcd and one node, with their data in a directory, and end them afterwards.
-
-    :param values: where the node keeps its values.
-    """
-    with ZLayer(os.path.join(directory, "ours"), 1, storage={"values": values}) as ours:
+def comparison(directory: str, seed: int) -> Iterator[Comparison]:
+    """Start one etcd and one node, with their data in a directory, and end them afterwards."""
+    with ZLayer(os.path.join(directory, "ours"), 1) as ours:
         ours.wait_ready()  # otherwise etcd may pick the same ports
         with Etcd(os.path.join(directory, "etcd"), 1) as etcd:
             etcd.wait_ready()

@@ -34,7 +34,6 @@ from zope.interface import implementer
 
 from tests.daemon.test_config import BOOTSTRAP, JOIN, parse
 from tests.kits.fake_node import FakeNode
-from tests.kits.kv_files import opened as opened_values
 from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
@@ -67,7 +66,6 @@ from zlayer_consensus.kv import (
     decode,
     encode,
 )
-from zlayer_consensus.kv.disk._files import scan
 from zlayer_consensus.network import Envelope, IRaftService, RpcReply, RpcRequest, raft_service_resource, request_limits
 from zlayer_consensus.network._codec import decode_request, decode_response, encode_reply, encode_request
 from zlayer_consensus.network._errors import decode_forwarded_error, encode_error, encode_forwarded_error
@@ -509,27 +507,6 @@ def _backup(data: bytes) -> None:
         BackupFile(io.BytesIO(data)).verify()
 
 
-def _value_file(data: bytes) -> None:
-    disk = SimulatedFileSystem()
-    disk.create("/1.values").write(0, data)
-    with suppress(StorageCorrupt):
-        at = 8
-        while at < len(data):
-            _, at = scan(disk, "/1.values", at, len(data), 100)
-
-
-def _value_files() -> list[bytes]:
-    disk = SimulatedFileSystem()
-    machine = opened_values(disk)
-    for index in range(1, 4):
-        machine.apply(encode(Put(b"key%d" % index, bytes([index]) * 5000)), ApplyContext(index, 0, 0))
-    snapshot: Any = machine.snapshot()
-    [file] = result(machine.sealed())
-    found = disk.read(file.path, 0, file.size)
-    snapshot.close()
-    return [found]
-
-
 # Entries of the log, and what applications store
 
 
@@ -614,5 +591,4 @@ TARGETS = {
     "sessions": Target(_sessions, _session_tables),
     "state": Target(_state, _states),
     "stream": Target(_stream, _streams, runs=2000),
-    "value-file": Target(_value_file, _value_files),
 }

@@ -10,7 +10,6 @@ import stat
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from hashlib import sha256
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,7 +23,7 @@ from tests.kits.snapshots import save
 from zlayer_consensus.cli import program
 from zlayer_consensus.kv import Put, encode
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, SnapshotPoint
-from zlayer_consensus.storage import FileLogStore, FileStateMachine, Identity, InlineExecutor, StateFile
+from zlayer_consensus.storage import FileLogStore, FileStateMachine, Identity, InlineExecutor
 from zlayer_consensus.storage.log.record import SECTOR, RecordHeader
 
 CLUSTER = b"c" * 16
@@ -115,21 +114,14 @@ def save_snapshot(
     index: int,
     term: int = 1,
     chunks: tuple[bytes, ...] = (b"state" * 100,),
-    files: tuple[Path, ...] = (),
     membership: Membership = MEMBERSHIP,
 ) -> None:
-    """Saves a snapshot, which may name files, and closes the store."""
+    """Saves a snapshot, and closes the store."""
     store = FileStateMachine(directory, {}, lambda state, command: None, executor=InlineExecutor(), part_bytes=400)
     result(store.open())
     point = SnapshotPoint(LogId(term, index), membership, START_MS + index)
-    save(store, point, chunks, [state_file(path) for path in files])
+    save(store, point, chunks)
     result(store.close())
-
-
-def state_file(path: Path) -> StateFile:
-    """Makes a file of a state machine of what lies there."""
-    data = path.read_bytes()
-    return StateFile(str(path), len(data), sha256(data).digest())
 
 
 def segments(directory: Path) -> list[Path]:

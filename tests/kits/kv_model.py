@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import operator
-from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 
 from twisted.internet.defer import Deferred
-from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.executor import HeldExecutor
-from tests.kits.kv_files import make_machine
 from zlayer_consensus import Application, ConsensusConfig, kv
 from zlayer_consensus.errors import DomainError, RequestRefused
 from zlayer_consensus.kv import Comparison, KeyValue, Target
 from zlayer_consensus.storage import ApplyContext
-from zlayer_consensus.testing import Cluster, Disk, SimulatedFileSystem, restore_snapshot
+from zlayer_consensus.testing import Cluster, restore_snapshot
 from zlayer_consensus.testing.crashes._logs import outcome
 
 KEYS = [b"a", b"a\0", b"a/", b"a/1", b"a/2", b"a/2/x", b"a0", b"b", b"b/1", b"b\xff", b"c", b"\xff", b"\xff\xff"]
@@ -248,30 +245,12 @@ class Requests(Random):
 
 
 class Replica:
-    """A state machine of version 2, used as a node uses it. Its values on disk must never be read in ``apply``."""
+    """The store's state machine, used as a node uses it."""
 
-    def __init__(self, on_disk: bool, **settings: Any) -> None:
-        self.clock = Clock()
+    def __init__(self, **settings: Any) -> None:
         self.index = self.now_ms = 0
-        self.on_disk = on_disk
         self._settings = settings
-        self._files = SimulatedFileSystem()
-        self._executor = HeldExecutor()
-        self._made = 0
-        self.machine = self._make()
-
-    def _make(self) -> Any:
-        if not self.on_disk:
-            return kv.KeyValueMachine(**self._settings)
-        self._made += 1
-        settings = {"directory": f"/values{self._made}", "file_bytes": 4000, **self._settings}
-        machine = make_machine(self._files, self.clock, self._executor, **settings)
-        self._wait(machine.open())
-        return machine
-
-    def _wait(self, work: Deferred[Any]) -> Any:
-        self._executor.release_all()
-        return outcome(work)
+        self.machine: Any = kv.KeyValueMachine(**settings)
 
     def _context(self) -> ApplyContext:
         self.index += 1
@@ -280,16 +259,10 @@ class Replica:
     def apply(self, command: kv.Command | kv.AsClient) -> Any:
         """Return the result of a command, or the reason why it is refused."""
         data = kv.encode(command)
-        self._executor.release_all()
-        while self.on_disk and (waiting := self.machine.prepare(data)) is not None:
-            self._wait(waiting)
-        self._files.read = _no_read  # type: ignore[method-assign]
         try:
             result = self.machine.apply(data, self._context())
         except DomainError as error:
             return error.reason
-        finally:
-            del self._files.read
         return kv.decode_result(kv.TYPES.decode_response(kv.TYPES.encode_response(result)))
 
     def timer(self) -> list[int]:
@@ -297,57 +270,24 @@ class Replica:
         due = self.machine.next_timer()
         return [] if due is None or due > self.now_ms else list(self.machine.on_timer(self._context()))
 
-    def start_snapshot(self) -> tuple[Any, Any]:
-        """Return the chunks of a snapshot, which have not been produced yet, and its files."""
-        chunks = self.machine.snapshot(2)
-        return chunks, self._wait(self.machine.sealed()) if self.on_disk else None
-
-    def restored(self, chunks: Any, files: Any) -> Any:
+    def restored(self, chunks: Any) -> kv.KeyValueMachine:
         """Return a new machine with the state of a snapshot."""
-        machine = self._make()
-        self._wait(restore_snapshot(machine, chunks, files))
+        machine = kv.KeyValueMachine(**self._settings)
+        outcome(restore_snapshot(machine, chunks))
         return machine
 
     def reload(self) -> None:
         """Replace the machine by one that has loaded its snapshot."""
-        self.machine = self.restored(*self.start_snapshot())
-
-    def miscounted_values(self) -> bool:
-        """Return whether the value files count other values as live than the keys and the history refer to."""
-        if not self.on_disk:
-            return False
-        store = self.machine.store
-        pairs = [*store.items(), *((key, before) for _, key, before, _ in store.history.all() if before is not None)]
-        needed = Counter(store.values.location(*pair).path for pair in pairs)
-        return needed != Counter({file.path: file.count for file in store.values.files.values()})
-
-
-def _no_read(path: str, offset: int, size: int) -> bytes:
-    raise AssertionError(f"apply reads {path}")
+        self.machine = self.restored(self.machine.snapshot())
 
 
 class ServiceTestCase(SynchronousTestCase):
-    """Tests of the service on real nodes. A subclass with ``on_disk`` repeats them with the values on disk."""
-
-    on_disk = False
+    """Tests of the service on real nodes."""
 
     def start(self, size: int = 1, history_changes: int = 10_000, **config: Any) -> None:
         """Start a cluster, whose leader becomes :attr:`service`."""
-
-        def application(disk: Disk) -> Any:
-            def make() -> Any:
-                if not self.on_disk:
-                    return kv.KeyValueMachine(history_changes=history_changes)
-                clock: Any = disk.clock
-                return make_machine(
-                    disk.file_system,  # type: ignore[arg-type]
-                    clock,
-                    directory=disk.directory,
-                    history_changes=history_changes,
-                )
-
-            return Application(make, types=kv.TYPES, version=kv.VERSION, command_version=kv.command_version)
-
+        make = partial(kv.KeyValueMachine, history_changes=history_changes)
+        application = Application(make, types=kv.TYPES, version=kv.VERSION, command_version=kv.command_version)
         self.cluster: Cluster[Any, Any, Any] = Cluster(application, size, config=ConsensusConfig(**config))
         self.addCleanup(self.cluster.close)
         self._services: dict[object, kv.KeyValueService] = {}

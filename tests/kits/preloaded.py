@@ -33,7 +33,6 @@ def _preload() -> None:
         "zlayer_consensus.daemon.process._clock",
         "zlayer_consensus.daemon._process_service",
         "zlayer_consensus.daemon.service",
-        "zlayer_consensus.kv.disk",
         "zlayer_consensus.tls._credentials",
     ):
         import_module(name)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.log_store import result
 from zlayer_consensus.raft import AddLearner, LogId, Member, Membership, RemoveLearner, SnapshotPoint
-from zlayer_consensus.storage import FileStateMachine, InlineExecutor, ISnapshotReader, Manifest, StateFile
+from zlayer_consensus.storage import FileStateMachine, InlineExecutor, ISnapshotReader, Manifest
 from zlayer_consensus.testing import SimulatedFileSystem
 
 ROOT = "/data/snap"
@@ -35,12 +35,12 @@ def ignore(state: Any, command: Any) -> None:
     pass
 
 
-def save(store: Any, at: SnapshotPoint, chunks: Iterable[bytes], files: Sequence[StateFile] = ()) -> Manifest:
+def save(store: Any, at: SnapshotPoint, chunks: Iterable[bytes]) -> Manifest:
     """Publishes a snapshot."""
     writer = store.writer(at)
     for chunk in chunks:
         result(writer.write(chunk))
-    manifest: Manifest = result(writer.publish(files))
+    manifest: Manifest = result(writer.publish())
     return manifest
 
 

@@ -1,4 +1,4 @@
-"""The commands of version 2 against a naive model, and at their limits, with values in memory and on disk."""
+"""The store's commands against a naive model, and at their limits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zlayer_consensus.kv import TO_THE_END, Compare, Comparison, Delete, Put, Ra
 
 class ModelTests(SynchronousTestCase):
     def test_random_commands(self) -> None:
-        """Both machines give the model's results, also after a snapshot that was written while the state changed."""
+        """Two replicas give the model's results, also after a snapshot that was written while the state changed."""
         outcomes: Counter[str] = Counter()
         for seed in range(6):
             self.play(seed, outcomes)
@@ -25,19 +25,19 @@ class ModelTests(SynchronousTestCase):
     def play(self, seed: int, outcomes: Counter[str]) -> None:
         model = Model()
         draw = Requests(seed, model)
-        replicas = [Replica(on_disk, history_changes=(3, 40)[seed % 2]) for on_disk in (False, True)]
+        replicas = [Replica(history_changes=(3, 40)[seed % 2]) for _ in range(2)]
         for round_ in range(8):
             digest, snapshots = replicas[0].machine.state_digest(), []
             for replica in replicas:
                 replica.machine.block_items = 2
-                snapshots.append((*replica.start_snapshot(), list[bytes]()))
+                snapshots.append((replica.machine.snapshot(), list[bytes]()))
             for _ in range(45):
                 result = self.step(model, draw, replicas)
                 outcomes[result if isinstance(result, str) else type(result).__name__] += 1
-                for chunks, _, taken in snapshots:
+                for chunks, taken in snapshots:
                     taken.extend(islice(chunks, 1))
-            for replica, (chunks, files, taken) in zip(replicas, snapshots, strict=True):
-                self.assertEqual(replica.restored([*taken, *chunks], files).state_digest(), digest)
+            for replica, (chunks, taken) in zip(replicas, snapshots, strict=True):
+                self.assertEqual(replica.restored([*taken, *chunks]).state_digest(), digest)
                 chunks.close()
             replicas[round_ % 2].reload()
 
@@ -49,12 +49,10 @@ class ModelTests(SynchronousTestCase):
             model.expire(now_ms)
         for replica in replicas:
             replica.now_ms = now_ms
-            replica.clock.advance(0.25)  # for the compaction of value files
             self.assertEqual(replica.apply(command), expected, command)
             if has_timer:
                 replica.timer()
             self.assertEqual((replica.machine.revision, replica.machine.leases), (model.revision, len(model.leases)))
-            self.assertFalse(replica.miscounted_values(), command)
         self.assertEqual(replicas[0].machine.state_digest(), replicas[1].machine.state_digest())
         model.compacted = replicas[0].machine.compacted_revision
         return expected
@@ -84,10 +82,8 @@ class ValidationTests(SynchronousTestCase):
 
 
 class LimitTests(SynchronousTestCase):
-    on_disk = False
-
     def setUp(self) -> None:
-        self.replica = Replica(self.on_disk, history_changes=100)
+        self.replica = Replica(history_changes=100)
         self.apply = self.replica.apply
 
     def test_deepest_transaction(self) -> None:
@@ -110,7 +106,3 @@ class LimitTests(SynchronousTestCase):
         self.assertEqual(len(self.apply(Put(b"large", prev_kv=True, ignore_value=True)).prev_kv.value), 3 << 19)
         self.assertEqual(self.apply(Delete(b"", TO_THE_END, prev_kv=True)), "result_too_large")
         self.assertEqual(self.apply(Delete(b"", TO_THE_END)).deleted, 2)
-
-
-class LimitOnDiskTests(LimitTests):
-    on_disk = True

@@ -14,10 +14,8 @@ from zlayer_consensus.kv import Delete, Grant, KeepAlive, Put, Range, Revoke, Ti
 
 
 class MachineTests(SynchronousTestCase):
-    on_disk = False
-
     def setUp(self) -> None:
-        self.replica = Replica(self.on_disk, history_changes=10)
+        self.replica = Replica(history_changes=10)
         self.apply = self.replica.apply
 
     def attach(self, lease: int, count: int) -> None:
@@ -102,10 +100,6 @@ class MachineTests(SynchronousTestCase):
         self.assertEqual(self.apply(Range(b"", b"\0", revision=revision)).count, 24)
 
 
-class MachineOnDiskTests(MachineTests):
-    on_disk = True
-
-
 class ClusterTests(ServiceTestCase):
     def hold(self, ttl: int, lease: int = 1) -> float:
         """Grant a lease with one key; return the time before that."""
@@ -184,7 +178,3 @@ class ClusterTests(ServiceTestCase):
         self.cluster.advance(5)
         self.assertEqual(self.assertRaises(ConsensusError, self.execute, KeepAlive(1)).code, "out_of_space")
         self.assertEqual(self.execute(Revoke(1)).deleted, 1)
-
-
-class ClusterOnDiskTests(ClusterTests):
-    on_disk = True

@@ -55,28 +55,17 @@ def restored_into(machine: Any, pieces: list[bytes]) -> Any:
 
 
 class MachineTestCase(SynchronousTestCase):
-    """Tests that hold for every machine of the store; ``test_kv_files`` runs them with another one."""
+    """Base class for tests of the state machine."""
 
     def setUp(self) -> None:
-        self.machine = self.make()
+        self.machine: Any = KeyValueMachine()
         self.index = 0
 
-    def make(self) -> Any:
-        return KeyValueMachine()
-
-    def start_snapshot(self) -> tuple[Iterator[bytes], Any]:
-        """A snapshot's pieces, and what else is needed to restore it."""
-        return self.machine.snapshot(), None
-
-    def restored(self, pieces: list[bytes], files: Any) -> Any:
-        return restored_into(self.make(), pieces)
+    def restored(self, pieces: list[bytes]) -> Any:
+        return restored_into(KeyValueMachine(), pieces)
 
     def snapshot_size(self) -> int:
-        pieces, files = self.start_snapshot()
-        size: int = sum(map(len, pieces)) + sum(file.size for file in files or ())
-        if files is not None:
-            pieces.close()  # type: ignore[attr-defined]
-        return size
+        return sum(map(len, self.machine.snapshot()))
 
     def apply(self, command: Command | bytes) -> Result:
         self.index += 1
@@ -152,8 +141,8 @@ class CommandTests(MachineTestCase):
         self.assertLess(self.snapshot_size(), before - 49_000)
         self.assertEqual("compacted", self.refused(Compact(51)))
         self.assertEqual("future_revision", self.refused(Compact(53)))
-        pieces, files = self.start_snapshot()
-        self.assertEqual(52, self.restored(list(pieces), files).compacted_revision)
+        pieces = self.machine.snapshot()
+        self.assertEqual(52, self.restored(list(pieces)).compacted_revision)
 
     def test_what_frees_space(self) -> None:
         """S-10: deletions and compactions, alone or in a transaction that reads as well, but puts nothing."""
@@ -250,13 +239,13 @@ class TxnTests(MachineTestCase):
         for number in range(MAX_VISITED_KEYS + 1):
             self.apply(Put(b"many/%05d" % number, b"x"))
         digest = self.machine.digest()
-        snapshot, files = self.start_snapshot()
+        snapshot = self.machine.snapshot()
         pieces = [next(snapshot), next(snapshot)]
         everything = Delete(b"many/", prefix_end(b"many/"))
         changes = (Delete(b"many/01999"), Put(b"other", b"changed"), Put(b"a", b""), Put(b"z", b""), everything)
         self.assertEqual(self.refused(Txn((), changes)), "too_many_keys")
         pieces += snapshot
-        self.assertEqual((self.restored(pieces, files).digest(), self.machine.digest()), (digest, digest))
+        self.assertEqual((self.restored(pieces).digest(), self.machine.digest()), (digest, digest))
 
     def test_result_too_large(self) -> None:
         """A transaction reads out a bounded number of bytes; one value alone may be larger."""
@@ -414,7 +403,7 @@ class RestoreTests(MachineTestCase):
         for number in range(5000):
             self.apply(Put(b"%d" % number, b""))
         old = self.machine._store
-        restored_into(self.machine, list(self.make().snapshot()))
+        restored_into(self.machine, list(KeyValueMachine().snapshot()))
         self.assertEqual((self.machine.index, self.machine.revision, len(self.machine)), (0, 1, 0))
         self.assertEqual(len(list(old.items())), 5000)
         for number in range(1000):
@@ -431,15 +420,15 @@ class RestoreTests(MachineTestCase):
         self.assertRaises(DomainError, self.apply, Txn(success=(Put(b"c", b""), Range(b"b"), Range(b"b"))))
         self.apply(Put(b"a", b"y" * 1000))
         self.apply(Delete(b"b"))
-        pieces, files = self.start_snapshot()
-        self.assertEqual([self.machine.memory_bytes, self.restored(list(pieces), files).memory_bytes], [one, one])
+        pieces = self.machine.snapshot()
+        self.assertEqual([self.machine.memory_bytes, self.restored(list(pieces)).memory_bytes], [one, one])
         self.apply(Delete(b"a"))
         self.assertEqual(self.machine.memory_bytes, 0)
 
     def test_index_is_in_the_snapshot(self) -> None:
         self.machine.apply(encode(Put(b"a", b"")), ApplyContext(41, 0, 0))
-        pieces, files = self.start_snapshot()
-        copy = self.restored(list(pieces), files)
+        pieces = self.machine.snapshot()
+        copy = self.restored(list(pieces))
         self.assertEqual((copy.index, copy.revision, copy.digest()), (41, 2, self.machine.digest()))
 
 

@@ -7,7 +7,6 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.disasters import back_up, recover, restore
-from tests.kits.kv_files import make_machine
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus import ConsensusNode, DomainError
 from zlayer_consensus.kv import (
@@ -25,18 +24,14 @@ from zlayer_consensus.kv import (
     decode_result,
     encode,
 )
-from zlayer_consensus.storage import FileStateMachine, InlineExecutor
 
 NOW_MS = 1_800_000_000_000
 NOW_US = NOW_MS * 1000
 
 
-class InMemoryTests(SynchronousTestCase):
-    def make_cluster(self) -> DiskCluster:
-        return DiskCluster(self, application=lambda: (KeyValueMachine(),))
-
+class NewClusterTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.cluster = self.make_cluster()
+        self.cluster = DiskCluster(self, application=lambda: (KeyValueMachine(),))
         self.cluster.types, self.cluster.command_version = TYPES, command_version
         self.cluster.version = APPLICATION.version
 
@@ -108,15 +103,3 @@ class InMemoryTests(SynchronousTestCase):
         self.assertEqual(node.machine.leases, 1)
         self.cluster.run(6, step=0.1)
         self.assertEqual((node.machine.leases, node.machine.revision), (0, NOW_US + 1))
-
-
-class _FilesCluster(DiskCluster):
-    def state_machine(self, node_id: int) -> FileStateMachine:
-        disk = self.disks[node_id]
-        machine = make_machine(disk, self.clock, directory="/data/values")
-        return FileStateMachine("/data", machine, executor=InlineExecutor(), file_system=disk)
-
-
-class OnDiskTests(InMemoryTests):
-    def make_cluster(self) -> DiskCluster:
-        return _FilesCluster(self)

@@ -195,7 +195,3 @@ class ReadTests(ServiceTestCase):
         self.cluster.partition([follower])
         self.cluster.wait(node.wait.metrics(lambda metrics: not metrics.ready))
         self.successResultOf(self.at(follower).catch_up())
-
-
-class ReadOnDiskTests(ReadTests):
-    on_disk = True

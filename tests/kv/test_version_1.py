@@ -16,7 +16,6 @@ backups of that version do not change either. It is a CBOR map:
 from __future__ import annotations
 
 import lzma
-from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -24,13 +23,12 @@ from typing import Any
 import cbor2
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.kv_files import opened, restore
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import APPLICATION, TYPES, KeyValueMachine, command_version, decode, decode_result, encode
 from zlayer_consensus.node._upgrades import Release
 from zlayer_consensus.raft import Membership
-from zlayer_consensus.storage import ApplyContext, StateFile
-from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
+from zlayer_consensus.storage import ApplyContext
+from zlayer_consensus.testing import restore_snapshot
 
 
 class Version1Tests(SynchronousTestCase):
@@ -68,16 +66,4 @@ class Version1Tests(SynchronousTestCase):
         self.replay(writer, 0, self.snapshot_index)
         self.assertEqual(list(writer.snapshot(1)), self.recorded["memory"])
         self.successResultOf(restore_snapshot(reader, self.recorded["memory"]))
-        self.replay(reader, self.snapshot_index)
-
-    def test_values_on_disk(self) -> None:
-        disk = SimulatedFileSystem()
-        writer = opened(disk)
-        self.replay(writer, 0, self.snapshot_index)
-        chunks = writer.snapshot(1)
-        files: Sequence[StateFile] = self.successResultOf(writer.sealed())
-        self.assertEqual([[disk.read(each.path, 0, each.size), each.digest] for each in files], self.recorded["files"])
-        self.assertEqual(list(chunks), self.recorded["disk"])
-        reader = opened(disk, directory="/reader")
-        restore(reader, self.recorded["disk"], files)
         self.replay(reader, self.snapshot_index)

@@ -8,7 +8,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from tests.kits.kv_model import Model, Requests, ServiceTestCase
-from zlayer_consensus.errors import ConsensusError, DeadlineExceeded, DomainError, NodeStopped
+from zlayer_consensus.errors import ConsensusError, DomainError, NodeStopped
 from zlayer_consensus.kv import (
     ANYBODY,
     TO_THE_END,
@@ -260,18 +260,3 @@ class WatchTests(ServiceTestCase):
         while turns:
             turns.pop()()
         self.assertEqual([self.revisions(each) for each in readings], [[2]] * 20)
-
-
-class WatchOnDiskTests(WatchTests):
-    on_disk = True
-
-    def test_disk_that_hangs(self) -> None:
-        self.start()
-        self.execute(Put(b"k", b"value"))
-        self.patch(self.cluster.node().machine._log, "load", lambda _: Deferred())
-        reading = self.watch(Watch(b"k", start_revision=2)).read()
-        self.cluster.advance(4.9)
-        self.assertNoResult(reading)
-        self.cluster.advance(0.2)
-        self.failureResultOf(reading, DeadlineExceeded)
-        self.assert_nothing_left()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import itertools
 import random
-from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
@@ -115,11 +114,6 @@ class FileTests(SynchronousTestCase):
         """Even its snapshots have the session table, without which no node starts."""
         self.read(Parts(b"".join(map(frame, SessionTable().snapshot()))).file())
         self.assertRaises(BackupDamage, self.read, Parts().file())
-
-    def test_files_of_the_application_have_any_form(self) -> None:
-        parts = Parts(frame(b"a"), b"no frames")
-        parts.manifest = replace(parts.manifest, files=1)
-        self.read(parts.file())
 
     def test_a_header_with_countless_items_is_not_decoded(self) -> None:
         """An empty list takes one byte in the file, and 56 in memory."""

@@ -309,34 +309,6 @@ class SnapshotDamageTests(RepairTestCase):
         self.flip(scene.disk, f"{self.name(scene, 100)}/1")
         self.repaired(scene, 1, 0)
 
-    def test_one_that_was_taken_again(self) -> None:
-        scene = make_scene(snapshots=(100, 200), purged=90)
-        again = f"{self.name(scene, 200)}+1"
-        scene.disk.rename(self.name(scene, 200), again)
-        plan, _ = mend(scene.disk)
-        self.assertFalse(plan.needed)
-        self.flip(scene.disk, f"{again}/1")
-        self.repaired(scene, 91, 300, marks=False)
-        self.assertEqual(["100-1"], [name for name in scene.disk.list(SNAP) if name != "LOCK"])
-
-    def test_one_whose_first_take_is_still_there(self) -> None:
-        """A crash came before that was removed; it holds the same state, and counts when the other is gone."""
-        scene = make_scene(snapshots=(100, 200), purged=190)
-        first = self.name(scene, 200)
-        scene.disk.mkdir(f"{first}+1")
-        for name in scene.disk.list(first):
-            scene.disk.link(f"{first}/{name}", f"{first}+1/{name}")
-        manifest = scene.disk.read(f"{first}/manifest", 0, 500)
-        scene.disk.remove(f"{first}+1/manifest")
-        file = scene.disk.create(f"{first}+1/manifest")
-        file.write(0, manifest[:-1])
-        file.sync()
-        for path in (f"{first}+1", SNAP):
-            scene.disk.sync_dir(path)
-        self.refuses(scene.disk)
-        self.repaired(scene, 191, 300, marks=False)
-        self.assertIn("200-4", scene.disk.list(SNAP))
-
     def test_what_is_no_snapshot(self) -> None:
         scene = make_scene(snapshots=(100,))
         scene.disk.mkdir(f"{SNAP}/1O0-1")

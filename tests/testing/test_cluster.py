@@ -13,8 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import Application, ApplyContext, ConsensusNode, Leadership, kv
 from zlayer_consensus.errors import ConsensusError, DomainError, OutcomeUnknown, TypesChanged, VersionTooOld
-from zlayer_consensus.kv.disk import FileKeyValueMachine
-from zlayer_consensus.testing import Cluster, Disk
+from zlayer_consensus.testing import Cluster
 
 from .. import DOCS
 from ..kits.alarms import next_alarm, ring, set_alarm
@@ -176,20 +175,6 @@ class FaultTests(ClusterTestCase):
         cluster.advance(0.1)
         cluster.crash(leader.node_id)
         self.failureResultOf(waiting, OutcomeUnknown)
-
-    def test_a_machine_with_files_has_them_on_the_simulated_disk(self) -> None:
-        def store(disk: Disk) -> Application:
-            files: dict[str, Any] = {"executor": disk.executor, "read_executor": disk.read_executor}
-            files |= {"clock": disk.clock, "file_system": disk.file_system}
-            return Application(partial(FileKeyValueMachine, disk.directory, **files), types=kv.TYPES)
-
-        cluster = self.cluster(store, 1)
-        cluster.propose(kv.encode(kv.Put(b"key", b"value" * 1000)))
-        cluster.wait(cluster.node().trigger("snapshot"))
-        cluster.crash(1)
-        cluster.restart(1)
-        found = cluster.wait(cluster.read(lambda machine: machine.get(b"key")))
-        self.assertEqual(found.value, b"value" * 1000)
 
     def test_a_removed_node_is_no_error(self) -> None:
         cluster = self.cluster()

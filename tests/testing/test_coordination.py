@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.client import _lease
 from zlayer_consensus.kv._history import History
 from zlayer_consensus.kv._leases import Leases
-from zlayer_consensus.testing.simulation import Outcome, Scenario, key_value_store, values_on_disk
+from zlayer_consensus.testing.simulation import Outcome, key_value_store
 from zlayer_consensus.testing.simulation._plan import Fault, Plan
 from zlayer_consensus.testing.simulation._run import run_plan
 
@@ -30,13 +28,13 @@ class PlanTests(SynchronousTestCase):
 
 @pytest.mark.slow
 class RunTests(SynchronousTestCase):
-    def passed(self, plan: Plan, scenario: Scenario | None = None) -> Outcome:
-        outcome = run_plan(plan, scenario)
+    def passed(self, plan: Plan) -> Outcome:
+        outcome = run_plan(plan)
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         return outcome
 
-    def test_everything_happens_with_values_in_memory_and_on_disk(self) -> None:
-        counts = Counter(self.passed(PLAN).counts) + Counter(self.passed(PLAN, values_on_disk()).counts)
+    def test_run_uses_leases_locks_and_watches(self) -> None:
+        counts = self.passed(PLAN).counts
         expected = {"lease expired", "store: KeepAlive", "store: Revoke", "lock: acquired", "lock: guarded write"}
         expected |= {"watch: events", "watch: progress", "watch: compacted", "watch: events at a client"}
         self.assertEqual(expected - set(counts), set())

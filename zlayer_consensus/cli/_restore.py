@@ -70,8 +70,6 @@ def restore(
     _explain(members, name, cluster_id, out)
     if backup.header.application != "kv":
         out.note(f"each node has to run the application of the backup, {printable(backup.header.application)}")
-    elif backup.header.manifest.files:
-        out.note('the backup has its values on disk: set values = "disk" in [storage] on each node before it starts')
     if time_ms < backup.header.manifest.point.time_ms:
         out.note(
             "this machine's clock is behind the time of the backup, so the new cluster may reissue revisions of the "

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import os
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from twisted.logger import Logger
@@ -19,22 +17,8 @@ if TYPE_CHECKING:
 _log = Logger()
 
 
-def load_application(config: NodeConfig, reactor: Any = None) -> Application:
-    """Import the application that the configuration names; see :func:`application_named`.
-
-    :param reactor: for state machines that do I/O. With None the application is only checked, and will not run.
-    """
-    if reactor is not None and config.storage.values == "disk":
-        from ..kv import TYPES, VERSION, command_version
-        from ..kv.disk import FileKeyValueMachine
-
-        directory = os.path.join(config.data_dir, "values")
-        return Application(
-            partial(FileKeyValueMachine, directory, reactor=reactor),
-            types=TYPES,
-            version=VERSION,
-            command_version=command_version,
-        )
+def load_application(config: NodeConfig) -> Application:
+    """Import the application that the configuration names; see :func:`application_named`."""
     return application_named(config.application, config.sources.of("node.application"))
 
 

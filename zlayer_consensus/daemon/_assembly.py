@@ -10,7 +10,7 @@ from twisted.web.resource import Resource
 
 from ..admission import Kind, Turns
 from ..application import Application
-from ..kv import KeyValueMachineBase
+from ..kv import KeyValueMachine
 from ..network import INetwork
 from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine
@@ -57,7 +57,7 @@ def build_node(
     :param turns: divides the time of the event loop among everything that clients cause.
     """
     machine, check = stores[1].machine, None
-    if isinstance(machine, KeyValueMachineBase):
+    if isinstance(machine, KeyValueMachine):
         check = partial(machine.check_quota, limit=config.storage.quota_bytes)
     return application.make_node(
         node_id=config.node_id,
@@ -127,7 +127,6 @@ def client_root(
         reactor,
         components,
         max_proposal_bytes=config.consensus.max_proposal_bytes,
-        read_timeout=config.consensus.effective_proposal_timeout,
         allowed_hosts=[*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses if address)],
         clients=clients,
         pages=application_resource(application, node, config.sources.of("node.application")),

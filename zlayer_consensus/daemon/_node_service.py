@@ -24,7 +24,7 @@ from ..admission import Turns
 from ..application import Application
 from ..config import ConsensusConfig
 from ..errors import AddressInUse, ConsensusError, MainFailed, NodeStopped, StorageFailed
-from ..kv import KeyValueMachineBase, KeyValueService
+from ..kv import KeyValueMachine, KeyValueService
 from ..node import ConsensusNode, InitialMember
 from ..storage import RealFileSystem, ThreadExecutor
 from ..storage.log.identity import read_identity
@@ -150,7 +150,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         """The node. You can subscribe to it and wait for it before the start. The service starts and stops it."""
         self.store: KeyValueService | None = None
         """Reads, writes and watches the key-value store within this process; None with another application."""
-        if isinstance(self.node.machine, KeyValueMachineBase):
+        if isinstance(self.node.machine, KeyValueMachine):
             self.store = KeyValueService(self.node, turns, config.consensus.effective_proposal_timeout)
         self.error: BaseException | None = None
         """The error that stops the service, or None."""

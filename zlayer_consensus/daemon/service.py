@@ -160,7 +160,7 @@ def makeService(options: Options) -> IService:
     install_monotonic_clock(reactor)
     stop_on_signals(reactor, daemonised=options.parent is not None and not options.parent["nodaemon"])
     with exit_on_error():
-        application = load_application(options.settings, reactor)
+        application = load_application(options.settings)
         return ProcessService(options.settings, application, reactor, process, twistd=options.parent)
 
 

@@ -2,7 +2,6 @@
 
 An embedding application can use it as well: run :data:`APPLICATION`. Every protocol uses the store through one
 :class:`KeyValueService`, which checks rights, proposes commands, and serves reads and watches.
-:class:`~zlayer_consensus.kv.disk.FileKeyValueMachine` keeps the values on disk, for more data than fits in memory.
 """
 
 from lazy_loader import attach_stub

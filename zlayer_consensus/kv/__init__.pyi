@@ -11,7 +11,6 @@ from ._commands import frees_space as frees_space
 from ._machine import APPLICATION as APPLICATION
 from ._machine import TYPES as TYPES
 from ._machine import KeyValueMachine as KeyValueMachine
-from ._machine import KeyValueMachineBase as KeyValueMachineBase
 from ._machine import Page as Page
 from ._model import MAX_KEY_BYTES as MAX_KEY_BYTES
 from ._model import MAX_LEASE_KEYS as MAX_LEASE_KEYS

@@ -13,7 +13,6 @@ from itertools import islice, takewhile
 from typing import Final
 
 from ._ordered import OrderedMap
-from ._records import Values
 
 Event = tuple[int, bytes, bytes | None, bytes | None]
 """Revision, key, record before, record after. A record is None if the key did not exist. A plain tuple, because the
@@ -30,17 +29,15 @@ class History:
 
     :param changes: maximum number of events to keep.
     :param size: maximum number of bytes to keep.
-    :param values: the storage of the values.
     """
 
-    def __init__(self, changes: int, size: int, values: Values) -> None:
+    def __init__(self, changes: int, size: int) -> None:
         self.compacted = 1
         """The oldest revision that can still be read."""
         self.dropped = 0
         """The newest revision whose events are lost: ``compacted``, or the one before. A watch can start after it."""
         self._changes = changes
         self._size = size
-        self._values = values
         self._events: deque[Event] = deque()
         self._of_key: dict[bytes, list[Event]] = {}
         self._gone = OrderedMap()  # a set of the keys whose last event was a deletion
@@ -49,15 +46,11 @@ class History:
     def __len__(self) -> int:
         return len(self._events)
 
-    def _cost(self, event: Event) -> int:
-        before = event[2]
-        return _EVENT_OVERHEAD + len(event[1]) + (0 if before is None else self._values.size(before))
-
     def add(self, event: Event) -> None:
         """Append an event, which must be the newest."""
         key = event[1]
         self._events.append(event)
-        self._bytes += self._cost(event)
+        self._bytes += _cost(event)
         events = self._of_key.get(key)
         if events is None:
             self._of_key[key] = [event]
@@ -72,7 +65,7 @@ class History:
         """Remove the newest event, and return it."""
         event = self._events.pop()
         key = event[1]
-        self._bytes -= self._cost(event)
+        self._bytes -= _cost(event)
         if event[3] is None:
             self._gone.remove(key)
         events = self._of_key[key]
@@ -92,7 +85,7 @@ class History:
         for event in self._events:
             if event[0] > last and (event[0] >= keep or (count <= self._changes and size <= self._size)):
                 break
-            count, size, last = count - 1, size - self._cost(event), event[0]
+            count, size, last = count - 1, size - _cost(event), event[0]
         if last:
             self.compacted = self.dropped = last
             self._drop_up_to(last, len(self._events) - count)
@@ -108,34 +101,29 @@ class History:
         for position, event in enumerate(list(takewhile(lambda each: each[0] == revision, self._events))):
             _, key, before, after = event
             if before is not None:
-                self._bytes -= self._values.size(before)
-                self._values.drop(key, before)
+                self._bytes -= len(before)
                 self._events[position] = self._of_key[key][0] = (revision, key, None, after)
 
     def _rebuild_after(self, revision: int) -> None:
         """Start anew with the events after a revision. Removing a whole window one by one would take over 50 ms."""
-        events, drop = self._events, self._values.drop
+        events = self._events
         self._events, self._of_key, self._gone, self._bytes = deque(), {}, OrderedMap(), 0
         for event in events:
             if event[0] > revision:
                 self.add(event)
-            elif event[2] is not None:
-                drop(event[1], event[2])
 
     def _drop_up_to(self, revision: int, count: int) -> None:
         """Drop the events up to a revision, which are the first ``count``."""
-        events, drop = self._events, self._values.drop
+        events = self._events
         if count > len(events) // 2:
             self._rebuild_after(revision)
             return
         dropped: dict[bytes, int] = {}
         for _ in range(count):
             event = events.popleft()
-            key, before = event[1:3]
-            self._bytes -= self._cost(event)
+            key = event[1]
+            self._bytes -= _cost(event)
             dropped[key] = dropped.get(key, 0) + 1
-            if before is not None:
-                drop(key, before)
         self._forget(dropped)
 
     def _forget(self, dropped: dict[bytes, int]) -> None:
@@ -186,30 +174,11 @@ class History:
         """Return all events, oldest first."""
         return list(self._events)
 
-    def past_records(self, key: bytes) -> Iterator[bytes]:
-        """Iterate over a key's past records, which are dropped with their events."""
-        return (event[2] for event in self._of_key.get(key, ()) if event[2] is not None)
-
-    def move(self, key: bytes, old: bytes, new: bytes) -> None:
-        """Replace the record ``old`` by ``new`` in the events of a key."""
-        events = self._of_key.get(key, [])
-        for number, event in enumerate(events):
-            if old in event[2:]:
-                revision, _, before, after = event
-                moved = (revision, key, new if before == old else before, new if after == old else after)
-                events[number] = self._events[self._position(event)] = moved
-
-    def _position(self, event: Event) -> int:
-        position = bisect_left(self._events, event[0], key=_revision)
-        while self._events[position] is not event:
-            position += 1
-        return position
-
     def prepend(self, event: Event) -> None:
         """Add an event that is older than all others, while loading a snapshot. Call :meth:`loaded` at the end."""
         key = event[1]
         self._events.appendleft(event)
-        self._bytes += self._cost(event)
+        self._bytes += _cost(event)
         events = self._of_key.setdefault(key, [])
         events.append(event)
         if event[3] is None and len(events) == 1:
@@ -232,6 +201,10 @@ class History:
                 _ = self._of_key.pop(self._events.popleft()[1], None)
             yield
         yield from self._gone.free_in_steps()
+
+
+def _cost(event: Event) -> int:
+    return _EVENT_OVERHEAD + len(event[1]) + len(event[2] or b"")
 
 
 def _revision(event: Event) -> int:

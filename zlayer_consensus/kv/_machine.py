@@ -1,4 +1,4 @@
-"""The state machine of the key-value store: the base of all variants, and the variant that keeps values in memory."""
+"""The state machine of the key-value store."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
-from twisted.internet.defer import Deferred, succeed
 from zope.interface import implementer
 
 from ..application import Application
-from ..errors import ConfigError, DomainError, QuotaExceeded
+from ..errors import DomainError, QuotaExceeded
 from ..storage.interfaces import ApplyContext, IStateDigest, IStateMachine, IStateTimers
 from ..types import declare_raft_types
 from ._commands import (
@@ -53,8 +52,8 @@ from ._model import (
     Txn,
     bounds,
 )
-from ._records import Pair, check_record, field_of, lease_of, within_bounds
-from ._snapshot import BLOCK_ITEMS, INLINE, Snapshot, SnapshotLoader, usual_dropped
+from ._records import Pair, field_of, lease_of, within_bounds
+from ._snapshot import BLOCK_ITEMS, Snapshot, SnapshotLoader, usual_dropped
 from ._store import HISTORY_BYTES, HISTORY_CHANGES, Store
 
 _NUMBERS = struct.Struct("<QQQ")
@@ -65,10 +64,6 @@ _INDEX_BITS: Final = 20
 _MAX_SKIPPED_REVISION: Final = (1 << 53) - (1 << 48)
 """A time in the year 2246. Even after a restore with a wrong clock, revisions are exact as floating-point numbers."""
 _MAX_ID: Final = (1 << 63) - 1
-
-
-Condition = tuple[Compare, bytes, bytes | None]
-"""A comparison, and one key to which it applies, with its record or None."""
 
 
 class Page(NamedTuple):
@@ -91,14 +86,19 @@ class _Branch(NamedTuple):
 
 
 TYPES = declare_raft_types(request=bytes, response=Any)
-"""The types for a node that runs a :class:`KeyValueMachineBase`."""
+"""The types for a node that runs a :class:`KeyValueMachine`."""
 
 
-@implementer(IStateTimers)
-class KeyValueMachineBase:
-    """The common part of the state machines, independent of where the values are stored.
+@implementer(IStateMachine, IStateDigest, IStateTimers)
+class KeyValueMachine:
+    """A replicated, ordered, versioned map of bytes to bytes.
 
-    :param store: an empty store.
+    Make commands with :func:`~zlayer_consensus.kv.encode`, and read their results with
+    :func:`~zlayer_consensus.kv.decode_result`. For reads that bypass the log, call :meth:`get` and :meth:`range` from
+    within ``read_state``. A refused command (:class:`~zlayer_consensus.errors.DomainError`) changes nothing.
+
+    :param history_changes: number of changes to keep in the history, for watches and for reads at a past revision.
+    :param history_bytes: maximum size of the history.
     """
 
     digest_kind = "zlayer kv 1"
@@ -108,8 +108,9 @@ class KeyValueMachineBase:
     block_items = BLOCK_ITEMS
     """Maximum number of keys, or of changes, in one block of a snapshot."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    def __init__(self, *, history_changes: int = HISTORY_CHANGES, history_bytes: int = HISTORY_BYTES) -> None:
+        self._history = (history_changes, history_bytes)
+        self._store = Store(*self._history)
         self.index = 0
         """The log index of the last applied command."""
         self.puts = self.deletes = self.ranges = self.txns = 0
@@ -146,7 +147,7 @@ class KeyValueMachineBase:
 
     @property
     def memory_bytes(self) -> int:
-        """The approximate memory that the leases and keys take, with their values unless those are on disk."""
+        """The approximate memory that the leases, keys and values take."""
         return self._store.memory_bytes
 
     def check_quota(self, command: bytes, limit: int) -> None:
@@ -190,14 +191,12 @@ class KeyValueMachineBase:
         """
         next(self._cleanup_steps, None)
         try:
-            result = self._execute(self._decode(command), context)
+            result = self._execute(decode(command), context)
         except BaseException as error:
             self._store.rollback()
             if isinstance(error, DomainError):
                 self.index = context.index
             raise
-        finally:
-            self._applied()
         # Version 1 also drops the newest revision if that is too large, so that no watch can see it.
         self._store.commit(keep=self._store.revision + (2 if context.version < 2 else 1))
         self.index = context.index
@@ -238,24 +237,41 @@ class KeyValueMachineBase:
         self._store.skip_to(min(context.time_ms * 1000, _MAX_SKIPPED_REVISION))
         self.index = context.index
 
-    def load(self, pairs: Sequence[Pair]) -> Deferred[list[Pair]]:
-        """Return keys and records of the store with their values included. Call it before the store changes again."""
-        raise NotImplementedError
+    def get(self, key: bytes, revision: int = 0) -> KeyValue | None:
+        """Return a key with its value, now or as of a past revision; None if it does not exist.
 
-    def _decode(self, command: bytes) -> Command | AsClient:
-        return decode(command)
+        :raises DomainError: with the reason ``compacted`` or ``future_revision``.
+        """
+        record = self._store.get(key, revision)
+        return None if record is None else KeyValue.of(key, record)
 
-    def _applied(self) -> None:
-        """Called after each command, whether it was applied or refused."""
+    def range(self, start: bytes = b"", end: bytes | None = None, *, limit: int = 0, revision: int = 0) -> Page:
+        """Return one page of the keys in [start, end), in order. If ``end`` is None, there is no upper bound.
+
+        :raises DomainError: with the reason ``compacted`` or ``future_revision``.
+        """
+        pairs, next_key = self._store.page(start, end, limit, revision)
+        kvs = tuple(KeyValue.of(key, record) for key, record in pairs)
+        return Page(revision or self._store.revision, kvs, next_key)
+
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
+        """Return an iterator over the state as of now, in chunks of at most 256 KiB. The state is copied lazily."""
+        return Snapshot(self._store, self.index, self.block_items)
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
+        """Replace the state with a snapshot. The old state is freed while the new one loads, to limit memory use."""
+        self._adopt(Store(*self._history), 0)
+        store = Store(*self._history)
+        loader = SnapshotLoader(store, self._cleanup_steps)
+        async for chunk in chunks:
+            loader.write(chunk)
+        self._adopt(store, loader.finish())
 
     def _adopt(self, store: Store, index: int) -> None:
-        self._clear_away(self._store)
+        # Freed in small steps, in apply or while a snapshot is loaded: freeing a million keys at once blocks for 0.1 s.
+        self._cleanup_steps = chain(self._cleanup_steps, self._store.free_in_steps())
         self._store = store
         self.index = index
-
-    def _clear_away(self, store: Store) -> None:
-        # Freed in small steps, in apply or while a snapshot is loaded: freeing a million keys at once blocks for 0.1 s.
-        self._cleanup_steps = chain(self._cleanup_steps, store.free_in_steps())
 
     # --- commands
 
@@ -328,8 +344,8 @@ class KeyValueMachineBase:
         pairs = self._visit(request, request.revision)
         count = len(pairs)
         pairs = [] if request.count_only else within_bounds(request, pairs)
-        if sort is Target.VALUE:
-            pairs = [(key, record) for key, record in self._read(pairs)]
+        if sort is Target.VALUE:  # all values are read, also those beyond the limit
+            self._charge(len(key) + len(record) for key, record in pairs)
         if sort is not None or request.descending:
             pairs.sort(
                 key=lambda pair: pair[0] if sort is None else field_of(sort, pair[1]), reverse=request.descending
@@ -346,23 +362,15 @@ class KeyValueMachineBase:
     def _choose(self, txn: Txn) -> _Branch:
         """Evaluate the comparisons of a transaction, and of those in the branch that it takes. Nothing is changed."""
         # The budgets are charged for all comparisons, so that the order of their evaluation does not matter.
-        conditions: list[Condition] = []
+        outcomes: list[bool] = []
         for compare in txn.compare:
             pairs = self._visit(compare)
             if compare.range_end and compare.target is Target.VALUE:
-                self._charge(self._store.values.size(record) for _, record in pairs)
-            conditions += [(compare, key, record) for key, record in pairs] or [(compare, compare.key, None)]
-        succeeded = self._all_hold(conditions)
+                self._charge(len(record) for _, record in pairs)
+            outcomes.append(all(_holds(compare, record) for _, record in pairs) if pairs else _holds(compare, None))
+        succeeded = all(outcomes)
         branch = txn.success if succeeded else txn.failure
         return _Branch(succeeded, [self._choose(each) if isinstance(each, Txn) else each for each in branch])
-
-    def _all_hold(self, conditions: list[Condition]) -> bool:
-        return all(self._holds(*each) for each in conditions)
-
-    def _holds(self, compare: Compare, key: bytes, record: bytes | None) -> bool:
-        if compare.target is Target.VALUE:
-            return record is not None and self._value_holds(compare, key, record)
-        return holds(compare.comparison, field_of(compare.target, record) if record else 0, compare.operand)
 
     # --- budgets
 
@@ -381,9 +389,9 @@ class KeyValueMachineBase:
         return [(key, record) for key, record in found if record is not None]
 
     def _read(self, pairs: Sequence[Pair]) -> list[list[bytes]]:
-        """Return keys and records with their values, which count towards the budget of bytes."""
-        self._charge(len(key) + self._store.values.size(record) for key, record in pairs)
-        return [[key, self._whole(key, record)] for key, record in pairs]
+        """Return keys and records as they appear in a result. They count towards the budget of bytes."""
+        self._charge(len(key) + len(record) for key, record in pairs)
+        return [list(pair) for pair in pairs]
 
     def _charge(self, sizes: Iterable[int]) -> None:
         for size in sizes:
@@ -447,16 +455,6 @@ class KeyValueMachineBase:
         store.leases.remove(lease_id)
         return len(keys)
 
-    # --- values
-
-    def _whole(self, key: bytes, record: bytes) -> bytes:
-        """Return a record with its value included."""
-        raise NotImplementedError
-
-    def _value_holds(self, compare: Compare, key: bytes, record: bytes) -> bool:
-        """Return whether a comparison with a record's value is true."""
-        raise NotImplementedError
-
 
 _HOLDS: dict[Comparison, Callable[[Any, Any], bool]] = {
     Comparison.EQUAL: operator.eq,
@@ -466,89 +464,14 @@ _HOLDS: dict[Comparison, Callable[[Any, Any], bool]] = {
 }
 
 
-def holds(comparison: Comparison, actual: Any, operand: Any) -> bool:
-    """Return whether a comparison is true."""
-    return _HOLDS[comparison](actual, operand)
-
-
-def compared_bytes(compare: Compare) -> int:
-    """Return how much of a value a comparison needs. One byte more than the operand shows whether it is longer."""
-    assert isinstance(compare.operand, bytes)
-    return len(compare.operand) + 1
-
-
-@implementer(IStateMachine, IStateDigest)
-class KeyValueMachine(KeyValueMachineBase):
-    """A replicated, ordered, versioned map of bytes to bytes.
-
-    Make commands with :func:`~zlayer_consensus.kv.encode`, and read their results with
-    :func:`~zlayer_consensus.kv.decode_result`. For reads that bypass the log, call :meth:`get` and :meth:`range` from
-    within ``read_state``. A refused command (:class:`~zlayer_consensus.errors.DomainError`) changes nothing.
-
-    :param history_changes: number of changes to keep in the history, for watches and for reads at a past revision.
-    :param history_bytes: maximum size of the history.
-    """
-
-    def __init__(self, *, history_changes: int = HISTORY_CHANGES, history_bytes: int = HISTORY_BYTES) -> None:
-        self._history = (history_changes, history_bytes)
-        super().__init__(Store(*self._history))
-
-    def get(self, key: bytes, revision: int = 0) -> KeyValue | None:
-        """Return a key with its value, now or as of a past revision; None if it does not exist.
-
-        :raises DomainError: with the reason ``compacted`` or ``future_revision``.
-        """
-        record = self._store.get(key, revision)
-        return None if record is None else KeyValue.of(key, record)
-
-    def range(self, start: bytes = b"", end: bytes | None = None, *, limit: int = 0, revision: int = 0) -> Page:
-        """Return one page of the keys in [start, end), in order. If ``end`` is None, there is no upper bound.
-
-        :raises DomainError: with the reason ``compacted`` or ``future_revision``.
-        """
-        pairs, next_key = self._store.page(start, end, limit, revision)
-        kvs = tuple(KeyValue.of(key, record) for key, record in pairs)
-        return Page(revision or self._store.revision, kvs, next_key)
-
-    def load(self, pairs: Sequence[Pair]) -> Deferred[list[Pair]]:
-        """See :meth:`KeyValueMachineBase.load`."""
-        return succeed(list(pairs))
-
-    def snapshot(self, version: int = 1) -> Iterator[bytes]:
-        """Return an iterator over the state as of now, in chunks of at most 256 KiB. The state is copied lazily."""
-        return Snapshot(self._store, self.index, block_items=self.block_items)
-
-    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
-        """Replace the state with a snapshot. The old state is freed while the new one loads, to limit memory use."""
-        self._adopt(Store(*self._history), 0)
-        store = Store(*self._history)
-        loader = SnapshotLoader(store, _Inline(), self._cleanup_steps)
-        async for chunk in chunks:
-            loader.write(chunk)
-        self._adopt(store, loader.finish())
-
-    def _whole(self, key: bytes, record: bytes) -> bytes:
-        return record
-
-    def _value_holds(self, compare: Compare, key: bytes, record: bytes) -> bool:
-        value = record[RECORD_HEAD.size : RECORD_HEAD.size + compared_bytes(compare)]
-        return holds(compare.comparison, value, compare.operand)
-
-
-class _Inline:
-    """Reads a snapshot whose records include their values."""
-
-    def begin(self, header: dict[str, Any]) -> None:
-        """Refuse a snapshot whose values are in separate files."""
-        if header["format"] != INLINE:
-            rule = 'cannot load a snapshot from a node with values on disk; [storage] values must be "disk"'
-            raise ConfigError("values", "memory", rule)
-
-    def record(self, key: bytes, written: bytes) -> bytes:
-        """Return the record after checking it."""
-        check_record(key, written)
-        return written
+def _holds(compare: Compare, record: bytes | None) -> bool:
+    """Return whether a comparison is true for a record, or for a missing key if that is None."""
+    holds, operand = _HOLDS[compare.comparison], compare.operand
+    if not isinstance(operand, bytes):
+        return holds(field_of(compare.target, record) if record else 0, operand)
+    # The value may be large, so only a prefix is copied. One byte more than the operand shows whether it is longer.
+    return record is not None and holds(record[RECORD_HEAD.size : RECORD_HEAD.size + len(operand) + 1], operand)
 
 
 APPLICATION = Application(KeyValueMachine, types=TYPES, version=VERSION, command_version=command_version)
-"""The key-value store with its values in memory."""
+"""The key-value store as an application."""

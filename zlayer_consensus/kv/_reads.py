@@ -5,20 +5,19 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from heapq import merge
 from operator import itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from ..admission import Turns
-from ..errors import DeadlineExceeded, Overloaded
+from ..errors import Overloaded
 from ..node import Applied, ConsensusNode
-from ._machine import KeyValueMachineBase
+from ._machine import KeyValueMachine
 from ._model import MAX_RANGE_KEYS, MAX_RESULT_BYTES, RECORD_HEAD, KeyValue, Range, RangeResult, Target, bounds
 from ._records import Pair, field_of, within_bounds
 from ._store import Store
 
-_T = TypeVar("_T")
 OnPart = Callable[[RangeResult], Awaitable[object] | None]
 
 SORT_BYTES: Final = 64 << 20
@@ -32,30 +31,18 @@ _Entry = tuple[Any, bytes]
 
 
 class Reader:
-    """Gives access to the state of one node, in slices that share the event loop with its other work.
+    """Gives access to the state of one node, in slices that share the event loop with its other work."""
 
-    :param timeout: the default for how many seconds values may take to arrive from the disk.
-    """
-
-    def __init__(self, node: ConsensusNode, clock: IReactorTime, turns: Turns, timeout: float) -> None:
+    def __init__(self, node: ConsensusNode, clock: IReactorTime, turns: Turns) -> None:
         self.node = node
         self.clock = clock
         self.sort_bytes = 0
         """The memory that sorted reads use at present."""
         self._turns = turns
-        self._timeout = timeout
 
     def turn(self, caller: str) -> Deferred[None]:
         """Wait for a later turn of the event loop. Different callers take turns."""
         return self._turns.wait(caller)
-
-    def in_time(self, loading: Deferred[_T], timeout: float | None) -> Deferred[_T]:
-        """Fail a read from the disk with :exc:`DeadlineExceeded` if it takes too long."""
-
-        def too_late(_result: object, seconds: float) -> _T:
-            raise DeadlineExceeded("read", seconds)
-
-        return loading if loading.called else loading.addTimeout(timeout or self._timeout, self.clock, too_late)
 
 
 class RangeRead:
@@ -68,7 +55,7 @@ class RangeRead:
     """
 
     def __init__(
-        self, reader: Reader, machine: KeyValueMachineBase, request: Range, caller: str, timeout: float | None
+        self, reader: Reader, machine: KeyValueMachine, request: Range, caller: str, timeout: float | None
     ) -> None:
         self._reader = reader
         self._machine = machine
@@ -99,29 +86,22 @@ class RangeRead:
                     kvs, size = [], 0
                     if written is not None:
                         await written
-                for key, record in await self._slice(take, not request.keys_only):
+                for key, whole in await self._slice(take):
+                    record = whole[: RECORD_HEAD.size] if request.keys_only else whole
                     kvs.append(KeyValue.of(key, record))
                     size += len(key) + len(record)
         finally:
             self._hold(0)
         return Applied(self._index, RangeResult(self._present, tuple(kvs), self._more, self._count))
 
-    async def _slice(self, take: Callable[[Store], list[Pair]], with_values: bool) -> list[Pair]:
-        """Return the keys and records that ``take`` chooses from the store, with or without their values."""
-
-        def read(machine: KeyValueMachineBase) -> tuple[list[Pair], Deferred[list[Pair]] | None]:
-            pairs = take(machine.store)
-            return pairs, machine.load(pairs) if with_values else None
-
+    async def _slice(self, take: Callable[[Store], list[Pair]]) -> list[Pair]:
+        """Return the keys and records that ``take`` chooses. Each slice but the first waits for a later turn."""
         if self._is_first:
             self._is_first = False
-            pairs, loading = read(self._machine)
-        else:
-            await self._reader.turn(self._caller)
-            pairs, loading = await self._reader.node.read_state(read, self._timeout, linearizable=False)
-        if loading is None:
-            return [(key, record[: RECORD_HEAD.size]) for key, record in pairs]
-        return await self._reader.in_time(loading, self._timeout)
+            return take(self._machine.store)
+        await self._reader.turn(self._caller)
+        node = self._reader.node
+        return await node.read_state(lambda machine: take(machine.store), self._timeout, linearizable=False)
 
     def _walk(self, store: Store, limit: int, with_values: bool) -> list[Pair]:
         """Return the next keys that are within the bounds on revisions."""
@@ -158,7 +138,7 @@ class RangeRead:
         by_value = sort is Target.VALUE
         runs: list[list[_Entry]] = []
         while self._cursor is not None:
-            pairs = await self._slice(lambda store: self._walk(store, 0, by_value), by_value)
+            pairs = await self._slice(lambda store: self._walk(store, 0, by_value))
             run = [(key if sort is None else field_of(sort, record), key) for key, record in pairs]
             held = self._sort_bytes
             if wanted <= MAX_RANGE_KEYS and runs:
@@ -176,7 +156,7 @@ class RangeRead:
             record = store.get(key, self._revision)
             assert record is not None
             pairs.append((key, record))
-            size += len(key) + store.values.size(record)
+            size += len(key) + len(record)
             if len(pairs) >= MAX_RANGE_KEYS or size >= MAX_RESULT_BYTES:
                 return pairs
         self._cursor = None

@@ -1,14 +1,14 @@
 """The record that the store keeps for a key: a single bytes object, which the garbage collector does not track.
 
 It begins with a head: ``create_revision, mod_revision, version, lease`` and the key's share of the state digest. After
-it comes the value, or its location if values are stored elsewhere.
+it comes the value.
 """
 
 from __future__ import annotations
 
 import struct
 from hashlib import sha256
-from typing import Final, Protocol
+from typing import Final
 
 from ._model import RECORD_HEAD, Range, Target
 
@@ -21,10 +21,10 @@ _LEASE: Final = struct.Struct("<24xQ")
 _POSITIONS: Final = {Target.CREATE_REVISION: 0, Target.MOD_REVISION: 1, Target.VERSION: 2, Target.LEASE: 3}
 
 
-def make_head(key: bytes, create: int, mod: int, version: int, lease: int, value: bytes) -> bytes:
-    """Return a record's head. The digest share is the first 16 bytes of a SHA-256 over key, numbers and value."""
+def make_record(key: bytes, create: int, mod: int, version: int, lease: int, value: bytes) -> bytes:
+    """Return a record. The digest share is the first 16 bytes of a SHA-256 over key, numbers and value."""
     numbers = _NUMBERS.pack(create, mod, version, lease)
-    return numbers + _share(key, numbers, value)
+    return numbers + _share(key, numbers, value) + value
 
 
 def _share(key: bytes, numbers: bytes, value: bytes) -> bytes:
@@ -43,7 +43,7 @@ def lease_of(record: bytes | None) -> int:
 
 
 def field_of(target: Target, record: bytes) -> bytes | int:
-    """Return a field of a record. For :attr:`Target.VALUE`, the record must include its value."""
+    """Return a field of a record."""
     if target is Target.VALUE:
         return record[RECORD_HEAD.size :]
     number: int = _NUMBERS.unpack_from(record)[_POSITIONS[target]]
@@ -61,43 +61,10 @@ def within_bounds(request: Range, pairs: list[Pair]) -> list[Pair]:
     return pairs
 
 
-def value_is(key: bytes, record: bytes, value: bytes) -> bool:
-    """Return whether a record has the given value. Only the digest share in its head is compared."""
-    return record[_SHARE] == _share(key, record[: _NUMBERS.size], value)
-
-
 def check_record(key: bytes, record: bytes) -> None:
-    """Check a record that includes its value.
+    """Check a record from a snapshot against its share of the digest.
 
     :raises ValueError: if the record is damaged.
     """
-    if len(record) < RECORD_HEAD.size or not value_is(key, record, record[RECORD_HEAD.size :]):
+    if record[_SHARE] != _share(key, record[: _NUMBERS.size], record[RECORD_HEAD.size :]):
         raise ValueError(f"the record of the key {key!r} in the snapshot is damaged")
-
-
-class Values(Protocol):
-    """Stores the values of a :class:`~zlayer_consensus.kv._store.Store`."""
-
-    def keep(self, key: bytes, head: bytes, value: bytes) -> bytes:
-        """Store a value, and return the record to keep for the key. It begins with ``head``."""
-
-    def size(self, record: bytes) -> int:
-        """Return the size of a record including its value. Limits count this size, wherever the value is stored."""
-
-    def drop(self, key: bytes, record: bytes) -> None:
-        """Release a record's value: neither the map nor the history refers to the record any more."""
-
-
-class InlineValues:
-    """Stores each value in its record."""
-
-    @staticmethod
-    def keep(key: bytes, head: bytes, value: bytes) -> bytes:
-        """Return the record."""
-        return head + value
-
-    size = staticmethod(len)
-
-    @staticmethod
-    def drop(key: bytes, record: bytes) -> None:
-        """Do nothing: the value is freed with its record."""

@@ -12,7 +12,7 @@ from ..admission import Turns
 from ..errors import ConsensusError, DeadlineExceeded, SessionExpired
 from ..node import Applied, ConsensusNode
 from ._commands import AsClient, decode_result, encode, frees_space
-from ._machine import KeyValueMachine, KeyValueMachineBase
+from ._machine import KeyValueMachine
 from ._model import (
     MAX_KEY_BYTES,
     Command,
@@ -54,18 +54,17 @@ class KeyValueService:
 
     :param node: a node that runs the store. It need not have started.
     :param turns: the event loop's time budget, which large reads and watches share with the node's other clients.
-    :param timeout: seconds after which a read from the disk fails, unless a call sets another.
+    :param timeout: the node's timeout for a proposal in seconds, which includes the check of the command's session.
     :raises TypeError: if the node runs another application.
     """
 
     def __init__(self, node: ConsensusNode, turns: Turns | None = None, timeout: float = _DEFAULT_TIMEOUT) -> None:
-        if not isinstance(node.machine, KeyValueMachineBase):
+        if not isinstance(node.machine, KeyValueMachine):
             raise TypeError(f"the node runs {type(node.machine).__qualname__}, not the key-value store")
         self._node = node
         self._clock = node.clock
         self._timeout = timeout
-        self._is_in_memory = isinstance(node.machine, KeyValueMachine)
-        self._reader = Reader(node, self._clock, turns or Turns(self._clock), timeout)
+        self._reader = Reader(node, self._clock, turns or Turns(self._clock))
         self._watches = Watches(self._reader)
         self._has_caught_up = False
 
@@ -180,14 +179,10 @@ class KeyValueService:
             except (ConsensusError, TypeError) as error:
                 return fail(error)
 
-        def read(machine: Any) -> tuple[Any, int, int]:
+        def read(machine: KeyValueMachine) -> tuple[KeyValue | None, int, int]:
             return machine.get(key, revision), machine.revision, machine.index
 
-        def wait_for_disk(found: tuple[Deferred[KeyValue | None], int, int]) -> Deferred[Any]:
-            return self._reader.in_time(found[0], timeout).addCallback(lambda kv: (kv, *found[1:]))
-
-        reading = self._node.read_state(read, timeout, linearizable=not stale, forward=forward)
-        return reading if self._is_in_memory else reading.addCallback(wait_for_disk)
+        return self._node.read_state(read, timeout, linearizable=not stale, forward=forward)
 
     def range(
         self,
@@ -205,7 +200,7 @@ class KeyValueService:
         the Deferred ends the read.
 
         :param stale: read this node's state, without a leader. Otherwise the read is linearizable.
-        :param timeout: seconds for each wait: for the leader, and for the disk.
+        :param timeout: seconds for each wait: for the leader, and for a snapshot that is being loaded.
         :param forward: False lets only the leader read.
         :param on_part: called with the keys that were read so far, each time that there are 1000 of them or 1 MiB. The
             result then has only the keys after the last such part, and only its ``more`` counts. If the function
@@ -221,7 +216,7 @@ class KeyValueService:
         except (ConsensusError, TypeError) as error:
             return fail(error)
 
-        def read(machine: KeyValueMachineBase) -> tuple[Deferred[Applied[RangeResult]]]:
+        def read(machine: KeyValueMachine) -> tuple[Deferred[Applied[RangeResult]]]:
             reading = RangeRead(self._reader, machine, request, client.name, timeout)
             return (Deferred.fromCoroutine(reading.run(on_part)),)  # read_state does not wait for a Deferred
 

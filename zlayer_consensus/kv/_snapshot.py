@@ -9,9 +9,6 @@ leases; ``K`` has keys with their records; ``V`` has events of the history, newe
 counts and digests. A block that exceeds the size of a chunk is split: its last chunk starts with ``-``, the others with
 ``+``.
 
-In format 1, the records include their values. In format 2, they refer to values in the files that belong to the
-snapshot, and the header has the number of these files.
-
 Version 1 of the store knows neither ``L`` nor the header's ``dropped`` and the final block's ``leases``. They are
 written only if the state needs them, which it never does while the cluster works at that version.
 """
@@ -20,17 +17,16 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Generator, Iterator
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from . import _plain
 from ._history import Event
 from ._leases import Lease
 from ._ordered import OrderedMap
+from ._records import check_record
 from ._store import Store
 
-INLINE: Final = 1
-IN_FILES: Final = 2
-"""The two formats: values in the records, and values in files."""
+_FORMAT: Final = 1
 _BLOCK_BYTES: Final = 64 << 10
 BLOCK_ITEMS: Final = 512
 """Maximum number of keys in a block. Loading a block takes at most 2 to 3 ms, even if the keys are small."""
@@ -39,61 +35,25 @@ _CHUNK_BYTES: Final = 256 << 10
 _KEY: Final = struct.Struct("<II")  # length of the key, length of the record
 _EVENT: Final = struct.Struct("<QII")  # revision, length of the key, length of the old record plus 1, or 0 for none
 _HEADER_KEYS: Final = {"format", "revision", "compacted", "index"}
-_HEADERS: Final = {INLINE: _HEADER_KEYS, IN_FILES: _HEADER_KEYS | {"files"}}
 _END_KEYS: Final = {"keys", "events", "digest"}
-
-
-class FileTable(Protocol):
-    """The value files that belong to a snapshot."""
-
-    count: int
-
-    def written(self, record: bytes) -> bytes:
-        """Return a record as it is written to the snapshot."""
-
-    def release(self) -> None:
-        """Release the files: the snapshot no longer needs them. Idempotent."""
-
-
-class Reading(Protocol):
-    """Converts the records of a snapshot to records of the store that loads it."""
-
-    def begin(self, header: dict[str, Any]) -> None:
-        """Process the header.
-
-        :raises ValueError: if the header contradicts the snapshot's files.
-        :raises ConfigError: if this state machine is not configured to load such a snapshot.
-        """
-
-    def record(self, key: bytes, written: bytes) -> bytes:
-        """Return the record to keep in the store.
-
-        :raises ValueError: if the record is damaged.
-        """
 
 
 class Snapshot(Iterator[bytes]):
     """Iterates over the chunks of a snapshot, which shows the store as of the creation of this object.
 
     :param index: the log index of the last command applied to the store.
-    :param files: the value files; None if the records include their values.
     :param block_items: maximum number of keys, or of changes, in a block.
     """
 
-    def __init__(
-        self, store: Store, index: int, files: FileTable | None = None, block_items: int = BLOCK_ITEMS
-    ) -> None:
+    def __init__(self, store: Store, index: int, block_items: int = BLOCK_ITEMS) -> None:
         self._store = store
         self._block_items = block_items
-        self._files = files
         self._header = {
-            "format": INLINE if files is None else IN_FILES,
+            "format": _FORMAT,
             "revision": store.revision,
             "compacted": store.compacted,
             "index": index,
         }
-        if files is not None:
-            self._header["files"] = files.count
         if store.history.dropped != usual_dropped(store.compacted):
             self._header["dropped"] = store.history.dropped
         self._end = {"keys": len(store), "digest": store.digest()}
@@ -117,8 +77,6 @@ class Snapshot(Iterator[bytes]):
         self._aside = OrderedMap()
         self._events.clear()
         self._leases.clear()
-        if self._files is not None:
-            self._files.release()
 
     def _set_aside(self, key: bytes, record: bytes | None) -> None:
         if (self._cursor is None or key > self._cursor) and self._aside.get(key) is None:
@@ -136,9 +94,6 @@ class Snapshot(Iterator[bytes]):
             yield from _cut(self._past())
         yield b"E" + _plain.dumps(self._end)
 
-    def _written(self, record: bytes) -> bytes:
-        return record if self._files is None else self._files.written(record)
-
     def _walk(self) -> bytes:
         parts = [b"K"]
         size = 0
@@ -149,11 +104,10 @@ class Snapshot(Iterator[bytes]):
             for key in passed:
                 self._aside.remove(key)
         now, then = self._store.items(start, after=after), self._aside.items(start, after=after)
-        for key, kept in _merge(now, then):
+        for key, record in _merge(now, then):
             self._cursor = key
             walked += 1
-            if kept:
-                record = self._written(kept)
+            if record:
                 parts += (_KEY.pack(len(key), len(record)), key, record)
                 size += len(key) + len(record)
             if size >= _BLOCK_BYTES or walked >= self._block_items:
@@ -164,15 +118,14 @@ class Snapshot(Iterator[bytes]):
     def _past(self) -> bytes:
         parts = [b"V"]
         size = 0
-        pop, pack, files = self._events.pop, _EVENT.pack, self._files
+        pop, pack = self._events.pop, _EVENT.pack
         for _ in range(min(self._block_items, len(self._events))):
             revision, key, before, _ = pop()
             if before is None:
                 parts += (pack(revision, len(key), 0), key)
             else:
-                record = before if files is None else files.written(before)
-                parts += (pack(revision, len(key), len(record) + 1), key, record)
-                size += len(record)
+                parts += (pack(revision, len(key), len(before) + 1), key, before)
+                size += len(before)
             size += len(key)
             if size >= _BLOCK_BYTES:
                 break
@@ -210,13 +163,11 @@ class SnapshotLoader:
     """Loads a snapshot into an empty store.
 
     :param store: the empty store.
-    :param reading: converts the records of the snapshot.
     :param cleanup_steps: frees the old state, one step per chunk, so that memory use does not grow.
     """
 
-    def __init__(self, store: Store, reading: Reading, cleanup_steps: Iterator[None]) -> None:
+    def __init__(self, store: Store, cleanup_steps: Iterator[None]) -> None:
         self._store = store
-        self._reading = reading
         self._cleanup_steps = cleanup_steps
         self._partial: list[bytes] = []
         self._header: dict[str, Any] | None = None
@@ -247,7 +198,6 @@ class SnapshotLoader:
             if kind != b"H":
                 raise ValueError("the snapshot does not start with its header")
             self._header = _header(block)
-            self._reading.begin(self._header)
         elif kind == b"L" and not self._events and not len(self._store):
             self._leases(block)
         elif kind == b"K" and not self._events:
@@ -277,7 +227,7 @@ class SnapshotLoader:
             at = key_at + key_size + record_size
             _check_end(at, block)
             key = block[key_at : key_at + key_size]
-            self._store.load(key, self._reading.record(key, block[key_at + key_size : at]))
+            self._store.load(key, _checked(key, block[key_at + key_size : at]))
 
     def _past(self, block: bytes) -> None:
         at = 1
@@ -290,7 +240,7 @@ class SnapshotLoader:
             at = key_at + key_size + max(before_size - 1, 0)
             _check_end(at, block)
             key = block[key_at : key_at + key_size]
-            before = self._reading.record(key, block[key_at + key_size : at]) if before_size else None
+            before = _checked(key, block[key_at + key_size : at]) if before_size else None
             self._store.load_event(revision, key, before)
             self._events += 1
 
@@ -321,9 +271,9 @@ def usual_dropped(compacted: int) -> int:
 def _header(block: bytes) -> dict[str, Any]:
     found = _plain.loads(block[1:])
     version = found.get("format") if type(found) is dict else None
-    if type(version) is not int or version not in _HEADERS:
-        raise ValueError(f"the snapshot has format {version!r}; supported are {INLINE} and {IN_FILES}")
-    return _table(block, _HEADERS[version], "dropped")
+    if type(version) is not int or version != _FORMAT:
+        raise ValueError(f"the snapshot has format {version!r}; only {_FORMAT} is supported")
+    return _table(block, _HEADER_KEYS, "dropped")
 
 
 def _table(block: bytes, keys: set[str], optional: str) -> dict[str, Any]:
@@ -331,6 +281,11 @@ def _table(block: bytes, keys: set[str], optional: str) -> dict[str, Any]:
     if type(table) is not dict or set(table) - {optional} != keys:
         raise ValueError("a table in the snapshot must have exactly the keys " + ", ".join(sorted(keys)))
     return table
+
+
+def _checked(key: bytes, record: bytes) -> bytes:
+    check_record(key, record)
+    return record
 
 
 def _check_end(at: int, block: bytes) -> None:

@@ -1,7 +1,7 @@
 """The ordered, versioned map, with the data model of etcd v3.
 
 Each command that changes something creates one revision. A key records the revisions that created it and last changed
-it, and the number of its changes. The storage of the values is separate: see ``_records``.
+it, and the number of its changes. ``_records`` describes how a key is kept.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ._history import Event, History
 from ._leases import Leases
 from ._model import MAX_RANGE_KEYS, MAX_RESULT_BYTES, RECORD_HEAD
 from ._ordered import OrderedMap
-from ._records import InlineValues, Pair, Values, lease_of, make_head, share_of
+from ._records import Pair, lease_of, make_record, share_of
 
 FIRST_REVISION: Final = 1
 """The revision of an empty store, as in etcd. 0 means no revision."""
@@ -38,19 +38,11 @@ class Store:
 
     :param history_changes: maximum number of changes in the history.
     :param history_bytes: maximum size of the history.
-    :param values: the storage of the values; by default, they are kept in the records.
     """
 
-    def __init__(
-        self,
-        history_changes: int = HISTORY_CHANGES,
-        history_bytes: int = HISTORY_BYTES,
-        values: Values | None = None,
-    ) -> None:
+    def __init__(self, history_changes: int = HISTORY_CHANGES, history_bytes: int = HISTORY_BYTES) -> None:
         self.revision = FIRST_REVISION
-        self.values: Values = InlineValues() if values is None else values
-        self._size = self.values.size
-        self.history = History(history_changes, history_bytes, self.values)
+        self.history = History(history_changes, history_bytes)
         self._records = OrderedMap()
         self.leases = Leases()
         self._memory_bytes = 0
@@ -119,7 +111,7 @@ class Store:
                 return found, key
             if record is None:
                 continue
-            size += len(key) + self._size(record)
+            size += len(key) + len(record)
             if len(found) >= limit or (found and size > max_bytes):
                 return found, key
             found.append((key, record))
@@ -181,8 +173,7 @@ class Store:
         else:
             create, _, version, _, _ = RECORD_HEAD.unpack_from(old)
             version += 1
-        head = make_head(key, create, revision, version, lease, value)
-        self._change(key, old, self.values.keep(key, head, value))
+        self._change(key, old, make_record(key, create, revision, version, lease, value))
         return create, version
 
     def delete(self, key: bytes) -> int:
@@ -208,8 +199,6 @@ class Store:
         for _ in range(self._pending):
             _, key, before, after = self.history.undo()
             self._replace(key, after, before)
-            if after is not None:
-                self.values.drop(key, after)
         self._pending = 0
 
     def compact(self, revision: int, keep_events: bool = True) -> None:
@@ -285,28 +274,6 @@ class Store:
         self.history.compacted, self.history.dropped = compacted, dropped
         # Not trimmed: the history may exceed its window, and has to be that of the replica that took the snapshot.
         self.history.loaded()
-
-    # --- values that are moved
-
-    def records_of(self, key: bytes) -> Iterator[bytes]:
-        """Iterate over all records of a key: the current one, and the past ones in the history."""
-        record = self._records.get(key)
-        if record is not None:
-            yield record
-        yield from self.history.past_records(key)
-
-    def move(self, key: bytes, old: bytes, new: bytes) -> None:
-        """Replace the record ``old`` by ``new``, which differs only in the location of its value.
-
-        The value of ``old`` is dropped. Call it only between commands.
-        """
-        if self._records.get(key) == old:
-            # A running snapshot must refer to the old location, whose file it holds.
-            for observer in self._observers:
-                observer(key, old)
-            self._records.set(key, new)
-        self.history.move(key, old, new)
-        self.values.drop(key, old)
 
     def free_in_steps(self) -> Iterator[None]:
         """Free everything in small steps. The store must not be used afterwards."""

@@ -20,10 +20,9 @@ from twisted.internet.defer import Deferred, TimeoutError
 from ..errors import DomainError
 from ..node import Change, SnapshotRestored
 from ._history import Event as KeyChange
-from ._machine import KeyValueMachineBase
+from ._machine import KeyValueMachine
 from ._model import MAX_RESULT_BYTES, Changes, Event, KeyValue, Watch, bounds, prefix_end
 from ._reads import Reader
-from ._records import Pair
 from ._store import Store
 
 _SCANNED: Final = 2000
@@ -124,7 +123,7 @@ class Watches:
         self._unsubscribe: Callable[[], None] = lambda: None
         _ = reader.node.when_stopped().addCallback(lambda _: self._wake_all())
 
-    def open(self, machine: KeyValueMachineBase, request: Watch, caller: str) -> Watcher:
+    def open(self, machine: KeyValueMachine, request: Watch, caller: str) -> Watcher:
         """Start a watch. Call this within ``read_state``."""
         if not self.count:  # without watches, the node need not report its changes
             self._seen = machine.revision
@@ -197,7 +196,6 @@ class Watcher:
             read. ``details["oldest"]`` is the oldest revision at which a new watch can start.
         :raises NodeStopped: if the node has stopped.
         :raises NotLeader, DeadlineExceeded: with ``require_leader``, if the node cannot confirm that it is up to date.
-        :raises DeadlineExceeded: if values do not arrive from the disk within the service's timeout.
         :raises RuntimeError: at once, if the watch is closed, or if a read is in progress.
         """
         if self._is_closed or (self._reading is not None and not self._reading.called):
@@ -261,28 +259,14 @@ class Watcher:
             await woken
 
     async def _next_slice(self) -> Changes:
-        def read(machine: KeyValueMachineBase) -> tuple[int, list[KeyChange], bool, Deferred[list[Pair]]]:
-            revision, changes = self._scan(machine.store)
-            return revision, changes, bool(self._offset), machine.load(self._pairs_of(changes))
-
         # Unlike read_state, this waits without a limit while a snapshot replaces the state.
-        revision, changes, fragment, loading = await self._reader.node.wait_until(read)
-        loaded = (KeyValue.of(*pair) for pair in await self._reader.in_time(loading, None))
-        events = []
-        for at, key, before, after in changes:
-            kv = KeyValue(key, b"", 0, at, 0) if after is None else next(loaded)
-            events.append(Event(kv, next(loaded) if before is not None and self._request.prev_kv else None))
-        return Changes(revision, tuple(events), fragment)
+        revision, changes = await self._reader.node.wait_until(lambda machine: self._scan(machine.store))
+        return Changes(revision, tuple(map(self._event, changes)), bool(self._offset))
 
-    def _pairs_of(self, changes: list[KeyChange]) -> list[Pair]:
-        """Return the keys and records that the events of some changes have."""
-        with_before = self._request.prev_kv
-        return [
-            (key, record)
-            for _, key, before, after in changes
-            for record in (after, before if with_before else None)
-            if record is not None
-        ]
+    def _event(self, change: KeyChange) -> Event:
+        revision, key, before, after = change
+        kv = KeyValue(key, b"", 0, revision, 0) if after is None else KeyValue.of(key, after)
+        return Event(kv, KeyValue.of(key, before) if before is not None and self._request.prev_kv else None)
 
     def _scan(self, store: Store) -> tuple[int, list[KeyChange]]:
         """Advance by one slice; return the revision up to which the watch is complete, and the changes to report."""
@@ -295,7 +279,7 @@ class Watcher:
         skip, self._offset = self._offset, 0
         offset = size = complete = 0
         for scanned, change in enumerate(store.history.since(position, skip)):
-            revision, key, _, after = change
+            revision, key, before, after = change
             if revision != position:
                 if scanned >= _SCANNED or size >= MAX_RESULT_BYTES:
                     self._position = revision
@@ -307,7 +291,8 @@ class Watcher:
                     self._position, self._offset = position, 0 if complete else skip + offset
                     return position - 1, found[:complete] or found
                 found.append(change)
-                size += sum(len(key) + store.values.size(record) for _, record in self._pairs_of([change])) or len(key)
+                records = (after, before if request.prev_kv else None)
+                size += sum(len(key) + len(record) for record in records if record is not None) or len(key)
             offset += 1
         self._position = None
         self._watches.idle.add(self)

@@ -253,7 +253,6 @@ class Parts:
         self.space.check()
         self.digests.start()
         self.scrubber.start()
-        self.applier.watch_files()
         self.self_check.start()
         self.peers.greet()
         self.readiness.start()

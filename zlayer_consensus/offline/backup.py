@@ -104,16 +104,15 @@ class BackupFile:
         whole, manifest = hashlib.sha256(self._head), self.header.manifest
         for part, (size, digest) in enumerate(manifest.parts):
             sha = hashlib.sha256()
-            frames = FrameReader(size) if part < manifest.streams else None
+            frames = FrameReader(size)
             for offset, data in self._read_part(size):
                 sha.update(data)
                 whole.update(data)
                 advance(len(data))
                 try:
-                    if frames is not None:
-                        frames.feed(data)
-                        if offset + len(data) == size:
-                            frames.finish()
+                    frames.feed(data)
+                    if offset + len(data) == size:
+                        frames.finish()
                 except ValueError as error:
                     raise BackupDamage(f"part {part} of the snapshot is damaged: {error}") from None
             if sha.digest() != digest:
@@ -168,6 +167,6 @@ def _header_of(body: bytes) -> BackupHeader:
         or not (stale_of is None or type(stale_of) is int)
     ):
         raise BackupDamage("the header cannot be read")
-    if not header.manifest.streams:
+    if not header.manifest.parts:
         raise BackupDamage("its snapshot has no state")
     return header

@@ -13,7 +13,7 @@ from ..storage.interfaces import Manifest
 from ..storage.snapshots.files import SnapshotDirectory
 from ..storage.snapshots.parts import verify_part
 
-__all__ = ["SnapshotFile", "list_snapshots", "older_generations", "verify_parts"]
+__all__ = ["SnapshotFile", "list_snapshots", "verify_parts"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +30,6 @@ class SnapshotFile:
     position: LogId | None
     manifest: Manifest | None
     damage: StorageCorrupt | None = None
-
-    def in_file(self, damage: StorageCorrupt) -> bool:
-        """Return whether the damage is in a file of the state machine, which the node does not read at its start."""
-        files = range(self.manifest.streams, len(self.manifest.parts)) if self.manifest is not None else ()
-        return damage.path in {posixpath.join(self.path, str(part)) for part in files}
 
 
 def list_snapshots(files: IFileSystem, directory: str) -> tuple[list[SnapshotFile], list[str]]:
@@ -65,21 +60,7 @@ def list_snapshots(files: IFileSystem, directory: str) -> tuple[list[SnapshotFil
             if files.exists(path):
                 raise
     leftovers = [posixpath.join(store.root, name) for name in names if name.endswith(".tmp")]
-    leftovers += store.superseded(known)
     return found, leftovers
-
-
-def older_generations(files: IFileSystem, directory: str, position: LogId) -> Iterator[SnapshotFile]:
-    """Iterate over the superseded generations of a snapshot that are still readable, newest first.
-
-    They contain the same state as the current generation. If that is removed, one of them becomes the current one.
-    """
-    store = SnapshotDirectory(files, directory)
-    for path in store.older_generations(files.list(store.root), position):
-        try:
-            yield SnapshotFile(path, position, store.load(position, path))
-        except StorageCorrupt:
-            continue
 
 
 def verify_parts(files: IFileSystem, snapshot: SnapshotFile) -> Iterator[int]:

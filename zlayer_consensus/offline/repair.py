@@ -306,7 +306,7 @@ class _Repair:
 
     def _remove_snapshot(self, each: SnapshotFile) -> None:
         if each.position is not None:
-            self._snapshots.remove_path(each.path)
+            self._snapshots.remove(each.position)
             return
         discard(self._files, each.path)
         self._files.sync_dir(self._snapshots.root)

@@ -18,7 +18,7 @@ from ..storage.log.scan import walk_entries
 from ..storage.log.segment import SEGMENT_HEADER, NewerFormat, decode_header
 from ._repair_runs import Run, Traces, find_runs
 from .inspect_log import SegmentFile, list_segments, start_of
-from .inspect_snapshots import SnapshotFile, list_snapshots, older_generations, verify_parts
+from .inspect_snapshots import SnapshotFile, list_snapshots, verify_parts
 
 __all__ = ["RepairPlan", "plan_repair"]
 
@@ -248,9 +248,6 @@ class _Planner:
                 continue
             self._damage.append(damage)
             bad.append(each)
-            if each.position is not None:
-                former = older_generations(self._files, self._snapshots_at, each.position)
-                newest = next((generation for generation in former if self._verify(generation) is None), newest)
         return newest, bad
 
     def _verify(self, snapshot: SnapshotFile) -> StorageCorrupt | None:

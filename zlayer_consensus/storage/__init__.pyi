@@ -18,12 +18,11 @@ from .interfaces import ISnapshotReceiver as ISnapshotReceiver
 from .interfaces import ISnapshotWriter as ISnapshotWriter
 from .interfaces import IStateDigest as IStateDigest
 from .interfaces import IStateMachine as IStateMachine
-from .interfaces import IStateMachineFiles as IStateMachineFiles
 from .interfaces import IStateMachineStore as IStateMachineStore
 from .interfaces import IStateTimers as IStateTimers
+from .interfaces import IWorkingDirectory as IWorkingDirectory
 from .interfaces import Manifest as Manifest
 from .interfaces import ScrubStep as ScrubStep
-from .interfaces import StateFile as StateFile
 from .log._memory import MemLogStore as MemLogStore
 from .log._store import FileLogStore as FileLogStore
 from .snapshots._file_store import FileStateMachine as FileStateMachine

@@ -6,14 +6,14 @@ Deferred that these methods return only stops waiting for the result; the operat
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred
 from zope.interface import Attribute, Interface
 
-from ..errors import ConsensusError, StorageCorrupt
+from ..errors import StorageCorrupt
 from ..raft import Entry, LogId, LogWrite, RecoveredState, RunId, SnapshotPoint
 from .files import DiskSpace
 
@@ -25,13 +25,12 @@ __all__ = [
     "ISnapshotWriter",
     "IStateDigest",
     "IStateMachine",
-    "IStateMachineFiles",
     "IStateMachineStore",
     "IStateTimers",
+    "IWorkingDirectory",
     "Identity",
     "Manifest",
     "ScrubStep",
-    "StateFile",
 ]
 
 
@@ -62,47 +61,19 @@ class Identity:
 class Manifest:
     """A snapshot's table of contents, small enough for one message.
 
-    The first parts hold the chunks of the state machine; the last ``files`` parts are files of the state machine.
-
     :param point: position, configuration and log time.
     :param parts: ``(size in bytes, SHA-256 digest)`` of each part, in order.
     :param installed: whether the snapshot came from a leader. The log may then end before the snapshot.
-    :param files: the number of parts that are files.
     """
 
     point: SnapshotPoint
     parts: tuple[tuple[int, bytes], ...]
     installed: bool = False
-    files: int = 0
 
     @property
     def size(self) -> int:
         """Size of all parts, in bytes."""
         return sum(size for size, _ in self.parts)
-
-    @property
-    def streams(self) -> int:
-        """The number of parts that hold chunks."""
-        return len(self.parts) - self.files
-
-    @property
-    def stream_size(self) -> int:
-        """Size of the parts that hold chunks, in bytes: the disk space that a snapshot needs besides the files."""
-        return sum(size for size, _ in self.parts[: self.streams])
-
-
-@dataclass(frozen=True, slots=True)
-class StateFile:
-    """A file of a state machine that is complete and synced, and never changes again.
-
-    :param path: its path.
-    :param size: its size in bytes, from 1 to 64 MiB.
-    :param digest: SHA-256 of its content.
-    """
-
-    path: str
-    size: int
-    digest: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,78 +247,6 @@ class IStateMachine(Interface):
         """
 
 
-class IStateMachineFiles(IStateMachine):
-    """A state machine that keeps part of its state in files, so that the state may be larger than memory.
-
-    The files are not what makes the state durable: after a restart, the node restores the newest snapshot, files
-    included, and applies the log after it. A snapshot refers to the machine's files without copying them: the store
-    creates a hard link to each. So a file in a snapshot must be complete and synced, and must never be modified again.
-    The machine may remove it once the store has linked it. Damage to a file damages every snapshot that refers to it.
-
-    The machine's store opens and closes it. The store must be a :class:`FileStateMachine`, or another one that supports
-    files. ``apply`` still runs on the reactor's thread and must not wait for a disk: see ``prepare``.
-    """
-
-    directory: str = Attribute(
-        "The directory of the live files, in the same file system as the snapshots. When the store is opened, it tests "
-        "there whether files can be linked; its test file has a name that ends in ``.tmp``."
-    )
-
-    full: bool = Attribute(
-        "Whether a write waits for disk space. The node checks once a second, and if so treats its disk as full."
-    )
-
-    def open() -> Deferred[None]:
-        """Start in the initial state: create the directory, and delete the files that an earlier process left.
-
-        The store calls this once, before any other method, and after it has taken its lock.
-
-        :raises StorageError: if that fails. ``open`` may then be called again.
-        """
-
-    def failed() -> Deferred[ConsensusError]:
-        """Return a new Deferred that fires with the error when a write, sync or read fails. The node then stops."""
-
-    def prepare(command: Any) -> Deferred[None] | None:
-        """Return None if ``apply`` can execute the command without waiting for a disk.
-
-        Otherwise fetch what the command needs, and return a Deferred; when it fires, the node calls ``prepare`` again.
-        Until then nothing is applied, so the state changes only if a snapshot is restored. Keep what was fetched until
-        the command is applied. Use this as well to slow the node down while the disk cannot keep up, so that memory
-        stays bounded.
-
-        Preparing has no visible effect, and does not fail for a command that ``apply`` will refuse. ``apply`` must also
-        work without ``prepare``, in which case it may block.
-        """
-
-    def snapshot(version: int) -> Iterator[bytes]:
-        """See :meth:`IStateMachine.snapshot`; here the iterator must have a ``close``.
-
-        The snapshot's files keep their paths until ``close`` is called: after the snapshot was published or abandoned.
-        ``close`` may come before the iterator's end, and more than once.
-        """
-
-    def sealed() -> Deferred[Sequence[StateFile]]:
-        """Return the files of the snapshot that was just started, once all of them are complete and synced.
-
-        Called right after ``snapshot``, in the same step. The number and order of the files are fixed by this call, so
-        the chunks may refer to a file by its position; ``restore`` gets them in the same order.
-
-        :raises StorageError: as a failure, if a file cannot be completed.
-        """
-
-    def restore(chunks: AsyncIterator[bytes], files: Sequence[StateFile] = ()) -> Awaitable[None]:
-        """See :meth:`IStateMachine.restore`.
-
-        :param files: the snapshot's files. Link those that you need into ``directory`` before you return: their paths
-            may be gone later. Never modify them. Their contents were not verified, so check them when you read them.
-            Empty for the snapshot of a machine without files.
-        """
-
-    def close() -> Deferred[None]:
-        """Release everything; running operations may finish. Idempotent. The next ``open`` deletes the files."""
-
-
 class IStateDigest(Interface):
     """Lets nodes detect replicas whose states differ. Optional, provided in addition to :class:`IStateMachine`.
 
@@ -390,8 +289,7 @@ class IStateTimers(Interface):
         """Execute the timers that are due by ``context.elapsed_ms``, and remove or postpone them.
 
         Called at most once per timer entry, and only if ``next_timer`` is due by that entry. The same rules apply as
-        for ``apply``, except that there is no caller to refuse: every exception stops the node. A machine with files is
-        not asked to ``prepare`` first.
+        for ``apply``, except that there is no caller to refuse: every exception stops the node.
 
         It may do only a part of a large job. As long as ``next_timer`` is still due, further entries follow, at least
         10 ms apart.
@@ -400,22 +298,41 @@ class IStateTimers(Interface):
         """
 
 
+class IWorkingDirectory(Interface):
+    """Gives a state machine a directory for a working copy of its state, such as a database.
+
+    Optional, provided in addition to :class:`IStateMachine`. The files in the directory are not what makes the state
+    durable, so they need not be synced. The directory is empty at every start: the node restores the newest snapshot,
+    and applies the log after it.
+
+    The machine's store calls both methods. Each may return a Deferred or be a coroutine; the store then waits for it.
+    """
+
+    def open(directory: str) -> Awaitable[None] | None:
+        """Create the initial state in the directory. Called before the state is first read, changed or restored.
+
+        If this raises, the node does not start, and ``close`` is not called.
+
+        :param directory: the absolute path of an empty directory, which only this machine uses.
+        """
+
+    def close() -> Awaitable[None] | None:
+        """Close the files. Called once when the node stops; the directory is deleted afterwards."""
+
+
 class ISnapshotWriter(Interface):
     """Writes a snapshot of the local state machine."""
 
     def write(chunk: bytes) -> Deferred[None]:
         """Append one chunk; its boundaries are kept. Fires when the next chunk may be written."""
 
-    def publish(files: Sequence[StateFile] = ()) -> Deferred[Manifest]:
+    def publish() -> Deferred[Manifest]:
         """Make the snapshot durable and the newest one, and delete older ones beyond the number kept.
 
         If another snapshot of the same position was published meanwhile, this one is dropped, and the other one's
-        manifest is returned. A snapshot that was taken again replaces the earlier one instead.
+        manifest is returned.
 
-        :param files: what :meth:`IStateMachineFiles.sealed` returned. The store links them as further parts, and copies
-            nothing. They must keep their paths until this fires.
         :raises ValueError: if a newer snapshot was published meanwhile. After any failure, call ``abort``.
-        :raises StorageCorrupt: if a file is missing, or has the wrong size.
         :raises StorageFull: if there is no space. Earlier snapshots are untouched.
         """
 
@@ -427,10 +344,6 @@ class ISnapshotReader(Interface):
     """Reads a published snapshot. It stays readable until ``close``, even if a newer one replaces it."""
 
     manifest: Manifest = Attribute("The snapshot's :class:`Manifest`.")
-    files: Sequence[StateFile] = Attribute(
-        "The parts that are files of the state machine, in order, for :meth:`IStateMachineFiles.restore`. Empty if the "
-        "store keeps no files. They exist with the right size, but their content was not verified."
-    )
 
     def read(part: int, offset: int, size: int) -> Deferred[bytes]:
         """Read up to ``size`` raw bytes of a part, for a transfer. Empty only at the end of the part.
@@ -483,11 +396,9 @@ class IStateMachineStore(Interface):
         """Find the newest snapshot, and delete unfinished ones. The state itself is not read yet.
 
         Received parts of an unfinished transfer may stay, so that :meth:`receiver` can continue it. A machine that
-        provides :class:`IStateMachineFiles` is opened as well. A store that does not support files refuses such a
-        machine in its constructor.
+        provides :class:`IWorkingDirectory` is opened as well.
 
         :raises StorageCorrupt: if the newest snapshot's manifest is damaged, or does not fit its files.
-        :raises ConfigError: if the machine's files cannot be linked into a snapshot.
         """
 
     def newest() -> Manifest | None:
@@ -510,9 +421,6 @@ class IStateMachineStore(Interface):
 
     def writer(point: SnapshotPoint) -> ISnapshotWriter:
         """Start a snapshot of the state as of ``point``. Only one writer may exist at a time.
-
-        If the newest snapshot has the same position and the machine has files, the snapshot is taken again and replaces
-        it. This frees the space of files that only the earlier one refers to, once it has no readers.
 
         :raises ValueError: if there is a newer snapshot, or one of the same index and another term.
         :raises RuntimeError: if the previous writer was neither published nor aborted.
@@ -538,4 +446,4 @@ class IStateMachineStore(Interface):
         """
 
     def close() -> Deferred[None]:
-        """Finish pending operations, and release everything, including a machine with files. Idempotent."""
+        """Finish pending operations, close the machine if it was opened, and release everything. Idempotent."""

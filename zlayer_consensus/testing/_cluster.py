@@ -14,12 +14,12 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, globalLogPublisher
 from twisted.python.failure import Failure
 from zope.interface import provider
 
+from ..application import Application
 from ..config import ConsensusConfig
 from ..errors import NodeRemoved
 from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine, InlineExecutor
 from ..types import Request, Response, State
-from ._disk import Testable, application_on, inline_disk
 from ._in_place import InPlaceCheck
 from ._inside import Inside
 from ._memory_network import MemoryNetwork
@@ -46,7 +46,7 @@ class Cluster(Generic[Request, Response, State]):
     which it happens. So is the error with which a node stops by itself. A method raises ``TimeoutError`` if what it
     waits for does not happen.
 
-    :param application: an :class:`~zlayer_consensus.Application`; see :class:`Disk` if its machine has files.
+    :param application: an :class:`~zlayer_consensus.Application`.
     :param size: the number of nodes.
     :param config: the settings of all nodes; by default all defaults.
     :param clock: the clock to use, if the application's background work needs it, too.
@@ -57,7 +57,7 @@ class Cluster(Generic[Request, Response, State]):
 
     def __init__(
         self,
-        application: Testable[Request, Response, State],
+        application: Application[Request, Response, State],
         size: int = 3,
         *,
         config: ConsensusConfig | None = None,
@@ -72,10 +72,12 @@ class Cluster(Generic[Request, Response, State]):
         self._epoch = _START_OF_TIME
         """The wall clock time at which ``clock`` reads 0."""
         self._random = Random(seed)
+        if not isinstance(application, Application):
+            raise TypeError(f"application must be a zlayer_consensus.Application, not {application!r}")
         self._network = MemoryNetwork(self.clock, self._random)
         self._network.default.delay = (0.001, 0.003)
         ids = range(1, size + 1)
-        self._applications: dict[int, Testable[Any, Any, Any]] = dict.fromkeys(ids, application)
+        self._applications: dict[int, Application[Any, Any, Any]] = dict.fromkeys(ids, application)
         self._disks = {node_id: SimulatedFileSystem() for node_id in ids}
         self._groups = [set(ids)]
         """The sets of nodes that can reach each other."""
@@ -259,7 +261,7 @@ class Cluster(Generic[Request, Response, State]):
             Inside(node).abort()
             self.clock.advance(0)
 
-    def restart(self, node_id: int, application: Testable[Any, Any, Any] | None = None) -> None:
+    def restart(self, node_id: int, application: Application[Any, Any, Any] | None = None) -> None:
         """Start a node again from its disk. If it is still running, shut it down cleanly first.
 
         :param application: another version, which the node runs from now on. Commands, results and the state at this
@@ -281,7 +283,7 @@ class Cluster(Generic[Request, Response, State]):
 
     def _start(self, node_id: int) -> None:
         clock, files = self.clock, self._disks[node_id]
-        application = application_on(self._applications[node_id], lambda: inline_disk(files, "/data/files", clock))
+        application = self._applications[node_id]
         machine = application.make_machine()
         node = application.make_node(
             node_id=node_id,

@@ -67,15 +67,12 @@ class Answer:
 
 
 class ApiTestCase(SynchronousTestCase):
-    """Tests of the interface; ``test_client_api_files`` runs some of them with values on disk."""
+    """Base class for tests of the client interface."""
 
     def setUp(self) -> None:
         self.clock = Clock()
-        self.node = FakeNode(self.make_machine(), self.clock)
+        self.node = FakeNode(KeyValueMachine(), self.clock)
         self.serve()
-
-    def make_machine(self) -> Any:
-        return KeyValueMachine()
 
     def serve(self) -> None:
         self.resource = client_resource(self.node, self.node.machine, clock=self.clock)

@@ -24,7 +24,7 @@ from zlayer_consensus.kv import (
 )
 
 from ...kits.node_cluster import parts
-from .test_space import SmallDisks, SmallValueDisks
+from .test_space import SmallDisks, SmallStoreDisks
 
 KEYS = 200
 SETTINGS: dict[str, Any] = {
@@ -45,7 +45,7 @@ class NothingLeftTests(SynchronousTestCase):
         c = kind(self, **SETTINGS | settings)
         c.begin(1, 2, 3)
         c.run(1.0)
-        values = kind is SmallValueDisks
+        values = kind is SmallStoreDisks
         for number in range(KEYS):
             put = encode(Put(b"k%d" % number, b"v" * size)) if values else ["set", f"k{number}", "v" * size]
             c.result(c.leader().propose(put))
@@ -61,7 +61,7 @@ class NothingLeftTests(SynchronousTestCase):
 
         :param then: called after each.
         """
-        values = isinstance(c, SmallValueDisks)
+        values = isinstance(c, SmallStoreDisks)
         for number in range(KEYS):
             key = number * 7 % KEYS
             delete: Any = encode(Delete(b"k%d" % key)) if values else ["delete", f"k{key}"]
@@ -93,8 +93,8 @@ class NothingLeftTests(SynchronousTestCase):
             (SmallDisks, 1000, True),
             (SmallDisks, 1000, False),
             (SmallDisks, 1, True),
-            (SmallValueDisks, 1000, True),
-            (SmallValueDisks, 1000, False),
+            (SmallStoreDisks, 1000, True),
+            (SmallStoreDisks, 1000, False),
         ):
             c = self.filled(kind, size, snapshot=snapshot)
 
@@ -136,7 +136,7 @@ class NothingLeftTests(SynchronousTestCase):
 
     def test_transaction_that_is_larger_than_the_reserve(self) -> None:
         """It is refused, although it only deletes. The largest single deletion is not."""
-        c = self.filled(SmallValueDisks, 100)
+        c = self.filled(SmallStoreDisks, 100)
         c.until(lambda: all(node.metrics().full for node in c.nodes.values()))
         c.run(2.0)
         service = KeyValueService(c.leader())

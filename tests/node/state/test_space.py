@@ -16,7 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.config import ConsensusConfig
 from zlayer_consensus.errors import DomainError, NotLeader, OutOfSpace, StorageFull, TransferInProgress
-from zlayer_consensus.kv import MAX_TXN_OPERATIONS, Delete, Put, Txn, encode
+from zlayer_consensus.kv import Delete, KeyValueMachine, Put, encode
 from zlayer_consensus.kv._commands import PUT
 from zlayer_consensus.network import SnapshotChunk
 from zlayer_consensus.node import ChunkSizes, ConsensusNode
@@ -27,7 +27,6 @@ from zlayer_consensus.storage import DiskSpace, FileStateMachine, InlineExecutor
 from zlayer_consensus.storage.interfaces import ISnapshotWriter
 from zlayer_consensus.testing import SimulatedFileSystem
 
-from ...kits.kv_files import make_machine
 from ...kits.node_cluster import DiskCluster
 
 ROOM = 1_000_000
@@ -390,29 +389,25 @@ class QuotaTests(SynchronousTestCase):
         c.until(lambda: late.metrics().last_applied == leader.metrics().last_applied, 120.0)
 
 
-class SmallValueDisks(SmallDisks):
-    """Nodes with the values of the key-value store on the same disks."""
+class SmallStoreDisks(SmallDisks):
+    """Nodes that run the key-value store."""
 
     def state_machine(self, node_id: int) -> FileStateMachine:
-        disk = self.disks[node_id]
-        # A history as short as the disk is small: what it can show is needed.
-        machine = make_machine(
-            disk, self.clock, directory="/data/values", file_bytes=20_000, history_changes=0, history_bytes=0
-        )
-        return FileStateMachine("/data", machine, executor=InlineExecutor(), file_system=disk)
+        machine = KeyValueMachine(history_changes=0, history_bytes=0)  # so that a deletion frees its value at once
+        return FileStateMachine("/data", machine, executor=InlineExecutor(), file_system=self.disks[node_id])
 
     def put(self, number: int) -> Any:
         return encode(Put(b"k%d" % number, b"v" * 1000))
 
 
 @pytest.mark.slow
-class FullDiskWithValuesTests(SynchronousTestCase):
-    """The same with values on disk."""
+class FullDiskWithStoreTests(SynchronousTestCase):
+    """Full disks with the key-value store as the application."""
 
     settings: ClassVar[dict[str, Any]] = FullDiskTests.settings
 
     def setUp(self) -> None:
-        self.cluster = c = SmallValueDisks(self, **self.settings)
+        self.cluster = c = SmallStoreDisks(self, **self.settings)
         c.begin(1, 2, 3)
         c.run(1.0)
 
@@ -443,52 +438,10 @@ class FullDiskWithValuesTests(SynchronousTestCase):
             assert isinstance(error, TransferInProgress), error
             c.run(1.0)
 
-    def test_left_by_deleting_parts_of_files(self) -> None:
-        """There is room enough for compaction."""
+    def test_deleting_keys_ends_the_full_state(self) -> None:
         self.left_by_deleting(lambda number: number % 5 > 0)
 
-    def test_left_by_deleting_at_a_stroke(self) -> None:
-        """Compaction comes later than the last snapshot: that is taken again, and nobody has to change anything."""
-        c = self.cluster
-        for node in c.nodes.values():
-            node.machine._compactor._rate = node.machine._compactor._least = 10_000
-        c.limit(1, 2, 3)
-        count = c.fill()
-        doomed = [number for number in range(count) if number % 5]
-        for at in range(0, len(doomed), MAX_TXN_OPERATIONS):
-            txn = Txn(success=tuple(Delete(b"k%d" % number) for number in doomed[at : at + MAX_TXN_OPERATIONS]))
-            c.result(c.leader().propose(encode(txn), frees_space=True))
-        c.run(120.0, 0.05)
-        self.assertEqual([False] * 3, [node.metrics().full for node in c.nodes.values()])
-        self.assertEqual(PUT, c.result(c.leader().propose(c.put(count)))[0])
-        c.settle()
-        self.assertEqual(1, len({node.machine.digest() for node in c.nodes.values()}))
-
-    def test_one_full_node_gets_the_same_snapshot_when_it_is_smaller(self) -> None:
-        """Nothing is written after the deletions: compaction alone makes a snapshot smaller, which is taken again."""
-        c = SmallValueDisks(self, **self.settings | {"snapshot_timeout": 1000.0})
-        leader = c.begin(1, 2, 3)
-        c.run(1.0)
-        for node in c.nodes.values():
-            node.machine._compactor._rate = node.machine._compactor._least = 10_000
-        full = c.followers()[0]
-        c.put_all(leader, 300)
-        c.settle()
-        c.limit(full.node_id, room=1000)
-        c.until(lambda: full.metrics().full)
-        c.put_all(leader, 300, 310)
-        doomed = [Delete(b"k%d" % number) for number in range(300) if number % 5]
-        for at in range(0, len(doomed), MAX_TXN_OPERATIONS):
-            txn = Txn(success=tuple(doomed[at : at + MAX_TXN_OPERATIONS]))
-            c.result(c.leader().propose(encode(txn), frees_space=True))
-        c.result(leader.trigger("snapshot"))
-        newest = leader._store.newest()
-        assert newest is not None
-        self.assertGreater(newest.size, 200_000)
-        c.limit(full.node_id, room=100_000)
-        c.until(lambda: full.metrics().last_applied == leader.metrics().last_applied, 300.0)
-
-    def full_and_behind(self, c: SmallValueDisks) -> tuple[ConsensusNode, ConsensusNode, ConsensusNode]:
+    def full_and_behind(self, c: SmallStoreDisks) -> tuple[ConsensusNode, ConsensusNode, ConsensusNode]:
         """Begin a cluster; return the leader, a follower that is full and lacks entries, and the other one."""
         leader = c.begin(1, 2, 3)
         c.put_all(leader, 300)
@@ -503,7 +456,7 @@ class FullDiskWithValuesTests(SynchronousTestCase):
 
     def test_one_full_node_goes_on_with_entries_though_a_snapshot_would_not_fit(self) -> None:
         """The leader offers one since it is full, not since it has no entries: that must not keep it full."""
-        c = SmallValueDisks(self, **self.settings | {"max_in_snapshot_log_to_keep": 10_000})
+        c = SmallStoreDisks(self, **self.settings | {"max_in_snapshot_log_to_keep": 10_000})
         leader, full, _ = self.full_and_behind(c)
         c.result(leader.trigger("snapshot"))
         c.run(10.0)
@@ -513,7 +466,7 @@ class FullDiskWithValuesTests(SynchronousTestCase):
 
     def test_one_full_node_goes_on_with_entries_of_another_leader(self) -> None:
         """A new leader does not know what the node has. It has the entries, so it offers no snapshot as needed."""
-        c = SmallValueDisks(self, **self.settings | {"max_in_snapshot_log_to_keep": 200})
+        c = SmallStoreDisks(self, **self.settings | {"max_in_snapshot_log_to_keep": 200})
         old, full, other = self.full_and_behind(c)
         c.run(1.0)
         for node in (old, other):
@@ -548,19 +501,6 @@ class FullDiskWithValuesTests(SynchronousTestCase):
         self.assertFalse(node.metrics().stopped)
         c.disks[4].capacity = None
         c.until(lambda: node.metrics().last_applied == leader.metrics().last_applied, 120.0)
-
-    def test_files_are_not_counted_twice(self) -> None:
-        """The next snapshot takes what its stream takes: the files are there already."""
-        c = self.cluster
-        leader = c.leader()
-        c.put_all(leader, 300)
-        c.result(leader.trigger("snapshot"))
-        newest = leader._store.newest()
-        assert newest is not None
-        self.assertGreater(newest.size, 300_000)
-        c.limit(leader.node_id, room=200_000)
-        c.run(5.0)
-        self.assertFalse(leader.metrics().full)
 
 
 class GrowingLogTests(SynchronousTestCase):

@@ -10,8 +10,7 @@ from typing import Any
 from ..._encoding import _cbor
 from ...node.state._sessions import decode_registration
 from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership, schema_id
-from ...storage import Manifest
-from .._output import amount, plain, printable
+from .._output import plain, printable
 
 MODES = ("masked", "none", "hex", "text", "decoded")
 _DIGEST_DIGITS = 12
@@ -42,12 +41,6 @@ def plain_membership(membership: Membership) -> dict[str, Any]:
         for node_id, each in sorted(membership.members.items())
     ]
     return found
-
-
-def describe_parts(manifest: Manifest) -> str:
-    """Return the number of a snapshot's parts, and how many of them are files, as text."""
-    files = f" ({amount(manifest.files, 'file')} of the state machine among them)" if manifest.files else ""
-    return amount(len(manifest.parts), "part") + files
 
 
 def describe_membership(membership: Membership) -> str:

@@ -24,7 +24,7 @@ from .._exit import CommandFailed
 from .._output import Output, amount, at_time, passed, printable
 from ._directory import DataDirectory
 from ._dump import segment_fields, segment_text
-from ._payload import describe_membership, describe_parts, kind_name, plain_membership
+from ._payload import describe_membership, kind_name, plain_membership
 from ._reading import Reading, Stretch, read_segments
 from ._verdict import Verdict, fit, judge, refusal, show_verdict
 
@@ -368,13 +368,12 @@ def _snapshot(
         fields |= {
             "bytes": manifest.size,
             "parts": len(manifest.parts),
-            "files": manifest.files,
             "time_ms": point.time_ms,
             "elapsed_ms": point.elapsed_ms,
             "installed": manifest.installed,
             "membership": plain_membership(point.membership),
         }
-        line += f"  {manifest.size:,} bytes in {describe_parts(manifest)}, {at_time(point.time_ms)}"
+        line += f"  {manifest.size:,} bytes in {amount(len(manifest.parts), 'part')}, {at_time(point.time_ms)}"
         line += ", from a leader" if manifest.installed else ""
     shown = (
         out.bad(f"BAD: {printable(str(damage))}") if damage is not None else out.good("OK") if checked else "unverified"

@@ -16,7 +16,6 @@ from ...storage.log.segment import SegmentHeader
 from ...storage.log.verify import full_replay
 from .._output import Output, amount
 from ._directory import DataDirectory
-from ._payload import describe_parts
 from ._verdict import Verdict, fit, judge, refusal, show_finding, show_verdict
 
 _UNREAD = (
@@ -191,9 +190,6 @@ class _Verification:
             if damage is None:
                 continue
             verdict = refusal(self._directory, damage)
-            if each.damage is None and each.in_file(damage):
-                self._finding(replace(verdict, opening="opens", advice=_UNREAD + self._repair))
-                continue
             self._broken_snapshots = self._broken_snapshots or is_newest
             verdict = replace(verdict, advice=self._repair + _SNAPSHOT_ADVICE)
             # A start opens the newest snapshot only, which may be one whose name is damaged.
@@ -212,7 +208,7 @@ class _Verification:
             if isinstance(error, StorageCorrupt):
                 return error
             raise
-        detail = f"manifest and {describe_parts(each.manifest)}, {each.manifest.size:,} bytes"
+        detail = f"manifest and {amount(len(each.manifest.parts), 'part')}, {each.manifest.size:,} bytes"
         self._good("snapshot", self._directory.name(each.path), detail)
         return None
 

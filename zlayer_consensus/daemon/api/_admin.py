@@ -12,7 +12,7 @@ from twisted.web.iweb import IRequest
 from ..._addresses import address_rule
 from ..._version import VERSION
 from ...errors import TargetMismatch
-from ...kv import KeyValueMachineBase, Right
+from ...kv import KeyValueMachine, Right
 from ...node import ConsensusNode, Metrics
 from ...raft import LogId
 from ...web import LimitedSite
@@ -73,7 +73,7 @@ class AdminApi:
         # Read in the same step as the digest, so that the digest belongs to ``metrics.last_applied``.
         metrics = self._node.metrics()
         # While a snapshot replaces the state, it has no content.
-        has_keys = isinstance(self._machine, KeyValueMachineBase) and not metrics.replacing
+        has_keys = isinstance(self._machine, KeyValueMachine) and not metrics.replacing
         store = self._machine if has_keys else None
         # Two digests, before and after a write, would let a client check guesses of what was written.
         digest = None if store is None or not principal_of(request).client.may(Right.READ) else store.digest().hex()

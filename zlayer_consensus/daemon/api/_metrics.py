@@ -21,7 +21,7 @@ from twisted.web.iweb import IRequest
 
 from ..._histogram import BOUNDS, Histogram
 from ..._version import VERSION
-from ...kv import KeyValueMachineBase, KeyValueService
+from ...kv import KeyValueMachine, KeyValueService
 from ...network import Traffic
 from ...node import ConsensusNode, Metrics
 from ...raft import Role
@@ -115,7 +115,7 @@ class NodeCollector:
         yield from self._sync_times()
         yield from _loop(now, self._components.collector_stats)
         yield from _agreement(now)
-        if isinstance(self._machine, KeyValueMachineBase) and not now.replacing:
+        if isinstance(self._machine, KeyValueMachine) and not now.replacing:
             yield from _store(self._machine, now, self._components.site)
             yield from _quota(self._machine, self._components.quota_bytes)
         if self._components.store is not None:
@@ -144,11 +144,6 @@ class NodeCollector:
                 "etcd_snap_fsync_duration_seconds",
                 "How long the disk takes to make a file of a snapshot durable.",
                 self._components.syncs.get("snapshots"),
-            ),
-            (
-                "etcd_disk_backend_commit_duration_seconds",
-                "How long the disk takes to make values durable, if they are on disk (storage.values).",
-                getattr(self._machine, "syncs", None),
             ),
         ):
             if times is not None:
@@ -408,16 +403,16 @@ def _scheduled(backups: ScheduledBackups) -> Iterator[Metric]:
     )
 
 
-def _quota(machine: KeyValueMachineBase, limit: int) -> Iterator[Metric]:
+def _quota(machine: KeyValueMachine, limit: int) -> Iterator[Metric]:
     yield _gauge(
         "zconsensus_store_memory_bytes",
-        "Approximate memory of the store's keys, and of their values unless those are on disk.",
+        "Approximate memory of the store's keys and values.",
         machine.memory_bytes,
     )
     yield _gauge("zconsensus_store_quota_bytes", "The memory use at which this node, as leader, refuses puts.", limit)
 
 
-def _store(machine: KeyValueMachineBase, m: Metrics, site: LimitedSite | None) -> Iterator[Metric]:
+def _store(machine: KeyValueMachine, m: Metrics, site: LimitedSite | None) -> Iterator[Metric]:
     served = {} if site is None else site.requests
     read = sum(sum(times.counts) for what, times in served.items() if what in (("get", "ok"), ("range", "ok")))
     yield _counter(

@@ -12,7 +12,7 @@ from twisted.web.resource import IResource, Resource
 
 from ...admission import Turns
 from ...config import ConsensusConfig
-from ...kv import KeyValueMachineBase, KeyValueService, Right
+from ...kv import KeyValueMachine, KeyValueService, Right
 from ...node import ConsensusNode
 from ...web import Head, LimitedSite, Response, Route
 from ..config._clients import Clients
@@ -40,7 +40,6 @@ def client_resource(
     components: Components | None = None,
     *,
     max_proposal_bytes: int = _DEFAULTS.max_proposal_bytes,
-    read_timeout: float = 5.0,
     allowed_hosts: Iterable[str] = (),
     clients: Clients | None = None,
     pages: IResource | None = None,
@@ -50,11 +49,10 @@ def client_resource(
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
     :param machine: its state machine. The paths of the key-value store exist only if it is a
-        :class:`~zlayer_consensus.kv.KeyValueMachineBase`.
+        :class:`~zlayer_consensus.kv.KeyValueMachine`.
     :param clock: an ``IReactorTime``, by default the reactor.
     :param components: the other components that status and metrics report on.
     :param max_proposal_bytes: the node's setting of this name, which limits the size of a value.
-    :param read_timeout: timeout in seconds for values that are read from disk, unless a request sets another.
     :param allowed_hosts: DNS names at which clients reach this node, besides those of members and of this machine.
     :param clients: the clients that the node knows; None if everybody may do anything.
     :param pages: the application's own resource, for ``/app``.
@@ -71,8 +69,8 @@ def client_resource(
     clients = Clients() if clients is None else clients
     gate, turns = Gate(node, clients, allowed_hosts, clock.seconds), turns or Turns(clock)
     store, keys, v3 = components.store, None, None
-    if isinstance(machine, KeyValueMachineBase):
-        store = store or KeyValueService(node, turns, read_timeout)
+    if isinstance(machine, KeyValueMachine):
+        store = store or KeyValueService(node, turns)
         keys = KeyValueApi(store)
         v3 = EtcdApi(node, store, gate, errors, clock, turns, components.certificates.keys())
     components = attrs.evolve(components, errors=errors, store=store)

@@ -67,13 +67,11 @@ class StorageConfig:
 
     :param segment_bytes: size of one segment file of the log. Purging frees whole segments.
     :param reserve_bytes: size of the file that is reserved for the log when the disk is full.
-    :param values: where the key-value store keeps its values: ``memory`` or ``disk``.
     :param quota_bytes: the memory use at which the key-value store stops accepting puts.
     """
 
     segment_bytes: int = 16 << 20
     reserve_bytes: int = 4 << 20
-    values: str = "memory"
     quota_bytes: int = 1 << 30
 
 

@@ -43,7 +43,6 @@ if TYPE_CHECKING:
 
 SECTOR = 512
 TRANSPORTS = ("stream", "http", "quic")
-VALUES = ("memory", "disk")
 LOG_LEVELS = ("debug", "info", "warn", "error", "critical")
 LOG_FORMATS = ("text", "json")
 _PORT_OF_ENDPOINT = re.compile(r"tcp6?:(?:port=)?(-?[0-9]+)(?::|$)")
@@ -228,7 +227,7 @@ def parse_config(
         existing=existing,
         first_start_errors=tuple(_first_start_errors(top, node_id, name, own, (peer, client), members, join)),
         consensus=_consensus(raft, cluster_name),
-        storage=_storage(storage, application),
+        storage=_storage(storage),
         backup=_backup(backup),
         clients=clients,
         log=_log(log),
@@ -570,21 +569,14 @@ def _backup(backup: Table) -> BackupConfig | None:
     return attrs.evolve(defaults, every_minutes=every, keep=keep)
 
 
-def _storage(storage: Table, application: str) -> StorageConfig:
+def _storage(storage: Table) -> StorageConfig:
     segment_bytes = storage.integer("segment_bytes", 1 << 20, 1 << 30, StorageConfig().segment_bytes)
     reserve_bytes = storage.integer("reserve_bytes", 64 << 10, 1 << 30, StorageConfig().reserve_bytes)
     if reserve_bytes % SECTOR:
         storage.refuse("reserve_bytes", reserve_bytes, f"must be a multiple of {SECTOR}")
-    values = storage.text("values", StorageConfig().values)
-    if values not in VALUES:
-        storage.refuse("values", values, "must be " + " or ".join(f'"{each}"' for each in VALUES))
-    if values != StorageConfig().values and application != "kv":
-        storage.refuse("values", values, f'works with application = "kv" only, not with "{application}"')
     quota_bytes = storage.integer("quota_bytes", 1 << 20, 1 << 50, StorageConfig().quota_bytes)
     storage.finish()
-    return StorageConfig(
-        segment_bytes=segment_bytes, reserve_bytes=reserve_bytes, values=values, quota_bytes=quota_bytes
-    )
+    return StorageConfig(segment_bytes=segment_bytes, reserve_bytes=reserve_bytes, quota_bytes=quota_bytes)
 
 
 def _log(log: Table) -> LogConfig:

@@ -76,8 +76,6 @@ class Applier(Part):
         self._reading = False
         self._fetched: Sequence[Entry] = ()
         """The entries that were last read from the log store. Slices apply them until none is left."""
-        self._preparing: Deferred[None] | None = None
-        """Fires when the machine is prepared for the next command; None if it need not prepare."""
         self._later: IDelayedCall | None = None
         self._waiters: list[tuple[int, int, Deferred[int]]] = []
         self._numbers = count()
@@ -103,7 +101,7 @@ class Applier(Part):
         """Apply committed entries for one slice; the rest follows in later reactor turns."""
         if self._pumping or self._paused or self._reading or self._later or self._state.index >= self._may_apply:
             return
-        if self._preparing is not None or self._state.holds:
+        if self._state.holds:
             return
         self._pumping = True
         try:
@@ -136,14 +134,12 @@ class Applier(Part):
     def _apply_some(self, entries: Iterable[Entry], end: float) -> bool:
         """Apply entries until the time is up; return whether there is time left."""
         state, proposals, digests = self._state, self._proposals, self._digests
-        files, seconds = state.files, self._clock.seconds
+        seconds = self._clock.seconds
         self._outer_exception = sys.exception()
         for entry in entries:
             index, term, kind, raw = entry
             if index != state.index + 1:
                 raise InvariantBroken(f"entry {index} was to be applied after {state.index}")
-            if files is not None and kind == _COMMAND and not self._prepare(files, entry):
-                return False
             state.time_ms, elapsed_ms, session, sequence, payload = entry.command()
             if elapsed_ms > state.elapsed_ms:
                 state.elapsed_ms = elapsed_ms
@@ -233,24 +229,6 @@ class Applier(Part):
             raise self._failed(entry, "a timer", error) from error
         finally:
             state.applying = False
-
-    def _prepare(self, files: Any, entry: Entry) -> bool:
-        """Return whether the machine can apply a command without waiting for its disk; if not, resume when it can."""
-        try:
-            command = self._types.decode_request(entry.payload)
-        except Exception:
-            return True  # applying the entry reports the error
-        waiting: Deferred[None] | None = files.prepare(command)
-        if waiting is None:
-            return True
-        self._preparing = waiting
-        _ = waiting.addCallbacks(self._prepared, self._lifecycle.fail_with, callbackArgs=(waiting,))
-        return False
-
-    def _prepared(self, _: None, waiting: Deferred[None]) -> None:
-        if self._preparing is waiting:
-            self._preparing = None
-            self.pump()
 
     def _execute(self, entry: Entry, payload: bytes) -> tuple[Any, bool]:
         """Have the application apply a command; return the result, and whether it must not be converted."""
@@ -363,7 +341,6 @@ class Applier(Part):
     def pause(self) -> None:
         """Apply nothing until :meth:`resume`."""
         self._paused = True
-        self._preparing = None
         if self._later is not None:
             self._later.cancel()
             self._later = None
@@ -376,7 +353,6 @@ class Applier(Part):
         """Replace the state with the newest snapshot. Nothing may be applied meanwhile.
 
         :raises StorageCorrupt: if the snapshot is damaged.
-        :raises ConfigError: if the snapshot has files, but the machine does not support files.
         """
         point = await load_newest_snapshot(self._node, self._store, self._state)
         self.committed(point.last.index)
@@ -390,11 +366,6 @@ class Applier(Part):
         self.resume()
         self._proposals.superseded(self._state.index)
         self._progress()
-
-    def watch_files(self) -> None:
-        """Stop the node if the machine's files fail."""
-        if self._state.files is not None:
-            _ = self._state.files.failed().addCallback(self._lifecycle.fail)
 
     def stop(self) -> None:
         """Stop applying, and fail all waits with ``NodeStopped``."""

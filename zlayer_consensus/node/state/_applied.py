@@ -7,9 +7,9 @@ from typing import Any
 
 from twisted.internet.defer import CancelledError
 
-from ...errors import ConfigError, ConsensusError, StorageCorrupt
+from ...errors import ConsensusError, StorageCorrupt
 from ...raft import LogId, Membership, SnapshotPoint
-from ...storage.interfaces import ISnapshotReader, IStateMachineFiles, IStateMachineStore
+from ...storage.interfaces import ISnapshotReader, IStateMachineStore
 from .._context import NodeContext
 from .._upgrades import shapes_in
 from ._sessions import SessionLoader, SessionTable
@@ -34,7 +34,6 @@ class AppliedState:
         "bytes",
         "changed_at",
         "elapsed_ms",
-        "files",
         "holds",
         "index",
         "machine",
@@ -47,8 +46,6 @@ class AppliedState:
 
     def __init__(self, machine: Any) -> None:
         self.machine = machine
-        self.files: Any = machine if IStateMachineFiles.providedBy(machine) else None
-        """The machine, if it keeps part of its state in its own files; else None."""
         self.sessions = SessionTable()
         self.index = 0
         """Index of the last applied entry."""
@@ -86,7 +83,6 @@ async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, sta
     """Replace the state with the newest snapshot; return its position. Nothing may be applied meanwhile.
 
     :raises StorageCorrupt: if the snapshot is damaged, or was not made by this toolkit.
-    :raises ConfigError: if the snapshot has files, but the machine does not support files.
     :raises VersionTooOld, TypesChanged: if this release does not fit the snapshot. The state is unchanged then.
     """
     machine: Any = state.machine
@@ -94,9 +90,9 @@ async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, sta
     try:
         node.release.check_cluster(reader.manifest.point.membership)
         loader = SessionLoader()
-        chunks = _chunks(node, state, reader, loader)
+        chunks = _chunks(node, reader, loader)
         state.replacing = getattr(machine, "restores_in_place", False)
-        await machine.restore(chunks, *([] if state.files is None else [reader.files]))
+        await machine.restore(chunks)
         async for _ in chunks:
             raise ValueError("the state machine did not read it to the end")
     except (CancelledError, ConsensusError, OSError):
@@ -119,9 +115,7 @@ async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, sta
     return point
 
 
-async def _chunks(
-    node: NodeContext, state: AppliedState, reader: ISnapshotReader, loader: SessionLoader
-) -> AsyncIterator[bytes]:
+async def _chunks(node: NodeContext, reader: ISnapshotReader, loader: SessionLoader) -> AsyncIterator[bytes]:
     """Read a snapshot in slices: pass its session table to ``loader``, and yield the rest for the machine."""
     clock, lifecycle = node.clock, node.lifecycle
     end = clock.seconds() + SLICE_SECONDS
@@ -135,17 +129,3 @@ async def _chunks(
             end = clock.seconds() + SLICE_SECONDS
     if loader.table is None or not loader.done:
         raise ValueError("it ends within the session table")
-    _check_files(state, reader)
-
-
-def _check_files(state: AppliedState, reader: ISnapshotReader) -> None:
-    """Refuse a snapshot whose files the machine has ignored.
-
-    The machine may have refused the stream before, with a more detailed error.
-
-    :raises ConfigError: if files were ignored.
-    """
-    if reader.manifest.files and (state.files is None or not reader.files):
-        machine = type(state.machine).__qualname__
-        rule = f"cannot load the snapshot {reader.manifest.point.last}: it has files, which another state machine wrote"
-        raise ConfigError("state_machine", machine, rule)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from ...errors import (
@@ -21,7 +21,7 @@ from ...errors import (
 )
 from ...raft import RaftCore, SnapshotPoint
 from ...storage import FunctionStateMachine
-from ...storage.interfaces import ISnapshotWriter, IStateMachineFiles, IStateMachineStore, Manifest, StateFile
+from ...storage.interfaces import ISnapshotWriter, IStateMachineStore
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._replies import describe
@@ -37,9 +37,9 @@ class SnapshotBuilder(Part):
     """Builds one snapshot at a time, by policy or on request.
 
     The session table comes first, then the application's chunks (H-82). A snapshot is published only when the log is
-    durable up to the snapshot's position, because a crash could otherwise leave a log that ends before it (S-17). The
-    machine's files, if it has any, are sealed by then. If the disk is full, or the application cannot produce its
-    state, the snapshot fails and the node continues. Otherwise all members would stop at the same entry.
+    durable up to the snapshot's position, because a crash could otherwise leave a log that ends before it (S-17). If
+    the disk is full, or the application cannot produce its state, the snapshot fails and the node continues. Otherwise
+    all members would stop at the same entry.
     """
 
     def __init__(
@@ -96,13 +96,9 @@ class SnapshotBuilder(Part):
         return self._task is not None
 
     def start(self) -> None:
-        """Start a snapshot, unless one is under way.
-
-        If nothing was applied since the newest snapshot, and the machine has files, that snapshot is taken again: it
-        may hold files that the machine no longer needs. It is replaced only by a smaller one.
-        """
+        """Start a snapshot, unless one is under way, or nothing was applied since the newest."""
         if self._task is None and not self._stopped:
-            self._start(again=self._applied.files is not None)
+            self._start()
 
     async def request(self) -> None:
         """Take a snapshot; return once one is published that has at least all entries applied before the call."""
@@ -123,12 +119,10 @@ class SnapshotBuilder(Part):
         newest = self._store.newest()
         return newest.point.last.index if newest is not None else 0
 
-    def _start(self, again: bool = False) -> None:
+    def _start(self) -> None:
         applied = self._applied
-        if applied.index < self._published() + (0 if again else 1):
+        if applied.index <= self._published():
             return
-        newest = self._store.newest()
-        former = newest if newest is not None and newest.point.last.index == applied.index else None
         point = SnapshotPoint(
             applied.last, self._core.membership_at(applied.index), applied.time_ms, applied.elapsed_ms
         )
@@ -138,11 +132,10 @@ class SnapshotBuilder(Part):
         try:
             with _saving(applied.index):
                 chunks = _Joined(sessions, self._capture(machine), applied.index)
-                files = _sealed(machine)
         except ConsensusError:
             self._ended(Failure())
             return
-        task = self._task = Deferred.fromCoroutine(self._build(point, chunks, files, former))
+        task = self._task = Deferred.fromCoroutine(self._build(point, chunks))
         _ = task.addBoth(self._ended)
 
     def _capture(self, machine: Any) -> Iterator[Any]:
@@ -158,45 +151,26 @@ class SnapshotBuilder(Part):
         self._rest_until = self._clock.seconds() + _REST_FACTOR * seconds
         return chunks
 
-    async def _build(
-        self,
-        point: SnapshotPoint,
-        chunks: _Joined,
-        files: Deferred[Sequence[StateFile]],
-        former: Manifest | None,
-    ) -> int | None:
-        """Write and publish a snapshot; return how many of the applied bytes it covers, or None if it was not needed.
-
-        :param former: the newest snapshot, if it has the same position and is to be replaced.
-        """
+    async def _build(self, point: SnapshotPoint, chunks: _Joined) -> int | None:
+        """Write and publish a snapshot; return how many of the applied bytes it covers; None if it was not needed."""
         covered = self._applied.bytes
         writer: ISnapshotWriter | None = None
         try:
-            sealed: Sequence[StateFile] | None = None
-            if former is not None:
-                sealed = await files
-                if not _is_smaller(sealed, former):
-                    return None
             if self._aborting is not None:  # there is one writer at a time
                 await _end_of(self._aborting)
                 self._aborting = None
             writer = self._store.writer(point)
             await self._drain(writer, chunks)
-            if sealed is None:
-                sealed = await files
             await self._driver.until_durable(point.last.index)
-            if point.last.index <= self._published() and self._store.newest() is not former:
+            if point.last.index <= self._published():
                 await writer.abort()  # a newer one was received from a leader
                 return None
             self._publishing = True
-            await writer.publish(sealed)
+            await writer.publish()
             writer = None
-            # Only now may the log be purged, and may files be removed to which the snapshot has its own links.
-            if former is None:
-                self._driver.snapshot_taken(point)
+            self._driver.snapshot_taken(point)  # only now may the log be purged
             return covered
         finally:
-            _ = files.addErrback(lambda _: None)  # nobody may have waited for them
             chunks.close()
             if writer is not None:
                 self._aborting = writer.abort()
@@ -292,19 +266,6 @@ def _end_of(removal: Deferred[None]) -> Deferred[None]:
 
     _ = removal.addBoth(ended)
     return end
-
-
-def _sealed(machine: Any) -> Deferred[Sequence[StateFile]]:
-    """Return the files of the snapshot that the machine has just started; fires when they are sealed."""
-    if not IStateMachineFiles.providedBy(machine):
-        return succeed(())
-    files: Deferred[Sequence[StateFile]] = machine.sealed()
-    return files
-
-
-def _is_smaller(files: Sequence[StateFile], former: Manifest) -> bool:
-    """Return whether files are smaller than those of a former snapshot."""
-    return sum(file.size for file in files) < former.size - former.stream_size
 
 
 @contextmanager

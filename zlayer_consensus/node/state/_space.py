@@ -9,8 +9,8 @@ The node checks its disk once a second, and whenever much was written::
       +-----------------------------+----------------------------------------+
 
 *Short*: less is free than ``low_space_bytes``, the log's next segment, and what the next snapshot needs beyond the room
-that is held for it; or the application's files lack space; or a leader's snapshot waits for room, without which no
-later entry can be taken. The rule does not depend on the past, so a restart changes nothing.
+that is held for it; or a leader's snapshot waits for room, without which no later entry can be taken. The rule does
+not depend on the past, so a restart changes nothing.
 
 *Reclaiming* removes all snapshots but the newest, and purges the log up to that one. The newest entries stay: a member
 whose disk was full a moment ago lacks them, and has no room for a snapshot instead.
@@ -245,7 +245,7 @@ class Space(Part):
     def _next_snapshot(self) -> int:
         """Return how many bytes another snapshot takes, or somewhat more."""
         newest = self._store.newest()
-        size = newest.stream_size if newest is not None else 0
+        size = newest.size if newest is not None else 0
         return size + self._applied.bytes - self._covered
 
     def _measured(self, space: DiskSpace) -> None:
@@ -303,8 +303,7 @@ class Space(Part):
         self.check()
 
     def _is_short(self) -> bool:
-        files = self._applied.files
-        return self._log_store.full or (files is not None and files.full) or self._waits_for_room() > 0
+        return self._log_store.full or self._waits_for_room() > 0
 
     # The changes of state.
 
@@ -390,17 +389,14 @@ class Space(Part):
 
     def _is_urgent(self) -> bool:
         """Return whether the log needs a snapshot, and one can be taken that covers more than the newest."""
-        newest = self._store.newest()
-        covered = newest.point.last.index if newest is not None else 0
-        return self._log_store.needs_purge and self._fits and self._applied.index > covered and self._may_be_smaller()
+        return self._log_store.needs_purge and self._fits and self._may_be_smaller()
 
     def _may_be_smaller(self) -> bool:
         """Return whether a snapshot can be taken that could be smaller than the newest."""
         if not self._applied.index or self._snapshot_under_way() or self._config.snapshot_policy == "never":
             return False
         newest = self._store.newest()
-        # Even if nothing was applied since, the newest one may hold files that the machine no longer has.
-        return newest is None or bool(newest.files) or self._applied.index > newest.point.last.index
+        return newest is None or self._applied.index > newest.point.last.index
 
     def _take_snapshot_for_others(self, now: float) -> None:
         """Take a snapshot while members with full disks lack entries.

@@ -41,8 +41,10 @@ class FileStateMachine(SnapshotStore):
     The node refuses to start if the log has a gap.
 
     Only snapshots are written to disk, so applying a command costs no disk access here. After a restart, the state is
-    rebuilt from the newest snapshot and the log after it. A machine that provides :class:`IStateMachineFiles` has files
-    of its own, and a snapshot has hard links to the files that it refers to.
+    rebuilt from the newest snapshot and the log after it.
+
+    A machine that provides :class:`IWorkingDirectory` gets ``<directory>/work/``, whose contents are deleted when the
+    store is opened and closed. If ``file_system`` is given, it gets a temporary directory instead.
 
     :param directory: the directory. It is created if it is missing, but its parent must exist. It can be the same as
         the log's directory.
@@ -121,8 +123,9 @@ class FileStateMachine(SnapshotStore):
             if reactor is None:
                 raise ConfigError("executor", None, "is needed if there is no reactor")
             executor = ThreadExecutor(reactor, "snapshots")
-        super().__init__(machine, executor, own, keep, buffer_bytes)
         path = os.fspath(directory).rstrip("/") or "/"
+        working_directory = os.path.join(path, "work") if file_system is None else None
+        super().__init__(machine, executor, own, keep, buffer_bytes, working_directory)
         files = RealFileSystem(lambda: self._state != "closed")
         self.syncs = files.syncs
         """How long the syncs of the real file system take."""
@@ -134,8 +137,8 @@ class FileStateMachine(SnapshotStore):
     def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
         return self._directory.open(self._keep)
 
-    def _writer_parts(self, point: SnapshotPoint, again: bool) -> WriterParts:
-        return PartsWriter(self._directory, point.last, self._part_bytes, again)
+    def _writer_parts(self, point: SnapshotPoint) -> WriterParts:
+        return PartsWriter(self._directory, point.last, self._part_bytes)
 
     def _reader_parts(self, manifest: Manifest) -> ReaderParts:
         directory = self._directory
@@ -149,12 +152,6 @@ class FileStateMachine(SnapshotStore):
 
     def _remove(self, position: LogId) -> None:
         self._directory.remove(position)
-
-    def _switch(self, position: LogId) -> str:
-        return self._directory.switch(position)
-
-    def _remove_superseded(self, path: str) -> None:
-        self._directory.remove_path(path)
 
     def _scrub_step(self, position: LogId, known: Manifest | None) -> Callable[[int], ScrubProgress]:
         # Resolve the path now: when the step runs, the snapshot may have been taken again.
@@ -174,6 +171,3 @@ class FileStateMachine(SnapshotStore):
 
     def _release(self) -> None:
         self._directory.release()
-
-    def _try_links(self, directory: str) -> None:
-        self._directory.try_links(directory)

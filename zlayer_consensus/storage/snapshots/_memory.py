@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar, overload
 
@@ -13,7 +13,7 @@ from zope.interface import implementer
 from ...raft import LogId, SnapshotPoint
 from .._executor import InlineExecutor
 from .._function_machine import FunctionStateMachine, as_state_machine
-from ..interfaces import ApplyContext, IStateMachine, IStateMachineFiles, IStateMachineStore, Manifest, StateFile
+from ..interfaces import ApplyContext, IStateMachine, IStateMachineStore, Manifest
 from ._received import Received
 from ._scrub import ScrubProgress
 from ._store import SnapshotStore
@@ -29,7 +29,8 @@ class MemStateMachine(SnapshotStore):
 
     Use it for tests, and for data that may be lost with the process. The application is given in one of two forms:
     ``MemStateMachine(machine)``, or ``MemStateMachine(initial_state, apply)``. Every call completes at once. To
-    simulate a restart of the process, use :meth:`reopened`.
+    simulate a restart of the process, use :meth:`reopened`. A machine that provides :class:`IWorkingDirectory` gets a
+    temporary directory.
 
     :param machine: an object that provides :class:`IStateMachine`.
     :param initial_state: the initial state of every replica; see :class:`FunctionStateMachine`.
@@ -40,7 +41,7 @@ class MemStateMachine(SnapshotStore):
     :param next_timer: ``next_timer(state)``, for an application with timers; see :class:`FunctionStateMachine`.
     :param on_timer: ``on_timer(state, context)``, together with ``next_timer``.
     :param keep: number of snapshots to keep. Snapshots with open readers are kept in addition.
-    :raises TypeError: if the arguments match neither form, or the machine has files of its own.
+    :raises TypeError: if the arguments match neither form.
     """
 
     @overload
@@ -61,8 +62,6 @@ class MemStateMachine(SnapshotStore):
 
     def __init__(self, *application: Any, keep: int = 2, **named: Any) -> None:
         machine = as_state_machine(*application, **named)
-        if IStateMachineFiles.providedBy(machine):
-            raise TypeError(f"{type(machine).__qualname__} has files of its own: give it to a FileStateMachine")
         super().__init__(machine, InlineExecutor(), True, keep)
         self._snapshots: dict[LogId, _Snapshot] = {}
 
@@ -84,7 +83,7 @@ class MemStateMachine(SnapshotStore):
         positions = tuple(sorted(self._snapshots, key=lambda position: position.index))
         return (self._snapshots[positions[-1]].manifest if positions else None), positions, None
 
-    def _writer_parts(self, point: SnapshotPoint, again: bool) -> WriterParts:
+    def _writer_parts(self, point: SnapshotPoint) -> WriterParts:
         return _Writer(self._snapshots)
 
     def _reader_parts(self, manifest: Manifest) -> ReaderParts:
@@ -138,9 +137,7 @@ class _Writer:
             self._parts.append(b"".join(self._frames))
             self._frames, self._size = [], 0
 
-    def publish(self, frames: list[bytes], files: Sequence[StateFile], point: SnapshotPoint) -> Manifest:
-        if files:
-            raise ValueError("a snapshot in memory cannot have files")
+    def publish(self, frames: list[bytes], point: SnapshotPoint) -> Manifest:
         self.append(frames)
         self._end_part()
         manifest = Manifest(point, tuple((len(part), hashlib.sha256(part).digest()) for part in self._parts))
@@ -151,11 +148,9 @@ class _Writer:
 
 
 class _Reader:
-    files: tuple[StateFile, ...] = ()
-
     def __init__(self, snapshot: _Snapshot) -> None:
         self._parts = snapshot.parts
-        self._left = deque(snapshot.parts[: snapshot.manifest.streams])
+        self._left = deque(snapshot.parts)
 
     def read(self, part: int, offset: int, size: int) -> bytes:
         return self._parts[part][offset : offset + size]
@@ -185,10 +180,9 @@ class _Receiver:
         try:
             if hashlib.sha256(whole).digest() != digest:
                 raise ValueError("its SHA-256 digest does not match the manifest")
-            if part < self._manifest.streams:
-                frames = FrameReader(size)
-                frames.feed(whole)
-                frames.finish()
+            frames = FrameReader(size)
+            frames.feed(whole)
+            frames.finish()
         except ValueError as error:
             raise ValueError(f"part {part} was not received as announced: {error}") from error
         self._parts.append(whole)

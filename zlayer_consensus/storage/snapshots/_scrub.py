@@ -64,7 +64,7 @@ class SnapshotScrub:
         self, position: LogId, path: str, known: Manifest | None, chunk_bytes: int
     ) -> Iterator[tuple[str, int]]:
         directory = self._directory
-        manifest = directory.load(position, path)
+        manifest = directory.load(position)
         if known is not None and manifest != known:
             reason = "the manifest has changed"
             raise StorageCorrupt(posixpath.join(path, "manifest"), 0, reason, 1, position.index)

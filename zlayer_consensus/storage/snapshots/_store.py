@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -18,13 +18,14 @@ from ..interfaces import (
     ISnapshotReceiver,
     ISnapshotWriter,
     IStateMachine,
-    IStateMachineFiles,
+    IWorkingDirectory,
     Manifest,
     ScrubStep,
 )
 from ._received import Received
 from ._scrub import ScrubProgress
 from ._streams import BUFFER_BYTES, Reader, ReaderParts, Receiver, ReceiverParts, Writer, WriterParts, uncancelled
+from ._working_directory import WorkingDirectory
 from .format import check_point
 
 
@@ -35,6 +36,7 @@ class SnapshotStore:
     :param executor: runs the blocking calls.
     :param stop_executor: whether ``close`` stops the executor.
     :param keep: number of snapshots to keep.
+    :param working_directory: the directory for a machine that needs one; None for a temporary directory.
     """
 
     _log = Logger()
@@ -46,13 +48,17 @@ class SnapshotStore:
         stop_executor: bool,
         keep: int,
         buffer_bytes: int = BUFFER_BYTES,
+        working_directory: str | None = None,
     ) -> None:
         if keep < 1:
             raise ConfigError("keep", keep, "must be a positive integer")
         if buffer_bytes < 1:
             raise ConfigError("buffer_bytes", buffer_bytes, "must be a positive integer")
         self.machine = machine
-        self._machine_files = bool(IStateMachineFiles.providedBy(machine))
+        self._working_directory = WorkingDirectory(working_directory)
+        self._machine_is_open = False
+        self._opening = DeferredLock()
+        """Held during ``open``. A ``close`` waits for it, so that it does not miss a machine that is being opened."""
         self._executor = executor
         self._stop_executor = stop_executor
         self._keep = keep
@@ -69,17 +75,14 @@ class SnapshotStore:
         """The snapshots that the current scrub has yet to verify, oldest first."""
         self._reservation_failure_logged = False
         """The warning that no space can be reserved is logged only once."""
-        self._superseded: list[tuple[LogId, str]] = []
-        """Superseded generations of snapshots with their paths, to be deleted when they have no readers."""
 
-    # Implemented by subclasses. All except `_..._parts`, `_switch` and `_scrub_step` block.
+    # Implemented by subclasses. All except `_..._parts` and `_scrub_step` block.
 
     def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
         """Return the newest snapshot, all positions, oldest first, and an interrupted transfer, if there is one."""
         raise NotImplementedError
 
-    def _writer_parts(self, point: SnapshotPoint, again: bool) -> WriterParts:
-        """Return the blocking part of a writer. With ``again``, its snapshot replaces the one at the same position."""
+    def _writer_parts(self, point: SnapshotPoint) -> WriterParts:
         raise NotImplementedError
 
     def _reader_parts(self, manifest: Manifest) -> ReaderParts:
@@ -95,13 +98,6 @@ class SnapshotStore:
     def _remove(self, position: LogId) -> None:
         raise NotImplementedError
 
-    def _switch(self, position: LogId) -> str:
-        """Make the newest generation of a snapshot the current one. Return the path of the previous one."""
-        raise NotImplementedError
-
-    def _remove_superseded(self, path: str) -> None:
-        raise NotImplementedError
-
     def _scrub_step(self, position: LogId, known: Manifest | None) -> Callable[[int], ScrubProgress]:
         """Return a function that verifies the next chunk of a snapshot, given the maximum number of bytes."""
         raise NotImplementedError
@@ -110,10 +106,6 @@ class SnapshotStore:
         raise NotImplementedError
 
     def _release(self) -> None:
-        raise NotImplementedError
-
-    def _try_links(self, directory: str) -> None:
-        """Check that files in a machine's directory can be linked."""
         raise NotImplementedError
 
     # IStateMachineStore
@@ -127,8 +119,9 @@ class SnapshotStore:
             raise RuntimeError(f"the state machine store is already {self._state}")
         self._state = "opening"
         try:
-            self._newest, positions, self._received = await self._executor.run(self._recover)
-            await self._open_machine()
+            async with self._opening:
+                self._newest, positions, self._received = await self._executor.run(self._recover)
+                await self._open_machine()
         except Exception:
             if self._state == "opening":
                 self._state = "new"
@@ -139,15 +132,16 @@ class SnapshotStore:
         return self._newest
 
     async def _open_machine(self) -> None:
+        """Open a machine that needs a working directory. The store's lock keeps other processes out of it."""
         machine: Any = self.machine
-        if not self._machine_files:
+        if not IWorkingDirectory.providedBy(machine) or self._state == "closed":
             return
         try:
-            await machine.open()
-            await self._executor.run(self._try_links, machine.directory)
+            await maybeDeferred(machine.open, await self._executor.run(self._working_directory.create))
         except Exception:
             await self._executor.run(self._release)
             raise
+        self._machine_is_open = True
 
     def newest(self) -> Manifest | None:
         """See :meth:`IStateMachineStore.newest`."""
@@ -172,8 +166,6 @@ class SnapshotStore:
     def writer(self, point: SnapshotPoint) -> ISnapshotWriter:
         """See :meth:`IStateMachineStore.writer`.
 
-        If the newest snapshot has the same position, and the machine has files, the new one replaces it.
-
         :raises ValueError: if there is a newer snapshot.
         :raises RuntimeError: if another snapshot is being written.
         """
@@ -185,7 +177,7 @@ class SnapshotStore:
         def ended() -> None:
             self._writer = None
 
-        parts = self._writer_parts(point, self._machine_files and self._is_newest(point.last))
+        parts = self._writer_parts(point)
         self._writer = Writer(self._executor, parts, point, self._publish, ended, self._buffer_bytes)
         return self._writer
 
@@ -261,8 +253,10 @@ class SnapshotStore:
         return uncancelled(self._close(opened))
 
     async def _close(self, opened: bool) -> None:
+        async with self._opening:
+            steps = self._closing_steps(opened)
         failure: Exception | None = None
-        for step in self._closing_steps(opened):
+        for step in steps:
             try:
                 await step()
             except Exception as error:  # in any case, the remaining resources must be released
@@ -276,9 +270,10 @@ class SnapshotStore:
             steps.append(self._writer.abort)
         if self._receiver is not None:
             steps.append(self._receiver.suspend)
-        machine: Any = self.machine
-        if self._machine_files:
-            steps.append(machine.close)
+        if self._machine_is_open:
+            machine: Any = self.machine
+            steps.append(lambda: maybeDeferred(machine.close))
+            steps.append(lambda: self._executor.run(self._working_directory.remove))
         if opened:
             steps.append(lambda: self._executor.run(self._release))
         if self._stop_executor:
@@ -303,8 +298,6 @@ class SnapshotStore:
         if manifest.point.last not in self._positions:
             self._positions.append(manifest.point.last)
             self._positions.sort(key=lambda position: position.index)
-        elif self._is_newest(manifest.point.last) and manifest != self._newest:
-            self._superseded.append((manifest.point.last, self._switch(manifest.point.last)))
         if self._newest is None or manifest.point.last.index >= self._newest.point.last.index:
             self._newest = manifest
         received = self._received
@@ -339,10 +332,6 @@ class SnapshotStore:
     async def _prune(self, keep: int = 0) -> None:
         """Delete snapshots beyond the number to keep. If this fails, the store keeps working, and retries later."""
         try:
-            for former in [each for each in self._superseded if not self._readers[each[0]]]:
-                await self._executor.run(self._remove_superseded, former[1])
-                if former in self._superseded:
-                    self._superseded.remove(former)
             for position in self._positions[: -(keep or self._keep)]:
                 if self._readers[position]:
                     continue

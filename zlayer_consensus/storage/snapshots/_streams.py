@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
 from twisted.internet.defer import Deferred, fail, succeed
@@ -13,7 +13,7 @@ from zope.interface import implementer
 from ...errors import StorageError
 from ...raft import SnapshotPoint
 from .._executor import IExecutor
-from ..interfaces import ISnapshotReader, ISnapshotReceiver, ISnapshotWriter, Manifest, StateFile
+from ..interfaces import ISnapshotReader, ISnapshotReceiver, ISnapshotWriter, Manifest
 from .format import check_chunk, frame
 
 _T = TypeVar("_T")
@@ -29,8 +29,8 @@ class WriterParts(Protocol):
     def append(self, frames: list[bytes]) -> None:
         """Append frames, and start new parts as needed."""
 
-    def publish(self, frames: list[bytes], files: Sequence[StateFile], point: SnapshotPoint) -> Manifest:
-        """Append the last frames, link the files, and make the snapshot durable under its final name."""
+    def publish(self, frames: list[bytes], point: SnapshotPoint) -> Manifest:
+        """Append the last frames, and make the snapshot durable under its final name."""
 
     def discard(self) -> None:
         """Delete the written data."""
@@ -38,10 +38,6 @@ class WriterParts(Protocol):
 
 class ReaderParts(Protocol):
     """The blocking part of a reader."""
-
-    @property
-    def files(self) -> tuple[StateFile, ...]:
-        """The parts that are files of the state machine. This does not block."""
 
     def read(self, part: int, offset: int, size: int) -> bytes:
         """Read raw bytes of a verified part."""
@@ -191,20 +187,20 @@ class Writer(_Unpublished):
             self._failure = error
             raise
 
-    def publish(self, files: Sequence[StateFile] = ()) -> Deferred[Manifest]:
+    def publish(self) -> Deferred[Manifest]:
         """See :meth:`ISnapshotWriter.publish`."""
         try:
             self._check_usable()
         except Exception as error:
             return fail(error)
         self._state = "published"
-        return uncancelled(self._publish_all(files))
+        return uncancelled(self._publish_all())
 
-    async def _publish_all(self, files: Sequence[StateFile]) -> Manifest:
+    async def _publish_all(self) -> Manifest:
         frames, self._frames = self._frames, []
 
         def durable() -> Deferred[Manifest]:
-            return Deferred.fromCoroutine(self._run(self._publish_parts, frames, files))
+            return Deferred.fromCoroutine(self._run(self._publish_parts, frames))
 
         try:
             manifest = await self._publish(self._point, durable)
@@ -214,10 +210,10 @@ class Writer(_Unpublished):
         self._end()
         return manifest
 
-    def _publish_parts(self, frames: list[bytes], files: Sequence[StateFile]) -> Manifest:
+    def _publish_parts(self, frames: list[bytes]) -> Manifest:
         if self._failure is not None:
             raise self._failure
-        return self._parts.publish(frames, files, self._point)
+        return self._parts.publish(frames, self._point)
 
     def abort(self) -> Deferred[None]:
         """See :meth:`ISnapshotWriter.abort`. After ``publish`` has succeeded it does nothing."""
@@ -234,7 +230,6 @@ class Reader:
 
     def __init__(self, executor: IExecutor, parts: ReaderParts, manifest: Manifest, closed: Callable[[], None]) -> None:
         self.manifest = manifest
-        self.files = parts.files
         self._executor = executor
         self._parts = parts
         self._closed: Callable[[], None] | None = closed

@@ -3,13 +3,6 @@
 ``snap/<index>-<term>/`` has the parts ``0``, ``1``, … and ``manifest``. It is created under a name that ends with
 ``.tmp``, and renamed when all files and their names are durable. So a directory with a final name is complete, and any
 problem with it is damage, not an unfinished write. ``snap/reserve`` reserves disk space for the next snapshot.
-
-A snapshot can be taken again at the same position. The state is the same, but the machine has replaced some of its
-files since, and only the old snapshot still holds them. Each repetition is a new generation: ``<index>-<term>+1``, then
-``+2``, and so on. The highest number is the current generation.
-
-Parts that are files of the state machine are hard links, not copies. So damage to such a file affects every snapshot
-that refers to it.
 """
 
 from __future__ import annotations
@@ -18,16 +11,14 @@ import hashlib
 import itertools
 import posixpath
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
 
-from ...errors import ConfigError, StorageCorrupt, StorageFailed, StorageFull
+from ...errors import StorageCorrupt, StorageFailed
 from ...raft import MAX_INDEX, MAX_TERM, LogId, SnapshotPoint
 from ..files import IFile, IFileLock, IFileSystem
-from ..interfaces import Manifest, StateFile
+from ..interfaces import Manifest
 from ._received import ANNOUNCED, PARTIAL_SUFFIX, Received, announce, find_received, tidy
 from ._reserve import SnapshotReserve
-from .format import MAX_FILE_BYTES, MAX_MANIFEST_FILE, MAX_PARTS, ManifestDamage, seal_manifest, unseal_manifest
+from .format import MAX_MANIFEST_FILE, MAX_PARTS, ManifestDamage, seal_manifest, unseal_manifest
 from .parts import BLOCK_BYTES, check_size, corrupt, verify_part
 
 __all__ = ["PartsReceiver", "PartsWriter", "SnapshotDirectory"]
@@ -36,7 +27,7 @@ _MANIFEST = "manifest"
 _LOCK = "LOCK"
 _RESERVE = "reserve"
 _TMP = ".tmp"
-_NAME = re.compile(r"(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})(?:\+([1-9][0-9]{0,8}))?")
+_NAME = re.compile(r"(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})")
 
 
 class SnapshotDirectory:
@@ -54,8 +45,6 @@ class SnapshotDirectory:
         self.reserve = SnapshotReserve(files, posixpath.join(self.root, _RESERVE))
         self._lock: IFileLock | None = None
         self._numbers = itertools.count()
-        self._generations: dict[LogId, int] = {}
-        """The current generation of each published snapshot."""
 
     def open(self, keep: int) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
         """Lock the directory, and delete leftovers and snapshots beyond ``keep``.
@@ -89,34 +78,12 @@ class SnapshotDirectory:
                 # No other unfinished snapshot may get the same name.
                 self._numbers = itertools.count(_number(received.path) + 1)
             files.sync_dir(self.root)
-            for path in self.superseded(names):
-                self.remove_path(path)
             for position in positions[:-keep]:
                 self.remove(position)
         except BaseException:
             self.release()
             raise
         return newest, tuple(positions[-keep:]), received
-
-    def try_links(self, directory: str) -> None:
-        """Check that files in another directory can be linked into a snapshot.
-
-        :raises ConfigError: if they cannot.
-        """
-        files, trial = self.files, posixpath.join(self.root, f"trial{_TMP}")
-        source = posixpath.join(directory, f"trial{_TMP}")
-        self.begin(trial)
-        files.create(source).close()
-        try:
-            files.link(source, posixpath.join(trial, "0"))
-        except StorageFull:
-            raise
-        except StorageFailed as error:
-            rule = f"must be in the same file system as {self.root}, and support hard links ({error.cause})"
-            raise ConfigError("directory", directory, rule) from None
-        finally:
-            files.remove(source)
-            self.discard(trial)
 
     def release(self) -> None:
         """Release the lock."""
@@ -129,69 +96,32 @@ class SnapshotDirectory:
 
         :raises StorageCorrupt: if there is an unknown name.
         """
-        generations: dict[LogId, int] = {}
-        for _, position, generation in self._published(names):
-            generations[position] = max(generation, generations.get(position, 0))
-        self._generations = generations
-        return sorted(generations, key=lambda position: (position.index, position.term))
-
-    def superseded(self, names: list[str]) -> list[str]:
-        """Return the paths of superseded generations among these names. Call :meth:`positions` first."""
-        return [
-            posixpath.join(self.root, name)
-            for name, position, generation in self._published(names)
-            if generation != self._generations.get(position, 0)
-        ]
-
-    def older_generations(self, names: list[str], position: LogId) -> list[str]:
-        """Return the paths of a snapshot's generations among these names, newest first, without the current one."""
-        generations = []
-        for name in names:
-            match = _NAME.fullmatch(name)
-            if match and (int(match[1]), int(match[2])) == (position.index, position.term):
-                generations.append(int(match[3] or 0))
-        return [self._generation_path(position, generation) for generation in sorted(generations, reverse=True)[1:]]
-
-    def _published(self, names: list[str]) -> Iterator[tuple[str, LogId, int]]:
-        """Iterate over the names of published snapshots, with position and generation."""
+        positions = []
         for name in names:
             if name in (_LOCK, _RESERVE) or name.endswith(_TMP):
                 continue
             match = _NAME.fullmatch(name)
-            index, term, generation = (int(number or 0) for number in match.groups()) if match else (0, 0, 0)
+            index, term = map(int, match.groups()) if match else (0, 0)
             if not (0 < index <= MAX_INDEX and term <= MAX_TERM):
                 # It may be a snapshot with a damaged name, which must not be ignored.
                 raise StorageCorrupt(posixpath.join(self.root, name), 0, "this is not a snapshot; move it elsewhere", 1)
-            yield name, LogId(term, index), generation
+            positions.append(LogId(term, index))
+        return sorted(positions, key=lambda position: (position.index, position.term))
 
     def path_of(self, position: LogId) -> str:
-        """Return the directory of a published snapshot's current generation."""
-        return self._generation_path(position, self._generations.get(position, 0))
-
-    def _generation_path(self, position: LogId, generation: int) -> str:
-        name = f"{position.index}-{position.term}"
-        return posixpath.join(self.root, f"{name}+{generation}" if generation else name)
-
-    def switch(self, position: LogId) -> str:
-        """Make the newest generation of a snapshot the current one; return the directory of the previous one.
-
-        The previous generation is not deleted, so its readers can continue. This does not block.
-        """
-        former = self.path_of(position)
-        self._generations[position] = self._generations.get(position, 0) + 1
-        return former
+        """Return the directory of a published snapshot."""
+        return posixpath.join(self.root, f"{position.index}-{position.term}")
 
     def tmp_path(self, position: LogId) -> str:
         """Return a unique directory for an unfinished snapshot."""
         return f"{self.path_of(position)}.{next(self._numbers)}{_TMP}"
 
-    def load(self, position: LogId, path: str = "") -> Manifest:
+    def load(self, position: LogId) -> Manifest:
         """Read the manifest of a published snapshot, and check that its parts exist with the right size.
 
-        :param path: the directory of the snapshot; by default, that of the current generation.
         :raises StorageCorrupt: if the manifest is damaged, or a part is missing or has the wrong size.
         """
-        directory, last = path or self.path_of(position), position.index
+        directory, last = self.path_of(position), position.index
         path = posixpath.join(directory, _MANIFEST)
         if not self.files.exists(path):
             raise corrupt(path, 0, "the manifest is missing", last)
@@ -211,24 +141,17 @@ class SnapshotDirectory:
         self.reserve.give(1)
         self.files.mkdir(tmp)
 
-    def publish(self, tmp: str, manifest: Manifest, again: bool = False) -> Manifest:
+    def publish(self, tmp: str, manifest: Manifest) -> Manifest:
         """Publish an unfinished snapshot, whose parts are synced. It is durable on return.
 
         If there is a snapshot at the same position, that one is kept and returned: both have the same state.
-
-        :param again: publish it as a new generation instead, unless both are identical. The caller then calls
-            :meth:`switch`.
         """
         position = manifest.point.last
         target = self.path_of(position)
         if self.files.exists(target):
             former = self.load(position)
-            # If the old generation came from a leader, the log may still end before it.
-            manifest = replace(manifest, installed=former.installed) if again else former
-            if manifest == former:
-                self.discard(tmp)
-                return former
-            target = self._generation_path(position, self._generations.get(position, 0) + 1)
+            self.discard(tmp)
+            return former
         sealed = seal_manifest(manifest)
         self.reserve.give(len(sealed))
         file = self.files.create(posixpath.join(tmp, _MANIFEST))
@@ -250,11 +173,7 @@ class SnapshotDirectory:
 
     def remove(self, position: LogId) -> None:
         """Delete a published snapshot atomically: a crash leaves it complete, or as a leftover. It can be retried."""
-        self.remove_path(self.path_of(position))
-        self._generations.pop(position, None)
-
-    def remove_path(self, directory: str) -> None:
-        """Delete a generation of a snapshot by its path; see :meth:`remove`."""
+        directory = self.path_of(position)
         gone = f"{directory}.old{_TMP}"
         if self.files.exists(directory):
             self.discard(gone)
@@ -280,14 +199,10 @@ def _number(tmp: str) -> int:
 
 
 class PartsWriter:
-    """Writes the parts of a new snapshot.
+    """Writes the parts of a new snapshot."""
 
-    :param again: whether the snapshot replaces the one at the same position.
-    """
-
-    def __init__(self, directory: SnapshotDirectory, position: LogId, part_bytes: int, again: bool = False) -> None:
+    def __init__(self, directory: SnapshotDirectory, position: LogId, part_bytes: int) -> None:
         self._directory = directory
-        self._again = again
         self._tmp = directory.tmp_path(position)
         self._part_bytes = part_bytes
         self._parts: list[tuple[int, bytes]] = []
@@ -333,23 +248,13 @@ class PartsWriter:
         self._parts.append((self._size, self._sha.digest()))
         self._file, self._size, self._sha = None, 0, hashlib.sha256()
 
-    def publish(self, frames: list[bytes], files: Sequence[StateFile], point: SnapshotPoint) -> Manifest:
-        """Append the last frames, link the files, and make the snapshot durable under its final name."""
+    def publish(self, frames: list[bytes], point: SnapshotPoint) -> Manifest:
+        """Append the last frames, and make the snapshot durable under its final name."""
         self.append(frames)
         self._end_part()
-        for file in files:
-            self._link(file, point.last.index)
         if len(self._parts) > MAX_PARTS:
             raise ValueError(f"the snapshot has {len(self._parts)} parts; the maximum is {MAX_PARTS}")
-        manifest = Manifest(point, tuple(self._parts), files=len(files))
-        return self._directory.publish(self._tmp, manifest, self._again)
-
-    def _link(self, file: StateFile, last: int) -> None:
-        if not 0 < file.size <= MAX_FILE_BYTES:
-            raise ValueError(f"{file.path} has {file.size} bytes; the maximum in a snapshot is {MAX_FILE_BYTES}")
-        check_size(self._directory.files, file.path, file.size, last)
-        self._directory.files.link(file.path, posixpath.join(self._tmp, str(len(self._parts))))
-        self._parts.append((file.size, file.digest))
+        return self._directory.publish(self._tmp, Manifest(point, tuple(self._parts)))
 
     def discard(self) -> None:
         """Delete the written data."""

@@ -1,9 +1,8 @@
 """The binary format of a snapshot: the manifest, and the parts with their chunks.
 
-Parts are sent between nodes as they are on disk, so this is also a wire format. The first parts have the stream of the
-state machine: a sequence of frames, one per chunk. A frame consists of the chunk's length (u32), a CRC-32 over the
-length's bytes and the chunk (u32), both little-endian, and the chunk. No frame extends over two parts. The last parts
-may be files of the state machine, with contents of any form.
+Parts are sent between nodes as they are on disk, so this is also a wire format. A part is a sequence of frames, one per
+chunk of the state machine. A frame consists of the chunk's length (u32), a CRC-32 over the length's bytes and the chunk
+(u32), both little-endian, and the chunk. No frame extends over two parts.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ from ..interfaces import Manifest
 
 __all__ = [
     "MAX_CHUNK_BYTES",
-    "MAX_FILE_BYTES",
     "MAX_MANIFEST_FILE",
     "MAX_PARTS",
     "PART_BYTES",
@@ -35,13 +33,11 @@ __all__ = [
 ]
 
 PART_BYTES = 16 << 20
-"""Maximum size of a part with frames."""
+"""Maximum size of a part."""
 _HEADER = struct.Struct("<II")
 _LENGTH = struct.Struct("<I")
 MAX_CHUNK_BYTES = PART_BYTES - _HEADER.size
 """Maximum size of a chunk of a state machine."""
-MAX_FILE_BYTES = 64 << 20
-"""Maximum size of a state machine's file in a snapshot."""
 MAX_PARTS = 1 << 13
 """Maximum number of parts in a snapshot. A node decodes the list of all parts in one step."""
 _MAX_ITEMS = 1 << 16
@@ -51,10 +47,7 @@ MAX_MANIFEST_FILE = 16 << 20
 _MAX_TIME = (1 << 63) - 1
 
 _FORMAT = 1
-_FORMAT_WITH_FILES = 2
-"""Snapshots without files keep the first format, so that versions without support for files can read them."""
 _KEYS = frozenset({"format", "term", "index", "membership", "time_ms", "elapsed_ms", "parts", "installed"})
-_KEYS_WITH_FILES = _KEYS | {"files"}
 _MAGIC = b"zsnapman"
 _SEAL = struct.Struct("<8sII32s")
 
@@ -147,8 +140,6 @@ def encode_manifest(manifest: Manifest) -> bytes:
         "parts": [[size, digest] for size, digest in manifest.parts],
         "installed": manifest.installed,
     }
-    if manifest.files:
-        plain |= {"format": _FORMAT_WITH_FILES, "files": manifest.files}
     return _cbor.dumps(plain)
 
 
@@ -161,12 +152,10 @@ def decode_manifest(data: bytes) -> Manifest:
     plain = _cbor.loads(data, max_items=_MAX_ITEMS)
     if not isinstance(plain, dict) or "format" not in plain:
         raise ValueError("a manifest must be a map with a format")
-    if plain["format"] not in (_FORMAT, _FORMAT_WITH_FILES) or type(plain["format"]) is not int:
-        known = f"supported: {_FORMAT} and {_FORMAT_WITH_FILES}"
-        raise ValueError(f"manifest format {plain['format']!r} is not supported ({known})")
-    keys = _KEYS if plain["format"] == _FORMAT else _KEYS_WITH_FILES
-    if set(plain) != keys:
-        raise ValueError("a manifest must have exactly the keys " + ", ".join(sorted(keys)))
+    if plain["format"] != _FORMAT or type(plain["format"]) is not int:
+        raise ValueError(f"manifest format {plain['format']!r} is not supported (supported: {_FORMAT})")
+    if set(plain) != _KEYS:
+        raise ValueError("a manifest must have exactly the keys " + ", ".join(sorted(_KEYS)))
     term, index, time_ms, elapsed_ms = (
         _number(plain, name, limit)
         for name, limit in (("term", MAX_TERM), ("index", MAX_INDEX), ("time_ms", _MAX_TIME), ("elapsed_ms", _MAX_TIME))
@@ -178,8 +167,7 @@ def decode_manifest(data: bytes) -> Manifest:
     rows = plain["parts"]
     if not isinstance(rows, list) or len(rows) > MAX_PARTS:
         raise ValueError(f"parts must be a list with at most {MAX_PARTS} items")
-    files = _number(plain, "files", len(rows)) if "files" in plain else 0
-    manifest = Manifest(point, _parts(rows, len(rows) - files), plain["installed"], files)
+    manifest = Manifest(point, _parts(rows), plain["installed"])
     if encode_manifest(manifest) != data:
         raise ValueError("the manifest is not in its canonical form")
     return manifest
@@ -192,15 +180,14 @@ def _number(plain: dict[str, Any], name: str, limit: int) -> int:
     return value
 
 
-def _parts(rows: list[Any], streams: int) -> tuple[tuple[int, bytes], ...]:
+def _parts(rows: list[Any]) -> tuple[tuple[int, bytes], ...]:
     parts = []
-    for part, row in enumerate(rows):
+    for row in rows:
         if not isinstance(row, list) or len(row) != 2:
             raise ValueError("a part must consist of size and digest")
         size, digest = row
-        least = _HEADER.size if part < streams else 1
-        if type(size) is not int or not least <= size <= MAX_FILE_BYTES:
-            raise ValueError(f"the size of a part must be between {least} and {MAX_FILE_BYTES}")
+        if type(size) is not int or not _HEADER.size <= size <= PART_BYTES:
+            raise ValueError(f"the size of a part must be between {_HEADER.size} and {PART_BYTES}")
         if type(digest) is not bytes or len(digest) != hashlib.sha256().digest_size:
             raise ValueError("the digest of a part must be a SHA-256 digest")
         parts.append((size, digest))

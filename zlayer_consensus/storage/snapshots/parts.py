@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from ...errors import StorageCorrupt
 from ..files import IFileSystem
-from ..interfaces import Manifest, StateFile
+from ..interfaces import Manifest
 from .format import FrameReader
 
 __all__ = ["BLOCK_BYTES", "PartsReader", "check_size", "corrupt", "verify_part", "verify_steps"]
@@ -49,18 +49,15 @@ def verify_steps(files: IFileSystem, path: str, manifest: Manifest, part: int, c
     (size, digest), last = manifest.parts[part], manifest.point.last.index
     check_size(files, path, size, last)
     sha = hashlib.sha256()
-    frames = FrameReader(size) if part < manifest.streams else None
+    frames = FrameReader(size)
     try:
         for offset in range(0, size, chunk_bytes):
             block = files.read(path, offset, min(chunk_bytes, size - offset))
             sha.update(block)
-            if frames is not None:
-                frames.feed(block)
+            frames.feed(block)
             yield len(block)
-        if frames is not None:
-            frames.finish()
+        frames.finish()
     except ValueError as error:
-        assert frames is not None
         raise corrupt(path, frames.offset, str(error), last) from error
     if sha.digest() != digest:
         raise corrupt(path, 0, "the part's SHA-256 digest does not match the manifest", last)
@@ -99,18 +96,9 @@ class PartsReader:
             self._verified.add(part)
         return path
 
-    @property
-    def files(self) -> tuple[StateFile, ...]:
-        """The parts that are files of the state machine."""
-        manifest = self._manifest
-        return tuple(
-            StateFile(posixpath.join(self._directory, str(part)), *manifest.parts[part])
-            for part in range(manifest.streams, len(manifest.parts))
-        )
-
     def chunks(self) -> list[bytes]:
         """Return the next chunks, about one block of data; an empty list at the end."""
-        while self._part < self._manifest.streams:
+        while self._part < len(self._manifest.parts):
             size, _ = self._manifest.parts[self._part]
             if self._frames is None:
                 self._frames, self._offset = FrameReader(size), 0

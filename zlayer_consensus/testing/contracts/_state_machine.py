@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -13,7 +13,7 @@ from zope.interface.verify import verifyObject
 
 from ...errors import DomainError, StorageCorrupt
 from ...node._replies import refusal_for
-from ...storage import ApplyContext, IStateDigest, IStateMachine, IStateMachineFiles, IStateTimers, StateFile
+from ...storage import ApplyContext, IStateDigest, IStateMachine, IStateTimers
 from ._log_store import Base
 
 _CHUNK_BYTES = 1 << 20
@@ -34,23 +34,16 @@ def apply_as_nodes_do(machine: Any, command: Any, context: ApplyContext) -> Any:
         raise refusal from error
 
 
-def restore_snapshot(
-    machine: IStateMachine, chunks: Iterable[bytes] | AsyncIterator[bytes], files: Sequence[StateFile] = ()
-) -> Deferred[None]:
+def restore_snapshot(machine: IStateMachine, chunks: Iterable[bytes] | AsyncIterator[bytes]) -> Deferred[None]:
     """Restore a snapshot as a node does.
 
     :param chunks: what the machine's ``snapshot`` yielded.
-    :param files: what its ``sealed`` returned, if the machine has files.
     :raises ValueError: as a failure, if the machine does not read the snapshot to its end.
     """
 
     async def restore() -> None:
         left = chunks if isinstance(chunks, AsyncIterator) else _each(chunks)
-        if IStateMachineFiles.providedBy(machine):
-            with_files: Any = machine
-            await with_files.restore(left, files)
-        else:
-            await machine.restore(left)
+        await machine.restore(left)
         async for _ in left:
             raise ValueError("the state machine did not read the snapshot to its end")
 
@@ -79,7 +72,7 @@ class StateMachineContract(Base):
     """The version of the application that ``apply`` and ``snapshot`` are given."""
 
     def make_machine(self) -> IStateMachine:
-        """Return a machine in the initial state of every replica."""
+        """Return a machine in the initial state of every replica. If it needs a working directory, open it here."""
         raise NotImplementedError
 
     def commands(self) -> list[Any]:
@@ -109,13 +102,9 @@ class StateMachineContract(Base):
                 results.append((type(error), error.reason, error.message, error.details))
         return results
 
-    def start_snapshot(self, machine: IStateMachine) -> tuple[Iterator[bytes], Sequence[StateFile]]:
-        """Start a snapshot as a node does; return its chunks, and its files if it has any."""
-        return machine.snapshot(self.version), ()
-
-    def restore_into(self, machine: IStateMachine, chunks: Iterable[bytes], files: Sequence[StateFile] = ()) -> None:
+    def restore_into(self, machine: IStateMachine, chunks: Iterable[bytes]) -> None:
         """Restore a snapshot as a node does."""
-        self.result_of(restore_snapshot(machine, chunks, files))
+        self.result_of(restore_snapshot(machine, chunks))
 
     def result_of(self, waiting: Deferred[Any]) -> Any:
         """Return the result of a Deferred that has fired, or raise its error."""
@@ -181,14 +170,14 @@ class StateMachineContract(Base):
         machine, expected = self.make_machine(), self.make_machine()
         self.run_commands(machine, before)
         self.run_commands(expected, before)
-        pieces, files = self.start_snapshot(machine)
+        pieces = machine.snapshot(self.version)
         chunks = []
         for index, command in enumerate(after, len(before) + 1):
             self.run_commands(machine, [command], index)
             chunks += [chunk for chunk in (next(pieces, None),) if chunk is not None]
         chunks += pieces
         restored = self.make_machine()
-        self.restore_into(restored, chunks, files)
+        self.restore_into(restored, chunks)
         self.assertEqual(self.state_of(restored), self.state_of(expected))
 
     def test_timers_are_in_the_snapshot(self) -> None:
@@ -200,7 +189,7 @@ class StateMachineContract(Base):
         for index, command in enumerate(self.commands(), 1):
             self.run_commands(machine, [command], index)
             restored: Any = self.make_machine()
-            self.restore_into(restored, *self.start_snapshot(machine))
+            self.restore_into(restored, machine.snapshot(self.version))
             self.assertEqual(restored.next_timer(), machine.next_timer(), f"after {command!r}")
             timers.add(machine.next_timer())
         self.assertTrue(timers - {None}, "give a command that sets a timer")
@@ -211,7 +200,7 @@ class StateMachineContract(Base):
         machine, expected = self.make_machine(), self.make_machine()
         self.run_commands(expected, self.commands())
         self.run_commands(machine, before)
-        pieces, _ = self.start_snapshot(machine)
+        pieces = machine.snapshot(self.version)
         next(pieces, None)
         close = getattr(pieces, "close", None)
         if close is not None:
@@ -224,8 +213,7 @@ class StateMachineContract(Base):
         before, after = self.halves()
         machine, restored = self.make_machine(), self.make_machine()
         self.run_commands(machine, before)
-        pieces, files = self.start_snapshot(machine)
-        self.restore_into(restored, list(pieces), files)
+        self.restore_into(restored, list(machine.snapshot(self.version)))
         self.assertEqual(self.state_of(restored), self.state_of(machine))
         first = len(before) + 1
         self.assertEqual(self.run_commands(restored, after, first), self.run_commands(machine, after, first))
@@ -236,11 +224,10 @@ class StateMachineContract(Base):
         before, _ = self.halves()
         machine, other = self.make_machine(), self.make_machine()
         self.run_commands(machine, before)
-        pieces, files = self.start_snapshot(machine)
-        chunks = list(pieces)
+        chunks = list(machine.snapshot(self.version))
         self.run_commands(other, self.commands())
         for _ in range(2):
-            self.restore_into(other, chunks, files)
+            self.restore_into(other, chunks)
             self.assertEqual(self.state_of(other), self.state_of(machine))
 
     def test_unfinished_restore_changes_nothing(self) -> None:
@@ -252,7 +239,7 @@ class StateMachineContract(Base):
         self.run_commands(other, self.commands())
         self.run_commands(machine, before)
         expected = self.state_of(machine)
-        pieces, files = self.start_snapshot(other)
+        pieces = other.snapshot(self.version)
         rest: Deferred[None] = Deferred()
 
         async def unfinished() -> AsyncIterator[bytes]:
@@ -260,7 +247,7 @@ class StateMachineContract(Base):
                 yield chunk
             await rest
 
-        restoring = restore_snapshot(machine, unfinished(), files)
+        restoring = restore_snapshot(machine, unfinished())
         self.assertEqual(self.state_of(machine), expected)
         rest.errback(StorageCorrupt("snapshot", 0, "its end is missing"))
         self.assertRaises(StorageCorrupt, self.result_of, restoring)
@@ -299,8 +286,7 @@ class StateMachineContract(Base):
             self.assertEqual(digest, _digest(replica))
             self.assertEqual(states.setdefault(digest, state), state, "two states have one digest")
             restored = self.make_machine()
-            pieces, files = self.start_snapshot(machine)
-            self.restore_into(restored, list(pieces), files)
+            self.restore_into(restored, list(machine.snapshot(self.version)))
             self.assertEqual(_digest(restored), digest)
 
 

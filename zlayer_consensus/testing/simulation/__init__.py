@@ -15,7 +15,7 @@ from ._report import Report
 from ._run import Outcome, run_plan, run_seed
 from ._scenario import Scenario
 from ._simulate import SimulationFailed, simulate
-from ._store import key_value_store, values_on_disk
+from ._store import key_value_store
 
 __all__ = [
     "Action",
@@ -37,5 +37,4 @@ __all__ = [
     "run_plan",
     "run_seed",
     "simulate",
-    "values_on_disk",
 ]

@@ -6,8 +6,6 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import attrs
-from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
 
 from ...errors import DomainError
 
@@ -54,8 +52,8 @@ class Propose:
 class Query:
     """A read that does not go through the log.
 
-    :param read: the function for ``read_state``, whose rules apply. It may return a Deferred, if the machine has to
-        read the value from its files. A :class:`~zlayer_consensus.errors.DomainError` is a result like any other.
+    :param read: the function for ``read_state``, whose rules apply. A
+        :class:`~zlayer_consensus.errors.DomainError` is a result like any other.
     :param name: the name under which the report counts it.
     :param records: see :class:`Propose`.
     :param results: see :class:`Propose`.
@@ -73,13 +71,8 @@ Action = Propose | Query
 
 
 def ask(read: Callable[[Any], Any], state: Any) -> Any:
-    """Return what ``read`` returns for a state: a value, a domain error if it refuses, or a Deferred of either."""
+    """Return what ``read`` returns for a state: a value, or a domain error if it refuses."""
     try:
-        found = read(state)
+        return read(state)
     except DomainError as error:
         return error
-    return found.addErrback(_refusal) if isinstance(found, Deferred) else found
-
-
-def _refusal(failure: Failure) -> Any:
-    return failure.value if isinstance(failure.value, DomainError) else failure

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from twisted.internet.defer import Deferred, fail
 
-from ...errors import CommandTooNew, DeadlineExceeded
+from ...errors import CommandTooNew
 from ._actions import Action, Propose, Query
 from ._cluster import Cluster
 from ._context import Context
@@ -72,15 +72,12 @@ class Task:
         """Whether it may change the state. Operations without an effect can be repeated at any time."""
         return self.raw != b""
 
-    def send(
-        self, process: Process, timeout: float | None, forward: bool | None, style: float, read_timeout: float
-    ) -> Deferred[Any]:
+    def send(self, process: Process, timeout: float | None, forward: bool | None, style: float) -> Deferred[Any]:
         """Send the request to a node.
 
         :param timeout: the timeout in seconds that the node is given; None for its default.
         :param forward: whether the node may forward the request; None for its default.
         :param style: a number in [0, 1) that decides between equivalent calls.
-        :param read_timeout: the timeout in seconds for reading a value from disk.
         """
         action, node = self.action, process.node
         if isinstance(action, Propose):
@@ -98,29 +95,10 @@ class Task:
                 frees_space=action.frees_space,
             )
         if isinstance(action, Query):
-            found = process.read(action.read, timeout, forward, linearizable=not self.stale)
-            return found.addCallback(_arrived, process, read_timeout)
+            return process.read(action.read, timeout, forward, linearizable=not self.stale)
         if self.barrier:
             return node.ensure_linearizable(timeout, forward=forward)
         return node.register_session(timeout=timeout, forward=forward)
-
-
-def _arrived(found: tuple[int, Any], process: Process, read_timeout: float) -> Any:
-    """Wait for a value that is being read from the disk, and return it with its index."""
-    index, value = found
-    if not isinstance(value, Deferred):
-        return found
-
-    def too_late(_result: object, seconds: float) -> None:
-        raise DeadlineExceeded("read", seconds)
-
-    def ended(result: Any) -> Any:
-        process.disk_reads -= 1
-        return result
-
-    process.disk_reads += 1
-    _ = value.addTimeout(read_timeout, process.clock, too_late).addBoth(ended)
-    return value.addCallback(lambda arrived: (index, arrived))
 
 
 class Attempt:

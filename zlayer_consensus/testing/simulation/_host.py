@@ -14,10 +14,9 @@ from twisted.python.failure import Failure
 from ...application import Application
 from ...config import ConsensusConfig
 from ...errors import DomainError
-from ...kv._machine import KeyValueMachineBase
+from ...kv._machine import KeyValueMachine
 from ...node import Change, ChunkSizes, ConsensusNode, InitialMember, SnapshotRestored
 from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor
-from .._disk import Disk
 from .._inside import Inside
 from .._memory_network import MemoryNetwork
 from .._simfs import Interrupted, Keep, SimulatedFileSystem
@@ -406,8 +405,6 @@ class Process:
         """Whether the node has started, and belongs to the cluster as far as it can tell."""
         self.cause: BaseException | None = None
         self.stopped = False
-        self.disk_reads = 0
-        """How many reads of clients the node has served, whose values have not arrived from the disk yet."""
         self.random = Random(f"{context.plan.seed} node {host.node_id} {host.starts}")
         draw, unit = Random(self.random.getrandbits(64)).random, context.config.election_timeout_min
         self.clock = ProcessClock(
@@ -429,9 +426,9 @@ class Process:
         self._scenario = scenario
         self._ledger = ledger
         self.version = scenario.new if host.upgraded else scenario.old
-        application = self.version.on(self._disk)
+        application = self.version.application
         machine = application.make_machine()
-        if isinstance(machine, KeyValueMachineBase):
+        if isinstance(machine, KeyValueMachine):
             machine.block_items = context.knobs.block_items
         self.replica = Replica(machine, self.version, host.node_id, ledger, checker, self._applied, self._timers_hidden)
         self.node = self._make(application)
@@ -449,17 +446,6 @@ class Process:
         executor = SimulatedExecutor(self.clock, latency or self.host.latency, lambda: draw() < 0.5)
         self.executors.append(executor)
         return executor
-
-    def _disk(self) -> Disk:
-        """Return the disk for the files of the state machine."""
-        return Disk(
-            file_system=self.host.files,
-            directory=f"{STATE}/files",
-            executor=self._executor(),
-            read_executor=self._executor(),
-            clock=self.clock,
-            random=Random(self.random.getrandbits(64)),
-        )
 
     def _log_store(self) -> FileLogStore:
         knobs = self._context.knobs

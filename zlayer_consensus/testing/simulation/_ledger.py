@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import ExitStack
 from copy import deepcopy
 from itertools import islice, zip_longest
 from random import Random
@@ -15,9 +16,8 @@ from twisted.python.failure import Failure
 
 from ..._encoding._plain import PlainCodec
 from ...errors import ConversionError, DomainError
-from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, IStateMachineFiles, StateFile
+from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, IWorkingDirectory, MemStateMachine
 from .._in_place import RULE, InPlaceCheck
-from .._simfs import SimulatedFileSystem
 from ..contracts._state_machine import apply_as_nodes_do, restore_snapshot
 from ._actions import Action, Propose, ask
 from ._checker import Checker
@@ -88,6 +88,8 @@ class Ledger:
         self._scenario = scenario
         self._types = scenario.new.types
         self._checker = checker
+        self._replicas = ExitStack()
+        """Closes the machines outside the cluster at the end of :meth:`check`."""
         self._allowed: dict[bytes, int] = {}
         """How often each command may be applied: once for each proposal that was not refused."""
         self._done: dict[bytes, list[int]] = {}
@@ -322,10 +324,10 @@ class Ledger:
             text = f"clients know of entry {self.highest}, but the cluster has nothing after {reached}"
             raise self._checker.violated("acknowledged is durable", text)
         self._check_order()
-        files = SimulatedFileSystem()
-        machine = self._replica(self._scenario.new, files, "/one")
-        self._replay(machine)
-        self._round_trip(machine, self._replica(self._scenario.new, files, "/other"), actions)
+        with self._replicas:
+            machine = self._replica(self._scenario.new)
+            self._replay(machine)
+            self._round_trip(machine, self._replica(self._scenario.new), actions)
 
     def _check_order(self) -> None:
         """Check that commands are applied in the order in which they were proposed at a node (H-88)."""
@@ -337,8 +339,13 @@ class Ledger:
                 raise self._checker.violated("proposal order", text)
             last[process] = index, name
 
-    def _replica(self, version: Version, files: SimulatedFileSystem | None = None, directory: str = "/files") -> Any:
-        return self._scenario.replica(version, files or SimulatedFileSystem(), directory)
+    def _replica(self, version: Version) -> Any:
+        """Return a machine outside the cluster. A store gives it a working directory, if it needs one."""
+        store = MemStateMachine(self._scenario.replica(version))
+        _now(store.open())
+        if IWorkingDirectory.providedBy(store.machine):
+            self._replicas.callback(lambda: _now(store.close()))
+        return store.machine
 
     def _replay(self, machine: Any) -> None:
         """Apply all commands and timers to a new machine of the latest version; compare results, states and reads."""
@@ -347,7 +354,7 @@ class Ledger:
         # Without a digest, only snapshots reveal the state. A restored machine may write different bytes for an equal
         # state, for example with another order of keys. So snapshots are compared with those of twins: machines that
         # have applied the same entries.
-        opaque = not summarize(machine).kind and not IStateMachineFiles.providedBy(machine)
+        opaque = not summarize(machine).kind
         twins = {version: self._replica(version) for version in (old, new) if opaque}
         reads = sorted(self.reads, key=lambda read: read[0])
         position = 0
@@ -398,8 +405,7 @@ class Ledger:
             raise self._diverged(entry, ("the snapshot", *_excerpts(mine, theirs)), source, other, "determinism")
 
     def _apply(self, source: Source, machine: IStateMachine, raw: bytes, context: ApplyContext) -> bytes:
-        # The snapshot of a machine with files does not show its whole state.
-        held = getattr(machine, "exceptions_are_results", False) and not IStateMachineFiles.providedBy(machine)
+        held = getattr(machine, "exceptions_are_results", False)
         before = b"".join(_snapshot(machine, context.version)) if held else b""
         try:
             result = apply_as_nodes_do(machine, source.version.types.decode_request(raw), context)
@@ -437,14 +443,14 @@ class Ledger:
         As in a node, commands are applied between the chunks of the snapshot.
         """
         pieces = iter(machine.snapshot(self._scenario.new.number))
-        files, new = _files_of(machine), Source("a new machine", self._scenario.new)
+        new = Source("a new machine", self._scenario.new)
         steps: list[tuple[Any, bytes, ApplyContext, bytes]] = []
         taken: list[bytes] = []
         for raw, context in self._further(actions):
             steps.append((self._read(machine), raw, context, self._apply(new, machine, raw, context)))
             taken += islice(pieces, 1)
         taken += pieces
-        _now(restore_snapshot(other, taken, files))
+        _now(restore_snapshot(other, taken))
         for expected, raw, context, outcome in steps:
             self._compare_restored(expected, self._read(other), "from the restored machine")
             after = self._apply(new, other, raw, context)
@@ -455,8 +461,7 @@ class Ledger:
                 )
                 raise self._checker.violated("snapshot", text)
         self._compare_restored(self._read(machine), self._read(other), "from the restored machine")
-        if not IStateMachineFiles.providedBy(machine):
-            self._restore_over(machine, taken, steps)
+        self._restore_over(machine, taken, steps)
 
     def _restore_over(self, machine: IStateMachine, taken: list[bytes], steps: Sequence[tuple[Any, ...]]) -> None:
         """Check that a machine keeps its old state until a restore is complete, and none of it afterwards."""
@@ -497,10 +502,8 @@ class Ledger:
             raise self._checker.violated("snapshot", text)
 
 
-def _now(value: Any) -> Any:
-    """Return the result of a Deferred that has fired, or any other value as it is."""
-    if not isinstance(value, Deferred):
-        return value
+def _now(value: Deferred[Any]) -> Any:
+    """Return the result of a Deferred that has fired, or raise its error."""
     results: list[Any] = []
     _ = value.addBoth(results.append)
     [result] = results
@@ -510,7 +513,7 @@ def _now(value: Any) -> Any:
 
 
 def _seen(read: Callable[[Any], Any], machine: IStateMachine) -> Any:
-    return _by_value(_now(ask(read, machine.state if isinstance(machine, FunctionStateMachine) else machine)))
+    return _by_value(ask(read, machine.state if isinstance(machine, FunctionStateMachine) else machine))
 
 
 def _by_value(answer: Any) -> Any:
@@ -540,9 +543,3 @@ def _excerpts(one: bytes, other: bytes) -> tuple[str, str]:
     same = next((at for at, pair in enumerate(zip_longest(one, other)) if pair[0] != pair[1]), 0)
     part = slice(max(0, same - 40), same + 40)
     return f"…{one[part]!r}…", f"…{other[part]!r}…"
-
-
-def _files_of(machine: Any) -> Sequence[StateFile]:
-    """Return the files that belong to the snapshot that a machine has just started."""
-    files: Sequence[StateFile] = _now(machine.sealed()) if IStateMachineFiles.providedBy(machine) else ()
-    return files

@@ -8,14 +8,11 @@ from functools import cached_property
 from random import Random
 from typing import Any
 
-from twisted.internet.defer import Deferred
-
 from ...application import Application
 from ...errors import CommandTooNew
 from ...node._upgrades import Release
 from ...raft import Membership
-from ...storage import FunctionStateMachine, IFileSystem, IStateMachine, IStateMachineFiles
-from .._disk import Disk, Testable, application_on, inline_disk
+from ...storage import FunctionStateMachine, IStateMachine
 from ..linearizability import Model
 from ._actions import Action, Propose, Query
 from ._plan import Plan
@@ -32,8 +29,7 @@ class Scenario:
 
     The application's ``main``, ``while_leader`` and ``resource`` do not run. Let the clients propose their commands.
 
-    :param application: an :class:`~zlayer_consensus.Application`; see :class:`~zlayer_consensus.testing.Disk` if its
-        machine has files.
+    :param application: an :class:`~zlayer_consensus.Application`.
     :param commands: ``commands(random, client)`` returns the next request of client number ``client``: a command, a
         :class:`Propose` or a :class:`Query`. All randomness must come from ``random``. If the commands all differ, the
         simulator can tell a command that is applied twice from two equal commands.
@@ -53,11 +49,11 @@ class Scenario:
 
     def __init__(
         self,
-        application: Testable[Any, Any, Any],
+        application: Application[Any, Any, Any],
         *,
         commands: Callable[[Random, int], Any],
         read: Callable[[Any], Any] | None = None,
-        upgrade_to: Testable[Any, Any, Any] | None = None,
+        upgrade_to: Application[Any, Any, Any] | None = None,
         model: Model | None = None,
     ) -> None:
         self.new = Version(application if upgrade_to is None else upgrade_to)
@@ -68,7 +64,7 @@ class Scenario:
             raise TypeError(f"commands must be a function commands(random, client), not {commands!r}")
         if upgrade_to is not None:
             _check_upgrade(self.old, self.new)
-        self.read = None if read is None else _copied(read)
+        self.read = None if read is None else lambda state: copy.deepcopy(read(state))
         self.model = model
         self.coordinates = False
         """Whether the application is the key-value store, and further clients use its leases, watches and locks."""
@@ -129,20 +125,12 @@ class Scenario:
             raise CommandTooNew(f"version {version.number} does not know it")
         return version.types.decode_request(self.new.types.encode_request(command))
 
-    def replica(self, version: Version, file_system: IFileSystem, directory: str) -> IStateMachine:
-        """Return a machine outside the cluster in the cluster's initial state, to compare the nodes with.
-
-        :param file_system: the file system for its files, if it has any.
-        :param directory: the directory of these files.
-        """
-        machine: Any = version.on(lambda: inline_disk(file_system, directory)).make_machine()
-        if IStateMachineFiles.providedBy(machine):
-            opened: Deferred[None] = machine.open()
-            assert opened.called, "a machine with files must work at once, if its executor does"
-        elif isinstance(machine, FunctionStateMachine) and version.release.initial_state != self.initial_state:
+    def replica(self, version: Version) -> IStateMachine:
+        """Return a machine outside the cluster in the cluster's initial state, to compare the nodes with."""
+        machine = version.application.make_machine()
+        if isinstance(machine, FunctionStateMachine) and version.release.initial_state != self.initial_state:
             machine.start_from(self.initial_state)
-        replica: IStateMachine = machine
-        return replica
+        return machine
 
     @property
     def initial_state(self) -> bytes:
@@ -156,22 +144,18 @@ class Version:
     :param later: the version whose classes the clients use, if it is not this one.
     """
 
-    def __init__(self, application: Testable[Any, Any, Any], later: Version | None = None) -> None:
-        self.application = application_on(application)
+    def __init__(self, application: Application[Any, Any, Any], later: Version | None = None) -> None:
+        if not isinstance(application, Application):
+            raise TypeError(f"application must be a zlayer_consensus.Application, not {application!r}")
+        self.application = copy.copy(application)
+        self.application.while_leader = None  # it would propose commands that the ledger does not know
         self.number, self.types = self.application.version, self.application.types
-        self._recipe = application
         self._later = later
 
     @cached_property
     def release(self) -> Release:
         """The version as a node describes it."""
         return Release(self.number, None, self.types, self.application.make_machine())
-
-    def on(self, disk: Callable[[], Disk]) -> Application:
-        """Return the application for one process, without background work that would propose commands."""
-        application = copy.copy(application_on(self._recipe, disk))
-        application.while_leader = None
-        return application
 
     def client_command(self, command: Any) -> Any:
         """Return a command of this version in the classes that the clients use."""
@@ -188,13 +172,3 @@ def _check_upgrade(old: Version, new: Version) -> None:
     if new.number <= old.number:
         raise ValueError(f"upgrade_to must have a higher version than {old.number}: Application(..., version=...)")
     new.release.check_cluster(Membership(levels=old.release.levels, schema=old.release.schema))
-
-
-def _copied(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return a function that returns copies of the results of ``read``."""
-
-    def copied(state: Any) -> Any:
-        found = read(state)
-        return found.addCallback(copy.deepcopy) if isinstance(found, Deferred) else copy.deepcopy(found)
-
-    return copied

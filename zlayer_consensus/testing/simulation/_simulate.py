@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from .._disk import Testable
+from ...application import Application
 from ..linearizability import Model
 from ._plan import Plan
 from ._plan_file import describe, dump_plan, read_plan
@@ -37,11 +37,11 @@ class SimulationFailed(AssertionError):
 
 
 def simulate(
-    application: Testable[Any, Any, Any] | Scenario | None = None,
+    application: Application[Any, Any, Any] | Scenario | None = None,
     *,
     commands: Callable[[Random, int], Any] | None = None,
     read: Callable[[Any], Any] | None = None,
-    upgrade_to: Testable[Any, Any, Any] | None = None,
+    upgrade_to: Application[Any, Any, Any] | None = None,
     model: Model | None = None,
     seeds: Iterable[int] = range(20),
     plan: Plan | str | Path | None = None,

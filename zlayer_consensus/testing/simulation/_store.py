@@ -8,7 +8,6 @@ from random import Random
 from typing import Any
 
 import attrs
-from twisted.internet.defer import Deferred
 
 from ...application import Application
 from ...kv import (
@@ -29,9 +28,7 @@ from ...kv import (
     encode,
 )
 from ...kv._store import HISTORY_CHANGES
-from ...kv.disk import FileKeyValueMachine
 from ...storage import ApplyContext
-from .._disk import Disk, Testable
 from ..linearizability import VersionedRegister
 from ._actions import Action, Propose, Query, Record
 from ._plan import Plan
@@ -74,51 +71,6 @@ class AppendingStore(KeyValueMachine):
         return b"" if found is None else found.value
 
 
-class AppendingFileStore(FileKeyValueMachine):
-    """The same store with its values on disk. A value has to be read before a command can append to it."""
-
-    def prepare(self, command: bytes) -> Deferred[None] | None:
-        """See :meth:`~zlayer_consensus.storage.IStateMachineFiles.prepare`."""
-        command = _untagged(command)
-        if command[:1] == _APPEND:
-            command = encode(Range(_appended(command)[0]))
-        return super().prepare(command)
-
-    def apply(self, command: bytes, context: ApplyContext) -> list[Any]:
-        """See :meth:`~zlayer_consensus.storage.IStateMachine.apply`."""
-        return super().apply(plain_command(command, self._value), context)
-
-    def _value(self, key: bytes) -> bytes:
-        record = self._store.get(key)
-        return b"" if record is None else KeyValue.of(key, self._whole(key, record)).value
-
-
-def _in_memory(history_changes: int, version: int) -> Application:
-    return _application(partial(AppendingStore, history_changes=history_changes or HISTORY_CHANGES), version)
-
-
-def _on_disk(history_changes: int, version: int) -> Callable[[Disk], Application]:
-    return lambda disk: _application(partial(_file_store, disk, history_changes), version)
-
-
-def _file_store(disk: Disk, history_changes: int) -> AppendingFileStore:
-    """Return a store that keeps its values on disk, with random file sizes, buffer sizes and compaction rate."""
-    choice = disk.random.choice
-    return AppendingFileStore(
-        disk.directory,
-        executor=disk.executor,
-        read_executor=disk.read_executor,
-        clock=disk.clock,
-        file_system=disk.file_system,
-        # All replicas must discard the same history.
-        history_changes=history_changes or 5,
-        history_bytes=400 * (history_changes or 5),
-        file_bytes=choice((1, 300, 3000, 30_000)),
-        buffer_bytes=choice((1, 1000, 100_000)),
-        compaction_bytes=choice((1000, 100_000)),
-    )
-
-
 def _untagged(command: bytes) -> bytes:
     command = command.removeprefix(_NEW)
     return command[2 + command[1] :] if command[:1] == _TAG else command
@@ -143,37 +95,26 @@ def plain_command(command: bytes, value: Callable[[bytes], bytes]) -> bytes:
 
 
 def key_value_store() -> Scenario:
-    """Return the scenario that is simulated by default: the key-value store with its values in memory."""
-    return _StoreScenario(_in_memory)
+    """Return the scenario that is simulated by default: the key-value store."""
+    return _StoreScenario()
 
 
-def values_on_disk() -> Scenario:
-    """Return the scenario of the key-value store with its values on disk."""
-    return _StoreScenario(_on_disk)
-
-
-def _application(machine: Callable[[], Any], version: int) -> Application:
+def _application(history_changes: int, version: int) -> Application:
+    machine = partial(AppendingStore, history_changes=history_changes)
     return Application(machine, types=TYPES, version=version, command_version=_command_version)
 
 
 class _StoreScenario(Scenario):
     """The key-value store, with clients that build on earlier results and follow the settings of the run.
 
-    :param application: ``application(history_changes, version)`` returns the application of a version.
-    :param history_changes: the length of the store's history; 0 for the scenario's default.
+    :param history_changes: the length of the store's history.
     :param first_version: the version with which a cluster starts.
     """
 
-    def __init__(
-        self,
-        application: Callable[[int, int], Testable[Any, Any, Any]],
-        history_changes: int = 0,
-        first_version: int = 1,
-    ) -> None:
-        self._application = application
+    def __init__(self, history_changes: int = HISTORY_CHANGES, first_version: int = 1) -> None:
         super().__init__(
-            application(history_changes, first_version),
-            upgrade_to=application(history_changes, VERSION) if first_version < VERSION else None,
+            _application(history_changes, first_version),
+            upgrade_to=_application(history_changes, VERSION) if first_version < VERSION else None,
             commands=_Clients(1, 0).next,
             read=lambda machine: (machine.revision, machine.digest()),
             model=VersionedRegister(),
@@ -189,7 +130,7 @@ class _StoreScenario(Scenario):
         if not plan.knobs.coordination:
             return self
         history_changes = Random(f"{plan.seed} history").choice((3, 10, 30, 1000))
-        scenario = _StoreScenario(self._application, history_changes, 1 if plan.upgrades else VERSION)
+        scenario = _StoreScenario(history_changes, 1 if plan.upgrades else VERSION)
         scenario.model, scenario.coordinates = self.model, True
         return scenario
 

@@ -155,9 +155,7 @@ class Workload:
         """See :meth:`Tracker.deliver`."""
         process, (timeout, forward, style) = attempt.process, attempt.ask
         limit = self._usual_timeout if timeout is None else timeout
-        # A read from the disk may take as long again.
-        queries = any(isinstance(task.action, Query) for task in attempt.tasks)
-        attempt.deadline = process.clock.seconds() + (limit * 2 if queries else limit) * 1.01 + 0.002
+        attempt.deadline = process.clock.seconds() + limit * 1.01 + 0.002
         self._order += 1
         attempt.order = self._order
         attempt.since_ms = self._working.least_ms
@@ -174,7 +172,7 @@ class Workload:
         attempt.open = len(tasks)
         for task in tasks:
             self._context.trace("client", task.client.number, "asks", process.host.node_id, task.name)
-            _ = task.send(process, timeout, forward, style, limit).addBoth(self._answered, task, attempt)
+            _ = task.send(process, timeout, forward, style).addBoth(self._answered, task, attempt)
 
     def _answered_many(self, results: Any, attempt: Attempt) -> None:
         if isinstance(results, Failure):
@@ -342,9 +340,7 @@ class Workload:
     def stopped(self, process: Process) -> None:
         """Check that a node that has stopped has responded to all requests."""
         attempts = [attempt for attempt in self._waiting if attempt.process is process]
-        # A node does not wait for a disk that hangs. Reads from that disk end with their own timeout.
-        hanging = process.disk_reads if isinstance(process.cause, StorageError) else 0
-        if sum(attempt.open for attempt in attempts) > hanging:
+        if any(attempt.open for attempt in attempts):
             names = ", ".join(task.name for attempt in attempts for task in attempt.tasks)
             text = f"node {process.host.node_id} has stopped without an answer to {names}"
             raise self._checker.violated("every operation ends", text)

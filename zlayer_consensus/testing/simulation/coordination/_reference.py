@@ -15,7 +15,7 @@ from ....kv import (
     Grant,
     KeepAlive,
     KeyValue,
-    KeyValueMachineBase,
+    KeyValueMachine,
     Put,
     Revoke,
     TimeToLive,
@@ -69,7 +69,7 @@ class Reference:
         """The real time before which each lease must not run out."""
         self._pending: list[Event] = []
 
-    def applied(self, command: bytes | None, context: ApplyContext, result: Any, machine: KeyValueMachineBase) -> None:
+    def applied(self, command: bytes | None, context: ApplyContext, result: Any, machine: KeyValueMachine) -> None:
         """Follow a command, or a timer if it is None, and compare with the machine that has just applied it."""
         if command is None:
             self._expire(context, machine)
@@ -135,7 +135,7 @@ class Reference:
         self.leases.pop(lease, None)
         self._delete(lambda kv: kv.lease == lease)
 
-    def _expire(self, context: ApplyContext, machine: KeyValueMachineBase) -> None:
+    def _expire(self, context: ApplyContext, machine: KeyValueMachine) -> None:
         """End the leases that the machine has ended. Whether that was too early is judged in real time."""
         for deadline_ms, lease in sorted((each.deadline_ms, lease) for lease, each in self.leases.items()):
             if lease not in machine.store.leases:
@@ -153,7 +153,7 @@ class Reference:
             self.events[self.revision], self._pending = self._pending, []
             self.on_revision(self.events[self.revision])
 
-    def _compare(self, context: ApplyContext, machine: KeyValueMachineBase) -> None:
+    def _compare(self, context: ApplyContext, machine: KeyValueMachine) -> None:
         store = machine.store
         keys = {key: KeyValue.of(key, record)[2:] for key, record in store.items()}
         for what, found, expected in (

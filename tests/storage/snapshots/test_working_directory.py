@@ -1,0 +1,165 @@
+"""Tests for state machines that provide ``IWorkingDirectory``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import alsoProvides, implementer
+
+from zlayer_consensus import Application
+from zlayer_consensus.errors import StorageError, StorageFailed
+from zlayer_consensus.storage import (
+    ApplyContext,
+    FileStateMachine,
+    FunctionStateMachine,
+    InlineExecutor,
+    IStateMachine,
+    IWorkingDirectory,
+    MemStateMachine,
+)
+from zlayer_consensus.testing import Cluster
+from zlayer_consensus.testing.simulation import simulate
+
+
+@implementer(IStateMachine, IWorkingDirectory)
+class Counter:
+    """Keeps a sum in a file."""
+
+    def __init__(self) -> None:
+        self.calls: list[str] = []
+
+    def open(self, directory: str) -> Deferred[None] | None:
+        self.calls.append("open")
+        self.found = os.listdir(directory)
+        self.file = Path(directory, "sum")
+        self.file.write_text("0")
+        return None
+
+    def close(self) -> Deferred[None] | None:
+        self.calls.append("close")
+        return None
+
+    def value(self) -> int:
+        return int(self.file.read_text())
+
+    def apply(self, command: int, context: ApplyContext) -> int:
+        self.file.write_text(str(self.value() + command))
+        return self.value()
+
+    def snapshot(self, version: int) -> Iterator[bytes]:
+        return iter([self.file.read_bytes()])
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
+        self.file.write_bytes(b"".join([chunk async for chunk in chunks]))
+
+
+class StoreTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.data = Path(self.mktemp())
+        self.work = self.data.absolute() / "work"
+        self.machine = Counter()
+
+    def store(self, machine: Any = None) -> FileStateMachine:
+        store = FileStateMachine(self.data, machine or self.machine, executor=InlineExecutor())
+        self.addCleanup(store.close)
+        return store
+
+    def test_machine_gets_an_empty_directory_in_the_data_directory(self) -> None:
+        (self.work / "left" / "behind").mkdir(parents=True)
+        self.successResultOf(self.store().open())
+        self.assertEqual((self.machine.file.parent, self.machine.found), (self.work, []))
+
+    def test_directory_is_deleted_after_the_machine_has_closed(self) -> None:
+        closing: Deferred[None] = Deferred()
+        self.patch(self.machine, "close", lambda: closing)
+        store = self.store()
+        self.successResultOf(store.open())
+        closed = store.close()
+        self.assertNoResult(closed)
+        self.assertTrue(self.machine.file.exists())
+        closing.callback(None)
+        self.successResultOf(closed)
+        self.assertFalse(self.work.exists())
+
+    def test_close_waits_for_a_machine_that_is_being_opened(self) -> None:
+        opening: Deferred[None] = Deferred()
+        self.patch(self.machine, "open", lambda directory: opening)
+        store = self.store()
+        opened, closed = store.open(), store.close()
+        self.assertNoResult(opened)
+        self.assertNoResult(closed)
+        opening.callback(None)
+        self.successResultOf(closed)
+        self.assertEqual(self.machine.calls, ["close"])
+
+    def test_second_store_does_not_delete_the_files_of_the_first(self) -> None:
+        self.successResultOf(self.store().open())
+        other = Counter()
+        second = self.store(other)
+        self.failureResultOf(second.open(), StorageError)
+        self.successResultOf(second.close())
+        self.assertEqual((other.calls, self.machine.value()), ([], 0))
+
+    def test_failed_open_releases_the_lock_and_does_not_close_the_machine(self) -> None:
+        self.patch(self.machine, "open", lambda directory: 1 / 0)
+        store = self.store()
+        self.failureResultOf(store.open(), ZeroDivisionError)
+        self.successResultOf(self.store(Counter()).open())
+        self.successResultOf(store.close())
+        self.assertEqual(self.machine.calls, [])
+
+    def test_symbolic_link_is_refused_and_its_target_is_kept(self) -> None:
+        target = self.data.absolute() / "elsewhere"
+        (target / "precious").mkdir(parents=True)
+        self.work.symlink_to(target)
+        failure = self.failureResultOf(self.store().open(), StorageFailed)
+        self.assertIn(str(self.work), failure.getErrorMessage())
+        self.assertEqual(os.listdir(target), ["precious"])
+
+    def test_directory_is_left_alone_if_the_machine_needs_none(self) -> None:
+        (self.work / "precious").mkdir(parents=True)
+        store = self.store(FunctionStateMachine({}, lambda state, command: None))
+        self.successResultOf(store.open())
+        self.successResultOf(store.close())
+        self.assertEqual(os.listdir(self.work), ["precious"])
+
+    def test_memory_store_provides_a_temporary_directory(self) -> None:
+        store = MemStateMachine(self.machine)
+        self.successResultOf(store.open())
+        self.assertEqual(self.machine.value(), 0)
+        self.successResultOf(store.close())
+        self.assertEqual((self.machine.calls, self.machine.file.parent.exists()), (["open", "close"], False))
+
+    def test_machine_without_the_methods_is_refused(self) -> None:
+        machine = FunctionStateMachine({}, lambda state, command: None)
+        alsoProvides(machine, IWorkingDirectory)
+        with self.assertRaisesRegex(TypeError, "does not implement IWorkingDirectory"):
+            MemStateMachine(machine)
+
+
+class ClusterTests(SynchronousTestCase):
+    def test_state_is_rebuilt_from_snapshot_and_log_after_a_crash(self) -> None:
+        cluster: Cluster[Any, Any, Any] = Cluster(Application(Counter), 1)
+        self.addCleanup(cluster.close)
+        cluster.propose(3)
+        cluster.wait(cluster.node().trigger("snapshot"))
+        cluster.propose(4)
+        cluster.crash(1)
+        cluster.restart(1)
+        self.assertEqual(cluster.read(Counter.value), 7)
+
+    def test_simulator_runs_a_machine_with_a_working_directory(self) -> None:
+        machines: list[Counter] = []
+
+        def make() -> Counter:
+            machines.append(Counter())
+            return machines[-1]
+
+        simulate(Application(make), commands=lambda random, _: random.getrandbits(40), read=Counter.value, seeds=[1])
+        self.assertEqual(machines[-1].calls, ["open", "close"])
+        self.assertGreater(len({each.file for each in machines if each.calls}), 3)

@@ -1,0 +1,51 @@
+"""The directory of a state machine that provides ``IWorkingDirectory``. Everything here blocks."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import weakref
+from contextlib import suppress
+
+from ...errors import StorageFailed
+
+
+class WorkingDirectory:
+    """A directory in the real file system, because libraries such as ``sqlite3`` cannot use any other.
+
+    :param path: the path of the directory, whose parent must exist; None for a temporary directory.
+    """
+
+    def __init__(self, path: str | None) -> None:
+        self._path = None if path is None else os.path.abspath(path)
+
+    def create(self) -> str:
+        """Create the directory, or replace what an earlier process has left by an empty one; return its path.
+
+        :raises StorageFailed: if that fails.
+        """
+        self.remove()
+        try:
+            if self._path is None:
+                self._path = tempfile.mkdtemp(prefix="zconsensus-")
+                # A simulated crash does not close the store.
+                weakref.finalize(self, shutil.rmtree, self._path, ignore_errors=True)
+            else:
+                os.mkdir(self._path, 0o700)
+        except OSError as error:
+            raise StorageFailed("mkdir", self._path or tempfile.gettempdir(), str(error)) from error
+        return self._path
+
+    def remove(self) -> None:
+        """Delete the directory with its contents, if it exists.
+
+        :raises StorageFailed: if that fails, or if the path is a symbolic link.
+        """
+        if self._path is None:
+            return
+        try:
+            with suppress(FileNotFoundError):
+                shutil.rmtree(self._path)
+        except OSError as error:
+            raise StorageFailed("remove", self._path, str(error)) from error
