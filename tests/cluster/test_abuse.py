@@ -28,7 +28,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.fuzz.targets import TARGETS
 from tests.kits.forked_cluster import ForkedCluster
 from zlayer_consensus.network import (
-    DigestRequest,
     Envelope,
     ForwardedProposal,
     ProposeRequest,
@@ -327,14 +326,12 @@ class AbuseTests(SynchronousTestCase):
         self.refused(400, self.message(REQUESTS["append"], b"\x9a\x00\x10\x00\x00" + b"\x80" * (1 << 20)))
 
     def test_messages_that_ended_clusters(self) -> None:
-        """The last term there is, a leadership transfer that nobody began, and a digest that nobody has."""
+        """The last term there is, and a leadership transfer that nobody began."""
         last = LogId(MAX_TERM, 1 << 40)
         self.refused(400, self.message(VoteRequest(MAX_TERM, last, 1, transfer=True)))
         self.refused(400, self.message(HeartbeatRequest(MAX_TERM, 0, 1)))
         [answer] = self.send("peer", self.message(VoteRequest(self.term + 1, NO_LOG, 1, transfer=True)))
         self.assertFalse(cbor2.loads(answer.body)["body"]["granted"])
-        index = self.before["last"]["index"]
-        self.assertEqual(self.send("peer", self.message(DigestRequest("store 1", index, bytes(16))))[0].status, 200)
         command = ForwardedProposal(b"no command", int(EntryKind.COMMAND), 0, 0, 5000)
         [answer] = self.send("peer", self.message(ProposeRequest(self.term, 1, 1, (command,))))
         self.assertEqual(cbor2.loads(answer.body)["body"]["outcomes"][0][0], "invalid_message")

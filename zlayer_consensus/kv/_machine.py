@@ -103,6 +103,8 @@ class KeyValueMachine:
 
     digest_kind = "zlayer kv 1"
     """See :class:`~zlayer_consensus.storage.IStateDigest`."""
+    stops_if_diverged = True
+    """See :class:`~zlayer_consensus.storage.IStateDigest`."""
     restores_in_place = True
     """See :class:`~zlayer_consensus.storage.IStateMachine`."""
     block_items = BLOCK_ITEMS

@@ -11,8 +11,8 @@ MAX_DIGEST_KIND = 64
 """Maximum length of a digest's kind, in characters."""
 MAX_DIGEST_BYTES = 64
 """Maximum length of a digest."""
-MAX_DIGESTS = 256
-"""Maximum number of digests in one message."""
+MAX_DIGESTS = 8
+"""How many digests a node keeps and reports."""
 MAX_EVENTS = 32
 """Maximum number of events in one message."""
 MAX_FOLLOWERS = 256
@@ -203,6 +203,7 @@ class DigestAt(NamedTuple):
     """A digest of the application's state.
 
     :param index: the index of the last entry that the state includes.
+    :param digest: empty if it could not be taken.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -211,25 +212,14 @@ class DigestAt(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DigestRequest:
-    """Requests the digests of a node's state, and sends it a digest on which a majority of the voters agree.
-
-    The state after an entry never changes, so the message stays true however late it arrives.
-
-    :param kind: the kind of the agreed digest; see :class:`~zlayer_consensus.storage.IStateDigest`.
-    :param index: the index that the agreed digest belongs to, or 0 if there is none.
-    :param digest: the agreed digest.
-    """
-
-    kind: str
-    index: int
-    digest: bytes
+    """Requests the latest digests of a node's state."""
 
 
 @dataclass(frozen=True, slots=True)
 class DigestReply:
     """The latest digests of a node's state.
 
-    :param kind: their kind, or empty if there are none.
+    :param kind: their kind, or empty if the application has no digest.
     :param digests: at most :data:`MAX_DIGESTS`.
     :param applied: the index of the last applied entry for which no digest is still being computed.
     """

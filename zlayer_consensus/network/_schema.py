@@ -326,11 +326,6 @@ def _outcomes(message: ProposeReply) -> tuple[str, str] | None:
     return None
 
 
-def _agreed(message: DigestRequest) -> tuple[str, str] | None:
-    nothing = not message.index
-    return ("digest", "must come with an index, and only then") if nothing is bool(message.digest) else None
-
-
 def _digests(message: DigestReply) -> tuple[str, str] | None:
     return ("digests", "must be empty without a kind") if message.digests and not message.kind else None
 
@@ -495,7 +490,7 @@ _ENDPOINTS = (
     Endpoint(
         "digest",
         "control",
-        _schema(DigestRequest, _agreed, kind=_KIND_OF_DIGEST, index=_INDEX, digest=_DIGEST),
+        _schema(DigestRequest),
         _schema(
             DigestReply,
             _digests,

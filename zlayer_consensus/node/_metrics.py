@@ -79,9 +79,8 @@ class DigestMetrics:
     :param kind: the kind of digest; see :class:`~zlayer_consensus.storage.IStateDigest`.
     :param index: the last entry after which a digest was kept for comparison.
     :param agreed: the last entry after which this node is known to have had the same state as a majority.
-    :param alarm: at the leader: where members differ; else empty. With ``IStateDigest``, only if no majority agrees.
+    :param alarm: at the leader: where members differ; else empty.
     :param alarms: how often this node has raised such an alarm; each was logged.
-    :param contradicted: at the leader: the members that the last comparison has ordered to stop.
     """
 
     kind: str
@@ -89,7 +88,6 @@ class DigestMetrics:
     agreed: int
     alarm: str
     alarms: int
-    contradicted: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,7 @@ from twisted.python.failure import Failure
 from ..errors import ConsensusError, NodeStopped, PeerUnreachable, TransferFailed, TypesChanged
 from ..network import IdentifyRequest, INetwork
 from ..raft import Membership, RaftCore, RecoveredState, Role, StateChange
-from ..storage import FunctionStateMachine
-from ..storage.interfaces import ILogStore, IStateDigest, IStateMachineStore, IStateTimers
+from ..storage.interfaces import ILogStore, IStateMachineStore, IStateTimers
 from ..types import RaftTypes
 from ._admin import Admin
 from ._changes import SnapshotRestored
@@ -47,7 +46,6 @@ from .members._peers import Peers
 from .members._run_ids import RunIds
 from .members._self_check import SelfCheck
 from .state._applied import AppliedState
-from .state._default_digests import DefaultDigests
 from .state._digests import Digests
 from .state._pauses import Pauses
 from .state._scrub import Scrubber
@@ -127,11 +125,7 @@ class Parts:
             node, core, self.driver, applied, self.deadlines, self.space, self.appended, self.forwards
         )
         pauses = Pauses(node, applied, resume=lambda: self.applier.pump_later())
-        self.digests = (
-            DefaultDigests(node, core, self.driver, self.peers, applied, pauses)
-            if isinstance(applied.machine, FunctionStateMachine) and not IStateDigest.providedBy(applied.machine)
-            else Digests(node, core, self.peers, applied)
-        )
+        self.digests = Digests(node, core, self.driver, self.peers, applied, pauses)
         self.applier = Applier(
             node, core, log_store, store, types, applied, replies, self.appended, self.digests, observers
         )
@@ -207,8 +201,6 @@ class Parts:
 
         self.book.members_changed(core.membership)
         run_ids.members_changed(core.membership)
-        if applied.index:
-            self.digests.note(applied.index)
 
     # Announcements.
 
@@ -315,7 +307,6 @@ class Parts:
             self.timers.stop()
         self.readiness.stop()
         self.space.stop()
-        self.digests.stop()
         self.scrubber.stop()
         self.snapshots.stop()
         self.snapshot_senders.stop()

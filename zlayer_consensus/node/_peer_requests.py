@@ -195,7 +195,7 @@ class PeerRequests(Part):
         if isinstance(request, SnapshotChunk):
             return self._snapshots.chunk(sender, request)
         if isinstance(request, DigestRequest):
-            return succeed(self._digests.reply(request))
+            return succeed(self._digests.report())
         if isinstance(request, ProbeRequest):
             return succeed(ProbeReply(self._core.role is Role.LEADER))
         if isinstance(request, StatusRequest):

@@ -250,8 +250,11 @@ class IStateMachine(Interface):
 class IStateDigest(Interface):
     """Lets nodes detect replicas whose states differ. Optional, provided in addition to :class:`IStateMachine`.
 
-    Nodes compare their digests of the same log index. A node stops if its digest differs from that of a majority. A
+    Nodes compare their digests of the same log index, and the leader raises an alarm if they differ. A
     :class:`FunctionStateMachine` has a built-in digest instead; see :ref:`replicas-that-differ`.
+
+    If the machine has a true attribute ``stops_if_diverged``, a node also stops if its digest differs from that of a
+    majority of the voters. Set it only if no release can change what ``apply`` does without a check of the version.
     """
 
     digest_kind: str = Attribute(
@@ -265,8 +268,8 @@ class IStateDigest(Interface):
         States count as equal if they result from the same entries, whether these were applied or restored from a
         snapshot.
 
-        Called after every 64th entry. It should take microseconds, so update the digest in ``apply``. If it raises, or
-        returns anything else, this node stops comparing digests, but keeps running.
+        Called at the entries that the leader appends for a comparison. It blocks the node, so update the digest in
+        ``apply``. If it raises, or returns anything else, the node reports that, and keeps running.
         """
 
 

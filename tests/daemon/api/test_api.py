@@ -472,14 +472,14 @@ class StatusTests(ApiTestCase):
         self.assertEqual(lag, [(2, 0, "replicate", 0.25), (3, 1, "probe", None)])
 
     def test_status_of_the_comparison(self) -> None:
-        self.node.digest = DigestMetrics("kind", 128, 64, "", 2, (3,))
-        expected = {"kind": "kind", "index": 128, "agreed": 64, "alarm": None, "alarms": 2, "contradicted": [3]}
+        self.node.digest = DigestMetrics("kind", 128, 64, "", 2)
+        expected = {"kind": "kind", "index": 128, "agreed": 64, "alarm": None, "alarms": 2}
         self.assertEqual(self.ask("GET", "/v1/status").json["agreement"], expected)
 
     def test_the_metric_of_the_alarm_lasts_as_long_as_the_alarm(self) -> None:
         for alarm, value in (("they differ", b"1.0"), ("", b"0.0")):
             self.clock.advance(1)  # the text is reused for a second
-            self.node.digest = DigestMetrics("kind", 128, 64, alarm, 1, ())
+            self.node.digest = DigestMetrics("kind", 128, 64, alarm, 1)
             self.assertIn(b"\nzconsensus_state_alarm " + value, self.ask("GET", "/metrics").body)
 
     def test_status_of_the_scrub(self) -> None:

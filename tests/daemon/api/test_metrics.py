@@ -201,7 +201,7 @@ def families() -> list[Metric]:
         free_bytes=1,
         calls={2: calls},
         loop=LoopMetrics(0.02, 0.0, 0.0, 0),
-        digest=DigestMetrics("kind", 0, 0, "", 0, ()),
+        digest=DigestMetrics("kind", 0, 0, "", 0),
         scrub=ScrubMetrics(0, 0, "", 0, ()),
     )
     machine: Any = KeyValueMachine()

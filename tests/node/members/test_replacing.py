@@ -20,6 +20,7 @@ class Replaceable(Pieces):
     """Its old state is gone as soon as it begins to be replaced."""
 
     digest_kind = "pieces"
+    stops_if_diverged = True
     restores_in_place = True
 
     def state_digest(self) -> bytes:
@@ -137,7 +138,7 @@ class ReplacingTests(NodeTestCase):
         self.begin()
         self.let_through(5)
         envelope = envelope_from(self.lead, self.node)
-        reply: Any = self.cluster.result(self.node.handle(envelope, DigestRequest("", 0, b"")))
+        reply: Any = self.cluster.result(self.node.handle(envelope, DigestRequest()))
         self.assertEqual(reply.digests, ())
         self.cluster.run(25.0)
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)

@@ -22,7 +22,7 @@ from zlayer_consensus.storage import MemLogStore
 
 from ...kits.node_cluster import NodeCluster, parts
 
-DIGEST = DigestRequest("", 0, b"")
+DIGEST = DigestRequest()
 
 
 class LivesTests(NodeTestCase):

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import Application, ApplyContext, ConsensusConfig, ConsensusNode
-from zlayer_consensus.network import DigestRequest
 from zlayer_consensus.node import DigestMetrics
 from zlayer_consensus.storage import MemStateMachine
 from zlayer_consensus.testing import Cluster
 
-from ...kits.node_cluster import NodeCluster, envelope_from, log_lines, parts
+from ...kits.node_cluster import NodeCluster, log_lines, parts
 from ...kits.slow_states import SlowMachine, run_by_turns
 from ..test_upgrades import UpgradeTestCase
 
@@ -155,8 +155,7 @@ class CostTests(DigestCase):
         for value in range(16):
             self.write(value)
             self.wait(5)
-        first, second = self.lead.machine.digests
-        self.assertGreater(second - first, 30)
+        self.assertGreater(min(second - first for first, second in pairwise(self.lead.machine.digests)), 30)
 
     def test_a_member_that_catches_up_skips_some(self) -> None:
         self.begin(digest_interval=1.0)
@@ -192,10 +191,10 @@ class AlarmTests(DigestCase):
             self.wait()
         digest = digest_of(self.lead)
         self.assertIn("the members' states have different digests: node 1 ", digest.alarm)
-        self.assertEqual((digest.alarms, digest.contradicted), (1, ()))
+        self.assertEqual(digest.alarms, 1)
         self.assertEqual(self.cluster.result(wrong.ask_status(self.lead.node_id)).problem, digest.alarm)
         [line] = (line for line in self.lines if line.startswith("critical"))
-        self.assertIn("no member stops", line)
+        self.assertIn("version does not rise", line)
         self.assertEqual({node.metrics().stopped for node in self.cluster.nodes.values()}, {False})
         self.assertEqual((self.wait(25), digest_of(self.lead).alarm), (0, digest.alarm))
         del wrong.machine.state["count"]
@@ -228,16 +227,13 @@ class AlarmTests(DigestCase):
         self.wait()
         self.assertEqual((digest_of(old).alarm, bool(digest_of(self.lead).alarm)), ("", True))
 
-    def test_a_true_verdict_stops_nobody(self) -> None:
+    def test_only_members_of_the_majority_count_as_agreeing(self) -> None:
         self.begin()
-        node = self.cluster.followers()[0]
-        node.machine.state["count"] = 3
+        wrong, right = self.cluster.followers()
+        wrong.machine.state["count"] = 3
         self.write()
-        self.wait()
-        report = parts(self.lead).digests.report()
-        self.cluster.result(node.handle(envelope_from(self.lead, node), DigestRequest(report.kind, *report.digests[0])))
-        self.wait()
-        self.assertEqual((node.metrics().stopped, digest_of(node).agreed), (False, 0))
+        self.wait(25)
+        self.assertEqual((digest_of(wrong).agreed, digest_of(right).agreed), (0, self.lead.metrics().last.index))
 
     def test_a_state_that_cannot_be_encoded(self) -> None:
         """At one member it is a difference. At all of them it is a failing task, and is not hashed again and again."""

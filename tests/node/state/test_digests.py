@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator
-from dataclasses import replace
 from typing import Any, ClassVar
 from unittest.mock import Mock
 
@@ -13,9 +12,9 @@ from zope.interface.verify import verifyObject
 
 from zlayer_consensus.errors import StateDiverged
 from zlayer_consensus.kv import KeyValueMachine
-from zlayer_consensus.network import DigestAt, DigestReply, DigestRequest
+from zlayer_consensus.network import MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.node.state._digest_comparison import Findings, Verdict, compare
+from zlayer_consensus.node.state._digest_comparison import FAILED, describe_difference, majority_digests
 from zlayer_consensus.raft import Member, Membership
 from zlayer_consensus.storage import ApplyContext, IStateDigest, IStateMachine, MemStateMachine
 
@@ -27,6 +26,7 @@ class Sum:
     """Adds up what it is given; a test makes it wrong by changing the sum."""
 
     digest_kind = "sum 1"
+    stops_if_diverged = True
 
     def __init__(self) -> None:
         self.total = 0
@@ -58,73 +58,61 @@ def report(*digests: tuple[int, bytes], kind: str = "k") -> DigestReply:
     return DigestReply(kind, tuple(DigestAt(*each) for each in digests))
 
 
-class CompareTests(SynchronousTestCase):
-    """J-92: who agrees, who is contradicted, and where nobody knows."""
+class MajorityDigestsTests(SynchronousTestCase):
+    """J-92: which digests a majority has."""
 
-    def test_all_agree(self) -> None:
-        """The verdict is the latest that a majority has; who lags is not against it."""
+    def test_a_member_that_lags_does_not_prevent_a_majority(self) -> None:
         reports = {1: report((64, b"a"), (128, b"b")), 2: report((64, b"a"), (128, b"b")), 3: report((64, b"a"))}
-        self.assertEqual(compare(members(1, 2, 3), reports), Findings({"k": Verdict("k", 128, b"b")}, {}, None))
+        self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {64: b"a", 128: b"b"})
 
-    def test_nothing_in_common(self) -> None:
-        reports = {1: report((64, b"a")), 2: report((128, b"b")), 3: report()}
-        self.assertEqual(compare(members(1, 2, 3), reports), Findings())
+    def test_digests_of_different_indexes_are_not_counted_together(self) -> None:
+        reports = {1: report((64, b"a")), 2: report((128, b"a")), 3: report()}
+        self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {})
 
-    def test_one_is_contradicted(self) -> None:
-        """With the latest index at which that is known, and what it has there."""
-        reports = {
-            1: report((64, b"a"), (128, b"b"), (192, b"c")),
-            2: report((64, b"a"), (128, b"b")),
-            3: report((64, b"x"), (128, b"y"), (192, b"z")),
-        }
-        found = compare(members(1, 2, 3), reports)
-        self.assertEqual(found.contradicted, {3: (Verdict("k", 128, b"b"), b"y")})
-        self.assertIsNone(found.disputed, "it is known to be wrong, so that nobody else is in doubt")
+    def test_half_of_the_voters_are_no_majority(self) -> None:
+        reports = {1: report((64, b"a")), 2: report((64, b"a")), 3: report((64, b"b")), 4: report((64, b"b"))}
+        self.assertEqual(majority_digests(members(1, 2, 3, 4), "k", reports), {})
 
-    def test_that_it_agrees_later_is_no_excuse(self) -> None:
-        """It has answered wrongly in between."""
-        same = (128, b"same")
-        reports = {1: report((64, b"a"), same), 2: report((64, b"a"), same), 3: report((64, b"x"), same)}
-        self.assertEqual(set(compare(members(1, 2, 3), reports).contradicted), {3})
+    def test_learners_and_non_members_do_not_count(self) -> None:
+        reports = {1: report((64, b"a"))} | {each: report((64, b"b")) for each in (2, 3, 4, 6)}
+        self.assertEqual(majority_digests(members(1, 2, learners=[3, 4]), "k", reports), {})
+        reports[5] = report((64, b"a"))
+        self.assertEqual(majority_digests(members(1, 2, 5, learners=[3, 4]), "k", reports), {64: b"a"})
 
-    def test_no_majority(self) -> None:
-        reports = {1: report((64, b"a")), 3: report((64, b"x"))}
-        found = compare(members(1, 2, 3), reports)
-        self.assertEqual(found, Findings({}, {}, (64, {1: b"a", 3: b"x"})))
-        split = {1: report((64, b"a")), 2: report((64, b"b")), 3: report((64, b"c"))}
-        self.assertEqual(compare(members(1, 2, 3), split).contradicted, {})
-        halves = {each: report((64, b"ab"[each % 2 :][:1])) for each in (1, 2, 3, 4)}
-        self.assertEqual(compare(members(1, 2, 3, 4), halves).contradicted, {})
-
-    def test_learners_are_compared_and_have_no_vote(self) -> None:
-        reports = {1: report((64, b"a")), 2: report((64, b"b")), 3: report((64, b"b")), 4: report((64, b"b"))}
-        found = compare(members(1, 2, learners=[3, 4]), reports)
-        self.assertEqual((found.agreed, found.contradicted), ({}, {}))
-        found = compare(members(1, 2, 5, learners=[3, 4]), {**reports, 5: report((64, b"a"))})
-        self.assertEqual(set(found.contradicted), {2, 3, 4})
-
-    def test_joint_configuration(self) -> None:
-        """A majority of each half, or none."""
+    def test_a_joint_configuration_needs_a_majority_of_each_half(self) -> None:
         joint = members(1, 2, 3, outgoing=[3, 4, 5])
-        new_half = {each: report((64, b"a")) for each in (1, 2, 3)}
-        rest = {4: report((64, b"b")), 5: report((64, b"b"))}
-        found = compare(joint, {**new_half, **rest})
-        self.assertEqual((found.agreed, found.contradicted), ({}, {}))
-        self.assertIsNotNone(found.disputed)
-        found = compare(joint, {**new_half, 4: report((64, b"a")), 5: report((64, b"b"))})
-        self.assertEqual(set(found.contradicted), {5})
+        reports = {each: report((64, b"a" if each <= 3 else b"b")) for each in range(1, 6)}
+        self.assertEqual(majority_digests(joint, "k", reports), {})
+        reports[4] = report((64, b"a"))
+        self.assertEqual(majority_digests(joint, "k", reports), {64: b"a"})
 
-    def test_other_kinds_are_not_compared(self) -> None:
-        """During an upgrade; two halves of a majority of different kinds are none, either."""
-        reports = {1: report((64, b"a")), 2: report((64, b"a")), 3: report((64, b"x"), kind="other")}
-        found = compare(members(1, 2, 3), reports)
-        self.assertEqual((set(found.agreed), found.contradicted, found.disputed), ({"k"}, {}, None))
+    def test_digests_of_another_kind_do_not_count(self) -> None:
         reports = {1: report((64, b"a")), 2: report((64, b"a"), kind="other"), 3: report((64, b"x"))}
-        self.assertEqual(compare(members(1, 2, 3), reports).agreed, {})
+        self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {})
 
-    def test_who_is_no_member(self) -> None:
-        reports = {each: report((64, b"a")) for each in (3, 4, 5)}
-        self.assertEqual(compare(members(1, 2, 3), reports), Findings())
+    def test_failed_digests_are_no_majority(self) -> None:
+        reports = {1: report((64, FAILED)), 2: report((64, FAILED)), 3: report((64, b"a"))}
+        self.assertEqual(majority_digests(members(1, 2, 3), "k", reports), {})
+
+
+class DescribeDifferenceTests(SynchronousTestCase):
+    """J-92: where members differ."""
+
+    def test_a_member_that_lags_is_compared_with_an_older_digest_of_the_leader(self) -> None:
+        reports = {1: report((64, b"a"), (128, b"b")), 2: report((128, b"b")), 3: report((64, b"x"))}
+        expected = "after entry 64 the members' states have different digests: node 1 61, node 3 78"
+        self.assertEqual(describe_difference(1, reports), expected)
+
+    def test_followers_are_compared_when_the_leader_has_no_digest(self) -> None:
+        reports = {1: report(), 2: report((64, b"a")), 3: report((64, FAILED))}
+        self.assertIn("node 2 61, node 3 none", describe_difference(1, reports))
+
+    def test_an_old_difference_does_not_count_once_the_newest_digests_agree(self) -> None:
+        reports = {1: report((64, b"a"), (128, b"b")), 2: report((64, b"x"), (128, b"b"))}
+        self.assertEqual(describe_difference(1, reports), "")
+
+    def test_digests_of_different_kinds_are_not_compared(self) -> None:
+        self.assertEqual(describe_difference(1, {1: report((64, b"a")), 2: report((64, b"x"), kind="other")}), "")
 
 
 class DigestCase(NodeTestCase):
@@ -170,8 +158,8 @@ class ComparisonTests(DigestCase):
         self.compare()
         for node in self.cluster.nodes.values():
             digest: Any = node.metrics().digest
-            self.assertEqual((digest.kind, digest.index, digest.agreed), ("sum 1", applied // 64 * 64, applied))
-            self.assertEqual((digest.alarm, digest.contradicted), ("", ()))
+            self.assertEqual((digest.kind, digest.index, digest.agreed), ("sum 1", applied, applied))
+            self.assertEqual(digest.alarm, "")
         self.assertEqual(self.said, [])
 
     def test_follower_that_diverged(self) -> None:
@@ -189,16 +177,26 @@ class ComparisonTests(DigestCase):
         del self.cluster.nodes[wrong.node_id]
         self.work()
         self.assertEqual(len({node.machine.total for node in self.cluster.nodes.values()}), 1)
-        self.assertEqual(len(self.said), 2, self.said)
-        self.assertIn(f"node {wrong.node_id} is told to check that", self.said[0])
+        self.assertIn(f"node {wrong.node_id} stops", "".join(self.said))
 
-    def test_while_all_stand_at_one_index(self) -> None:
-        """A cluster that is written to once an hour is compared where it is, not at the next round index alone."""
-        self.work(5)
+    def test_no_member_stops_unless_the_class_asks_for_it(self) -> None:
         wrong = self.follower
+        wrong.machine.stops_if_diverged = False
         wrong.machine.total += 1
+        self.work()
         self.compare()
-        self.assertIsInstance(self.cause(wrong), StateDiverged)
+        self.compare()
+        self.assertIn("different digests", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertFalse(wrong.metrics().stopped)
+
+    def test_an_idle_cluster_appends_nothing_and_only_the_leader_asks(self) -> None:
+        self.work()
+        self.compare()
+        last = self.lead.metrics().last
+        self.asked.clear()
+        self.compare()
+        self.assertEqual(self.lead.metrics().last, last)
+        self.assertEqual({target for target, _ in self.asked}, {node.address for node in self.cluster.followers()})
 
     def test_leader_that_diverged(self) -> None:
         """It finds that out by itself, and stops like any other."""
@@ -223,7 +221,7 @@ class ComparisonTests(DigestCase):
         digest: Any = self.lead.metrics().digest
         self.assertIn("different digests: node 1", digest.alarm)
         self.assertEqual(len(self.said), 1, self.said)
-        self.assertIn("no majority says which is right", self.said[0])
+        self.assertIn("version does not rise", self.said[0])
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
         self.cluster.result(self.lead.propose(1))
 
@@ -254,21 +252,18 @@ class ComparisonTests(DigestCase):
         self.assertIsInstance(self.cause(learner), StateDiverged)
         self.assertEqual([self.cluster.nodes[i].metrics().stopped for i in self.ids], [False] * 3)
 
-    def test_verdict_that_is_lost_comes_again(self) -> None:
-        """With the next request, which need not find out anew."""
-        wrong, network = self.follower, self.cluster.network
+    def test_a_member_that_cannot_reach_a_majority_stops_once_it_can(self) -> None:
+        wrong, other = self.cluster.followers()
+        self.cluster.network.link(wrong.address, other.address).cut = True
         wrong.machine.total += 1
         self.work()
-        self.cluster.until(lambda: bool(self.said), seconds=11.0)
-        network.link(self.lead.address, wrong.address).cut = True
-        self.cluster.run(0.2)
+        self.compare()
+        self.compare()
+        self.assertIn("different digests", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertFalse(wrong.metrics().stopped)
-        self.asked.clear()
-        self.cluster.run(9.0)
-        network.reset_link(self.lead.address, wrong.address)
-        self.cluster.until(lambda: wrong.metrics().stopped, seconds=2.0)
-        told = [request for target, request in self.asked if target == wrong.address]
-        self.assertEqual({self.cause(wrong).index}, {request.index for request in told})
+        self.cluster.network.reset_link(wrong.address, other.address)
+        self.compare()
+        self.assertIsInstance(self.cause(wrong), StateDiverged)
 
     def test_lost_and_doubled_messages(self) -> None:
         """Nobody is condemned who is right, and who is wrong does not get away."""
@@ -279,13 +274,14 @@ class ComparisonTests(DigestCase):
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
         wrong = self.follower
         wrong.machine.total += 1
+        self.work(1, self.cluster.leader())
         self.cluster.until(lambda: wrong.metrics().stopped, seconds=120.0)
         self.assertIsInstance(wrong._lifecycle.cause, StateDiverged)
 
     def test_a_leader_that_is_deposed_meanwhile_judges_nobody(self) -> None:
         """What it was told stays true, but it is not its business any more."""
-        judged: list[Findings] = []
-        self.patch(parts(self.lead).digests, "_judge", judged.append)
+        judged: list[str] = []
+        self.patch(parts(self.lead).digests, "_set_alarm", judged.append)
         self.work()
         for peer in self.cluster.followers():
             self.cluster.network.clog(peer.address, self.lead.address)
@@ -296,95 +292,38 @@ class ComparisonTests(DigestCase):
         self.assertEqual(judged, [])
 
 
-class MessageTests(DigestCase):
-    """J-92: what comes late, again, or from another time."""
+class KeptDigestsTests(DigestCase):
+    def kept(self, node: ConsensusNode) -> list[int]:
+        reply: Any = self.cluster.result(node.handle(envelope_from(self.lead, node), DigestRequest()))
+        return [each.index for each in reply.digests]
 
-    def ask(self, node: ConsensusNode, kind: str, index: int, digest: bytes) -> Any:
-        return node.handle(envelope_from(self.lead, node), DigestRequest(kind, index, digest))
-
-    def test_late_verdicts(self) -> None:
-        """One of long ago that is right for this node, one of an index that is forgotten or not reached yet."""
-        self.work(70)
-        node = self.follower
-        before = self.cluster.result(self.ask(node, "", 0, b""))
-        self.assertEqual(before.kind, "sum 1")
-        self.assertEqual([each.index for each in before.digests], [64, node.metrics().last_applied])
-        old = before.digests[0]
-        for kind, index, digest in (
-            ("sum 1", old.index, old.digest),
-            ("sum 1", 63, b"1000"),
-            ("sum 1", 1 << 20, b"1000"),
-            ("sum 2", old.index, b"1000"),
-        ):
-            self.assertEqual(self.cluster.result(self.ask(node, kind, index, digest)), before)
-
-    def test_false_verdicts(self) -> None:
-        """Whoever sends them, and however many: the node asks the others, seldom, and goes on."""
-        self.work(70)
-        node = self.follower
-        stranger = replace(envelope_from(self.lead, node), sender_id=99, sender_incarnation=b"9" * 16)
-        for envelope in (envelope_from(self.lead, node), stranger):
-            self.asked.clear()
-            for _ in range(1000):
-                reply: Any = self.cluster.result(node.handle(envelope, DigestRequest("sum 1", 64, b"1000")))
-                self.assertIn(64, [each.index for each in reply.digests])
-            self.cluster.run(2.0)
-            self.assertEqual(2, len([target for target, _ in self.asked if target != node.address]))
-            self.assertFalse(node.metrics().stopped)
-        self.work(70)
-
-    def test_true_verdict_that_the_others_cannot_confirm(self) -> None:
-        """They have forgotten that index. The node stops once they have another one in common."""
-        node = self.follower
+    def test_a_member_does_not_stop_for_a_state_that_a_snapshot_has_replaced(self) -> None:
+        node, other = self.cluster.followers()
+        self.cluster.network.link(node.address, other.address).cut = True
         node.machine.total += 1
-        self.work(70)
-        others = [parts(each).digests for each in self.cluster.nodes.values() if each is not node]
-        for digests in others:
-            digests.forget()
-            digests._kind = ""
-        self.cluster.result(self.ask(node, "sum 1", 64, b"70"))
-        self.cluster.run(2.0)
-        self.assertFalse(node.metrics().stopped)
-        for digests in others:
-            digests._kind = "sum 1"
-        self.work(70)
+        self.work()
         self.compare()
-        self.assertIsInstance(self.cause(node), StateDiverged)
-
-    def test_a_state_that_was_replaced(self) -> None:
-        """What a snapshot has put right is not held against the node, however late the verdict comes."""
-        self.work(70)
-        node = self.follower
-        node.machine.total += 1
-        self.work(70)
-        wrong = {each.index: each.digest for each in self.cluster.result(self.ask(node, "", 0, b"")).digests}
+        [wrong] = self.kept(node)
         self.cluster.isolate(node)
-        self.work(70)
-        for each in self.cluster.nodes.values():
-            if each is not node:
-                self.cluster.result(each.trigger("snapshot"))
-                self.cluster.result(each.trigger("purge"))
+        self.work()
+        for each in (self.lead, other):
+            self.cluster.result(each.trigger("snapshot"))
+            self.cluster.result(each.trigger("purge"))
         self.cluster.network.heal()
+        self.cluster.network.link(node.address, other.address).cut = True
         self.cluster.until(lambda: node.metrics().snapshot is not None)
-        self.cluster.settle()
-        self.assertEqual(node.machine.total, self.lead.machine.total)
-        for index in wrong:
-            self.cluster.result(self.ask(node, "sum 1", index, b"1000"))
+        self.cluster.network.reset_link(node.address, other.address)
         self.compare()
+        self.compare()
+        self.assertNotIn(wrong, self.kept(node))
         self.assertEqual([each.metrics().stopped for each in self.cluster.nodes.values()], [False] * 3)
-        self.assertEqual([line for line in self.said if "digest" in line], [])
 
-    def test_what_is_kept_is_bounded(self) -> None:
-        """The latest of each step, and both steps; what lags far behind still has something in common."""
-        for _ in range(10):
-            self.cluster.result(self.lead.propose_many([1] * 1000))
-        self.cluster.settle()
-        kept = [each.index for each in self.cluster.result(self.ask(self.follower, "", 0, b"")).digests]
-        self.assertLessEqual(len(kept), 145)
-        self.assertIn(4096, kept)
-        self.assertIn(8192, kept)
-        self.assertIn(9984, kept)
-        self.assertNotIn(64, kept)
+    def test_only_the_latest_digests_are_kept(self) -> None:
+        for _ in range(MAX_DIGESTS + 2):
+            self.work(1)
+            self.compare()
+        kept = self.kept(self.follower)
+        self.assertEqual((len(kept), kept[-1]), (MAX_DIGESTS, self.lead.metrics().last.index))
 
 
 class TwoNodesTests(DigestCase):
@@ -403,7 +342,7 @@ class TwoNodesTests(DigestCase):
         self.assertEqual(len(self.said), 1)
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False, False])
         self.follower.machine.total -= 1
-        self.work(64 * 65)
+        self.work()
         self.compare()
         self.compare()
         self.assertEqual(self.lead.metrics().digest.alarm, "")  # type: ignore[union-attr]
@@ -474,33 +413,26 @@ class OtherApplicationsTests(DigestCase):
         kinds = {node_id: each.metrics().digest for node_id, each in self.cluster.nodes.items()}
         self.assertEqual(kinds[node.node_id].kind, "sum 2")  # type: ignore[union-attr]
 
-    def test_digest_that_fails(self) -> None:
-        """It says nothing of the state: told once, and the node goes on without it."""
+    def test_a_digest_that_raises_is_reported_and_stops_nobody(self) -> None:
         node = self.follower
-        failing = {"error": ZeroDivisionError("a bug")}
-
-        def digest() -> bytes:
-            raise failing["error"]
-
-        self.patch(node.machine, "state_digest", digest)
-        self.work(200)
-        self.compare()
+        self.patch(node.machine, "state_digest", Mock(side_effect=ZeroDivisionError("a bug")))
+        for _ in range(2):
+            self.work()
+            self.compare()
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
-        self.assertIsNone(node.metrics().digest)
+        self.assertIn("a bug", node.metrics().failing_tasks["hashing the state"])
+        self.assertIn(f"node {node.node_id} none", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertEqual([each.metrics().stopped for each in self.cluster.nodes.values()], [False] * 3)
 
-    def test_digest_that_is_none(self) -> None:
+    def test_an_invalid_digest_is_reported_and_stops_nobody(self) -> None:
+        node = self.follower
         for wrong in (b"", b"x" * 65, "text", None):
-            with self.subTest(wrong):
-                cluster = NodeCluster(self)
-                machine = Sum()
-                self.patch(machine, "state_digest", Mock(return_value=wrong))
-                store = MemStateMachine(machine)
-                cluster.make_machine = Mock(return_value=store)
-                lead = cluster.begin(1)
-                cluster.result(lead.propose_many([1] * 70))
-                self.assertIsNone(lead.metrics().digest)
-                self.assertFalse(lead.metrics().stopped)
+            self.patch(node.machine, "state_digest", Mock(return_value=wrong))
+            self.work()
+            self.compare()
+            self.assertIn("1 to 64 bytes", node.metrics().failing_tasks["hashing the state"])
+            self.assertFalse(node.metrics().stopped)
+        self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
 
     def test_kind_that_is_none(self) -> None:
         """A mistake of who wrote the application, told when the node is made."""
@@ -518,7 +450,8 @@ class OtherApplicationsTests(DigestCase):
         cluster.result(lead.propose_many([1] * 70))
         cluster.run(25.0)
         self.assertEqual(self.asked, [])
-        self.assertEqual(lead.metrics().digest.index, 64)  # type: ignore[union-attr]
+        self.assertEqual(lead.metrics().digest.index, 0)  # type: ignore[union-attr]
 
     def test_key_value_store(self) -> None:
         self.assertTrue(verifyObject(IStateDigest, KeyValueMachine()))
+        self.assertTrue(KeyValueMachine.stops_if_diverged)

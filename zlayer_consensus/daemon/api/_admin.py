@@ -339,7 +339,6 @@ def _agreement(digest: Any) -> dict[str, Any] | None:
         "agreed": digest.agreed,
         "alarm": digest.alarm or None,
         "alarms": digest.alarms,
-        "contradicted": list(digest.contradicted),
     }
 
 

@@ -22,7 +22,7 @@ from .._lifecycle import end_all
 from .._observers import Observers
 from .._replies import KeptReply, Replies, describe, refusal_for
 from ..state._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
-from ..state._digests import DIGEST_EVERY, Digests
+from ..state._digests import Digests
 from ._appended import AppendedProposals
 
 _MOMENT_SECONDS = 0.001
@@ -148,8 +148,6 @@ class Applier(Part):
             else:
                 value, as_is = self._apply_special(entry, session, sequence, payload)
             state.index, state.term = index, term
-            if index % DIGEST_EVERY == 0:
-                digests.note(index)
             if kind == _DIGEST:
                 digests.requested()
             state.bytes += len(raw)
@@ -357,7 +355,6 @@ class Applier(Part):
         point = await load_newest_snapshot(self._node, self._store, self._state)
         self.committed(point.last.index)
         self._digests.forget()
-        self._digests.note(self._state.index)
 
     def restored(self) -> None:
         """Resume after :meth:`load`, and announce the new applied index."""

@@ -1,84 +1,51 @@
-"""Compares the digests that members report. It is a pure function (J-92)."""
+"""Pure functions that compare the digests which members report (J-92).
+
+Digests of different kinds are neither compared nor counted together.
+"""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from ...network import DigestReply
 from ...raft import Membership, has_quorum
 
-_At = dict[int, dict[bytes, set[int]]]
-"""By index and digest: the members that have it."""
+FAILED = b""
+"""Stands for a digest that could not be taken. Without it, the upgrade that repairs the fault could never finish."""
 
 
-class Verdict(NamedTuple):
-    """A digest on which a majority of the voters agrees; in a joint configuration, a majority of each half.
+def majority_digests(membership: Membership, kind: str, reports: Mapping[int, DigestReply]) -> dict[int, bytes]:
+    """Return, by index, the digests that a majority of the voters has; in a joint configuration, of each half.
 
-    :param index: the entry after which the state has this digest.
+    :param reports: by node id.
     """
-
-    kind: str
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
-    digest: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class Findings:
-    """The result of a comparison.
-
-    :param agreed: by kind, the verdict of the greatest index.
-    :param contradicted: the members whose digest differs from a majority's, each with the newest such verdict and its
-        own digest at that index.
-    :param disputed: the greatest index at which other members differ without a majority, and their digests.
-    """
-
-    agreed: dict[str, Verdict] = field(default_factory=dict)
-    contradicted: dict[int, tuple[Verdict, bytes]] = field(default_factory=dict)
-    disputed: tuple[int, dict[int, bytes]] | None = None
-
-
-def compare(membership: Membership, reports: Mapping[int, DigestReply], *, majority_decides: bool = True) -> Findings:
-    """Compare the members' reports. Learners are compared, but do not count towards a majority; others are ignored.
-
-    Digests of different kinds are neither compared nor counted together.
-
-    :param majority_decides: whether a majority contradicts the others. If not, every difference is a dispute.
-    """
-    findings = Findings()
-    members = {node: report for node, report in reports.items() if node in membership.members}
-    kinds = sorted({report.kind for report in members.values() if report.kind})
-    tables = {kind: _table(kind, members) for kind in kinds}
-    for kind, table in tables.items():
-        for index in sorted(table, reverse=True):
-            agreed = next((digest for digest, nodes in table[index].items() if has_quorum(membership, nodes)), None)
-            if agreed is None:
-                continue
-            verdict = Verdict(kind, index, agreed)
-            findings.agreed.setdefault(kind, verdict)
-            for digest, nodes in table[index].items():
-                if digest != agreed and majority_decides:
-                    for node in nodes:
-                        findings.contradicted.setdefault(node, (verdict, digest))
-    return Findings(findings.agreed, findings.contradicted, _dispute(tables, findings.contradicted))
-
-
-def _table(kind: str, members: Mapping[int, DigestReply]) -> _At:
-    table: _At = {}
-    for node, report in members.items():
+    holders: defaultdict[tuple[int, bytes], set[int]] = defaultdict(set)
+    for node_id, report in reports.items():
         if report.kind == kind:
             for index, digest in report.digests:
-                table.setdefault(index, {}).setdefault(digest, set()).add(node)
-    return table
+                holders[index, digest].add(node_id)
+    return {
+        index: digest
+        for (index, digest), node_ids in holders.items()
+        if digest != FAILED and has_quorum(membership, node_ids)
+    }
 
 
-def _dispute(tables: Mapping[str, _At], settled: Mapping[int, object]) -> tuple[int, dict[int, bytes]] | None:
-    """Return the greatest index at which members outside ``settled`` differ, and their digests."""
-    found: tuple[int, dict[int, bytes]] | None = None
-    for table in tables.values():
-        for index in sorted(table, reverse=True):
-            differing = {digest: nodes - settled.keys() for digest, nodes in table[index].items()}
-            if sum(1 for nodes in differing.values() if nodes) > 1 and (found is None or index > found[0]):
-                found = index, {node: digest for digest, nodes in differing.items() for node in sorted(nodes)}
-    return found
+def describe_difference(leader_id: int, reports: Mapping[int, DigestReply]) -> str:
+    """Describe the newest entry after which members have different digests; return an empty string if there is none.
+
+    Only the newest digest of each member counts, because older ones may differ where newer ones agree. All of the
+    leader's count, so that members that lag are compared, too.
+
+    :param reports: by node id.
+    """
+    digests: defaultdict[tuple[int, str], dict[int, bytes]] = defaultdict(dict)
+    for node_id, report in sorted(reports.items()):
+        for index, digest in report.digests if node_id == leader_id else sorted(report.digests)[-1:]:
+            digests[index, report.kind][node_id] = digest
+    for (index, _), by_node in sorted(digests.items(), reverse=True):
+        if len(set(by_node.values())) > 1:
+            each = ", ".join(f"node {node_id} {digest.hex() or 'none'}" for node_id, digest in by_node.items())
+            return f"after entry {index} the members' states have different digests: {each}"
+    return ""

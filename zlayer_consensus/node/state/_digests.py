@@ -1,68 +1,83 @@
-"""Digests of the state, taken at the same indexes on every member and compared by the leader (J-92, H-80).
+"""Compares the states of the members by their digests (J-92, H-80).
 
-A member stops if a majority of the voters has another digest. It does not take anybody's word for that, but asks the
-voters itself. If members differ and no majority agrees, nobody knows which state is right. Then the leader only raises
-an alarm. The feature levels do not rise while members differ.
+The leader appends a ``DIGEST`` entry now and then, and every member takes a digest of its state at that entry. The
+leader collects them all. While they differ, it raises an alarm, and the feature levels do not rise.
+
+Every member also asks the others itself whether a majority has its digest, so that it relies on nobody's claim. If a
+majority has another, it stops only if its state machine asks for that: during an upgrade, the majority may be wrong.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Coroutine
 from typing import Any
 
-from twisted.internet.defer import Deferred, DeferredList
-from twisted.internet.interfaces import IDelayedCall
+from twisted.internet.defer import CancelledError, Deferred, DeferredList
+from twisted.python.failure import Failure
 
-from ...errors import StateDiverged
-from ...network import MAX_DIGEST_BYTES, MAX_DIGEST_KIND, DigestAt, DigestReply, DigestRequest
-from ...raft import MAX_INDEX, RaftCore, Role
-from ...storage.interfaces import IStateDigest
+from ...errors import ConversionError, StateDiverged
+from ...network import MAX_DIGEST_BYTES, MAX_DIGEST_KIND, MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
+from ...raft import MAX_INDEX, EntryKind, NewEntry, RaftCore
+from ...storage import FunctionStateMachine, IStateDigest
 from .._context import NodeContext, Part
+from .._driver import Driver
 from .._metrics import DigestMetrics
 from ..members._peers import Peers
 from ._applied import AppliedState
-from ._digest_comparison import Findings, Verdict, compare
+from ._digest_comparison import FAILED, describe_difference, majority_digests
+from ._pauses import Pauses
 
-DIGEST_EVERY = 64
-"""A digest is taken after each entry whose index is a multiple of this."""
-_STEPS = (DIGEST_EVERY, 64 * DIGEST_EVERY)
-_KEPT = 64
-"""Digests kept for each step. The small step is for clusters that write little, the large one for members that lag."""
-_REPORTED = 16
-"""Digests kept because they were reported, at whatever index. A member whose digest differs asks for them."""
-_REST = 1.0
-"""Seconds between two comparisons to which others have prompted this node."""
-_NOTHING = Verdict("", 0, b"")
+_WHOLE_STATE = "whole state 1"
+"""The kind of digest that a ``FunctionStateMachine`` has by default."""
+_POLL_SECONDS = 0.25
+_FRESH_SECONDS = 2.0
+"""For so long after its own digest, a member keeps asking for the others'. Later ones wait for the next interval."""
+_REST_FACTOR = 100
+"""After a digest, the leader asks for no other for this many times as long as it took."""
+_URGENT_REST_FACTOR, _URGENT_REST_SECONDS = 4, 0.5
+"""The same while a rise of the feature levels waits, and the shortest rest then."""
+_SKIP_FACTOR = 2
+"""A member ignores ``DIGEST`` entries for this many times as long as its last digest took, so that it can catch up."""
+_HASHING, _COMPARING = "hashing the state", "comparing digests"
 
 
 class Digests(Part):
-    """Keeps digests of this node's state, and compares them with the other members' while this node leads."""
+    """Takes digests at ``DIGEST`` entries, which the leader appends, and compares them with the other members'."""
 
-    def __init__(self, node: NodeContext, core: RaftCore, peers: Peers, state: AppliedState) -> None:
+    def __init__(
+        self, node: NodeContext, core: RaftCore, driver: Driver, peers: Peers, state: AppliedState, pauses: Pauses
+    ) -> None:
         super().__init__(node)
         self._core = core
+        self._driver = driver
         self._peers = peers
         self._state = state
-        self._machine: Any = state.machine
+        self._pauses = pauses
+        self._tasks = node.lifecycle.background_tasks
         self._kind = digest_kind_of(state.machine)
-        self._ladders = tuple((step, deque[DigestAt](maxlen=_KEPT)) for step in _STEPS)
-        self._reported: dict[int, bytes] = {}
-        """By index: the digests that were reported to other members, and are not kept at regular intervals."""
-        self._timer: IDelayedCall | None = None
-        self._comparing: Deferred[None] | None = None
-        self._verdicts: dict[int, Verdict] = {}
-        """By node id: the verdict to send with the next request, if it is not the latest one."""
-        self._latest = _NOTHING
-        self._rest_until = 0.0
+        self._enabled = bool(self._kind and node.config.digest_interval)
+        self._kept = deque[DigestAt](maxlen=MAX_DIGESTS)
+        """The latest digests. The older ones are compared with those of members that lag."""
+        self._entry = 0
+        """The index of the last ``DIGEST`` entry that was applied to this state."""
+        self._hashing: Deferred[None] | None = None
+        self._cost = 0.0
+        """Seconds that the last digest took."""
+        self._hashed_at = float("-inf")
+        """When it was complete."""
         self._agreed = 0
-        self._alarm = ""
-        self.alarms = 0
-        """How often members have begun to differ, and none was told to stop."""
-        self._contradicted: tuple[int, ...] = ()
+        """The newest index at which a majority is known to have this node's digest."""
         self._replayed = core.last.index
         """The entries up to here are from before the start. The others' digests for them may be long gone."""
-        self._states_agree(MAX_INDEX)
+        # As the leader.
+        self._appended = 0, 0
+        """Term and index of the last ``DIGEST`` entry that this node has appended."""
+        self._all_reported = 0
+        """Every member has reported a digest of this index, or of a later one."""
+        self._alarm = ""
+        self.alarms = 0
+        """How often this node has found that members have begun to differ."""
+        self._states_agree(0 if self._enabled else MAX_INDEX)
 
     def _states_agree(self, index: int) -> None:
         """Call ``RaftCore.states_agree``, but hold the feature levels until this node has replayed its log.
@@ -80,191 +95,182 @@ class Digests(Part):
 
     # This node's digests.
 
-    def note(self, index: int) -> None:
-        """Keep a digest of the present state, after entry ``index``, if that index is due."""
-        if self._kind and index % DIGEST_EVERY == 0:
-            digest = self._digest()
-            if digest:
-                for step, ladder in self._ladders:
-                    if index % step == 0:
-                        ladder.append(DigestAt(index, digest))
-
     def requested(self) -> None:
-        """Handle a ``DIGEST`` entry that was just applied. An application with a digest of its own needs none."""
+        """Take a digest for the ``DIGEST`` entry that was just applied.
 
-    def _digest(self) -> bytes:
-        """Return the digest of the state. If the application fails to compute it, return nothing and stop comparing."""
+        Skip this during a replay of the log, and shortly after the last digest, so that a slow member can catch up.
+        """
+        index = self._entry = self._state.index
+        if self._kind and index > self._replayed and self._has_rested(_SKIP_FACTOR * self._cost):
+            self._hashing = self._lifecycle.task(self._hash(index))
+            _ = self._hashing.addBoth(self._hashed)
+
+    def _has_rested(self, seconds: float) -> bool:
+        return bool(self._clock.seconds() >= self._hashed_at + seconds)
+
+    async def _hash(self, index: int) -> None:
+        started, digest = self._clock.seconds(), FAILED
         try:
-            digest: Any = self._machine.state_digest()
-        except Exception:
-            self._log.failure("The application's digest failed; the state is no longer compared")
+            digest = await self._digest()
+        except CancelledError:
+            raise
+        except ConversionError as error:
+            if _HASHING not in self._tasks.problems:
+                self._log.error("node {node} cannot compare its state: {error}", node=self._me.node_id, error=error)
+            self._tasks.report(_HASHING, error.problem)
+        except Exception:  # the application's code may raise anything
+            if not self._lifecycle.over:
+                self._tasks.failed(_HASHING, Failure())
         else:
-            if isinstance(digest, bytes) and 0 < len(digest) <= MAX_DIGEST_BYTES:
-                return digest
-            self._log.error(
-                "The application's digest is not 1 to {limit} bytes; the state is no longer compared",
-                limit=MAX_DIGEST_BYTES,
-            )
-        self._kind = ""
-        self.forget()
-        self._states_agree(MAX_INDEX)
-        return b""
+            self._tasks.succeeded(_HASHING)
+        self._hashed_at = self._clock.seconds()
+        self._cost = self._hashed_at - started
+        self._kept.append(DigestAt(index, digest))
+
+    async def _digest(self) -> bytes:
+        """Ask the machine for its digest, or else hash its whole state in slices."""
+        machine = self._state.machine
+        if IStateDigest.providedBy(machine):
+            digest: object = machine.state_digest()
+        else:
+            [digest], _ = await self._pauses.run("a digest", machine.digest_steps())
+        if not isinstance(digest, bytes) or not 0 < len(digest) <= MAX_DIGEST_BYTES:
+            raise ValueError(f"state_digest must return 1 to {MAX_DIGEST_BYTES} bytes")
+        return digest
+
+    def _hashed(self, _result: Failure | None) -> None:
+        self._hashing = None  # it fails only if the state was replaced, or the node stops
 
     def forget(self) -> None:
         """Drop all digests, because the state was replaced: they describe the old one."""
-        for _, ladder in self._ladders:
-            ladder.clear()
-        self._reported.clear()
+        self._kept.clear()
+        self._entry = 0
+        if self._hashing is not None:
+            self._hashing.cancel()
 
     def report(self) -> DigestReply:
-        """Return all kept digests and that of the present state: members of an idle cluster are at the same index."""
-        kept = {at.index: at.digest for _, ladder in self._ladders for at in ladder}
-        applied = self._state.index
-        present = applied > 0 and not self._state.replacing
-        if self._kind and present and applied not in kept and (digest := self._digest()):
-            since = applied - DIGEST_EVERY * _KEPT
-            recent = [(index, each) for index, each in self._reported.items() if since < index != applied]
-            self._reported = dict(recent[1 - _REPORTED :])
-            self._reported[applied] = digest
-        kept |= self._reported
-        return DigestReply(self._kind, tuple(DigestAt(*each) for each in kept.items()) if self._kind else (), applied)
+        """Return the kept digests, and up to which entry no other will follow."""
+        return DigestReply(self._kind, tuple(self._kept), self._state.index - (self._hashing is not None))
 
-    def reply(self, request: DigestRequest) -> DigestReply:
-        """Return this node's digests. If one of them contradicts the sender's verdict, ask all members who is right.
-
-        Anybody can claim to know what a majority has. So the claim alone stops nobody.
-        """
-        wrong = bool(request.index) and self._contradicts(Verdict(request.kind, request.index, request.digest))
-        if wrong and self._comparing is None and self._clock.seconds() >= self._rest_until:
-            self._rest_until = self._clock.seconds() + _REST
-            self._run(self._doubt())
-        return self.report()
-
-    def _contradicts(self, verdict: Verdict) -> bool:
-        """Return whether this node has another digest at that index. If it has the same one, remember that."""
-        if verdict.kind != self._kind:
-            return False
-        own = next((at.digest for at in self.report().digests if at.index == verdict.index), None)
-        if own == verdict.digest:
-            self._agreed = max(self._agreed, verdict.index)
-        return own not in (None, verdict.digest)
-
-    async def _doubt(self) -> None:
-        """Compare this node's digests with the other members', and stop if a majority contradicts them."""
-        self._stop_if_wrong(compare(self._core.membership, await self._reports()))
-
-    def _stop_if_wrong(self, findings: Findings) -> None:
-        if self._me.node_id in findings.contradicted:
-            verdict, own = findings.contradicted[self._me.node_id]
-            self._lifecycle.fail(StateDiverged(verdict.index, own, verdict.digest))
-
-    # The comparison with the other members.
-
-    def start(self) -> None:
-        """Start to compare digests regularly while this node leads."""
-        interval = self._config.digest_interval
-        if interval and self._kind and self._timer is None:
-            self._timer = self._clock.callLater(interval, self._tick)
-
-    def stop(self) -> None:
-        """Stop comparing."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if self._comparing is not None:
-            self._comparing.cancel()
-
-    def _tick(self) -> None:
-        self._timer = None
-        self.start()
-        if self._core.role is not Role.LEADER:
-            self._alarm, self._contradicted = "", ()
-            self._verdicts.clear()
-            self._states_agree(MAX_INDEX)
-        elif self._comparing is None:
-            self._run(self._compare())
-
-    def _run(self, comparison: Coroutine[Any, Any, None]) -> None:
-        self._comparing = Deferred.fromCoroutine(comparison)
-        _ = self._comparing.addBoth(self._compared)
-
-    def _compared(self, result: Any) -> None:
-        self._comparing = None
-        if result is None:
-            self._lifecycle.background_tasks.succeeded("comparing digests")
-        elif self._lifecycle.running:  # this says nothing about any member's state
-            self._lifecycle.background_tasks.failed("comparing digests", result)
-
-    async def _compare(self) -> None:
-        core = self._core
-        term = core.term
-        reports = await self._reports()
-        if core.role is Role.LEADER and core.term == term and self._lifecycle.running:
-            self._judge(compare(core.membership, reports))
-
-    async def _reports(self) -> dict[int, DigestReply]:
-        """Ask all members for their digests; return them by node id, with this node's."""
-        members = [node_id for node_id in self._core.membership.members if node_id != self._me.node_id]
-        replies = await DeferredList([self._ask(node_id) for node_id in members], consumeErrors=True)
-        reports = {node: reply for node, (ok, reply) in zip(members, replies, strict=True) if ok}
-        reports = {node: reply for node, reply in reports.items() if isinstance(reply, DigestReply)}
-        reports[self._me.node_id] = self.report()
-        return reports
-
-    def _ask(self, node_id: int) -> Deferred[Any]:
-        leads = self._core.role is Role.LEADER
-        verdict = self._verdicts.get(node_id, self._latest) if leads else _NOTHING
-        return self._peers.call(node_id, DigestRequest(*verdict), self._config.control_timeout)
-
-    def _judge(self, findings: Findings) -> None:
-        self._latest = findings.agreed.get(self._kind, self._latest)
-        self._verdicts = {node: verdict for node, (verdict, _) in findings.contradicted.items()}
-        for node, (verdict, digest) in sorted(findings.contradicted.items()):
-            if node not in self._contradicted:
-                self._log.critical(
-                    "After entry {index} the state of node {peer} has the digest {digest}, but a majority agrees on "
-                    "{agreed}: node {peer} is told to check that, and to stop",
-                    index=verdict.index,
-                    peer=node,
-                    digest=digest.hex(),
-                    agreed=verdict.digest.hex(),
-                )
-            if node != self._me.node_id:
-                _ = self._ask(node).addErrback(lambda _: None)  # it is notified again with each comparison
-        self._contradicted = tuple(sorted(findings.contradicted))
-        self._sound(findings.disputed, "no majority says which is right")
-        self._states_agree(0 if self._kind and (findings.contradicted or findings.disputed) else MAX_INDEX)
-        self._stop_if_wrong(findings)
-        _ = self._contradicts(self._latest)  # notes how far this node agrees
-
-    def _sound(self, disputed: tuple[int, dict[int, bytes]] | None, remark: str) -> None:
-        """Raise an alarm if members differ, and log it once with ``remark``; clear it if they do not."""
-        if disputed is None:
-            if self._alarm:
-                self._log.info("The latest comparison has found no members whose states differ")
-            self._alarm = ""
-            return
-        index, digests = disputed
-        logged = bool(self._alarm)
-        each = ", ".join(f"node {node} {digest.hex()}" for node, digest in sorted(digests.items()))
-        self._alarm = f"after entry {index} the members' states have different digests: {each}"
-        if not logged:
-            self.alarms += 1
-            self._log.critical(
-                "{alarm}; {remark}. Results may depend on the member, and the cluster's version does not rise",
-                alarm=self._alarm,
-                remark=remark,
-            )
+    @property
+    def _newest_index(self) -> int:
+        return self._kept[-1].index if self._kept else 0
 
     def metrics(self) -> DigestMetrics | None:
         """Return how the state compares with the other members', or None if the application has no digest."""
         if not self._kind:
             return None
-        index = self._newest_index()
-        return DigestMetrics(self._kind, index, self._agreed, self._alarm, self.alarms, self._contradicted)
+        return DigestMetrics(self._kind, self._newest_index, self._agreed, self._alarm, self.alarms)
 
-    def _newest_index(self) -> int:
-        return max((at.index for _, ladder in self._ladders for at in ladder), default=0)
+    # The comparison with the other members.
+
+    def start(self) -> None:
+        """Start to check regularly whether there is something to compare."""
+        if self._enabled:
+            _ = self._lifecycle.background(self._poll, _COMPARING)
+
+    async def _poll(self) -> None:
+        core, interval = self._core, self._config.digest_interval
+        regular_at = self._clock.seconds() + interval
+        while True:
+            await self._lifecycle.sleep(min(interval, _POLL_SECONDS))
+            if self._hashing is not None:
+                continue
+            regular = self._clock.seconds() >= regular_at
+            if regular:
+                regular_at = self._clock.seconds() + interval
+            is_fresh = not self._has_rested(_FRESH_SECONDS)
+            if core.leads and len(core.membership.members) > 1:
+                if regular or self._is_urgent() or (is_fresh and self._all_reported < self._newest_index):
+                    await self._compare_as_leader(regular)
+            else:
+                self._alarm = ""
+                if core.rise_waits_since is not None and len(core.membership.members) == 1:  # nobody can differ
+                    self._states_agree(core.rise_waits_since + 1)
+                if (regular or is_fresh) and self._agreed < self._newest_index:
+                    self._check_own_digests(await self._reports())
+            self._tasks.succeeded(_COMPARING)
+
+    async def _reports(self) -> dict[int, DigestReply]:
+        """Ask the other members for their digests; return them by node id, with this node's."""
+        me = self._me.node_id
+        others = [node_id for node_id in self._core.membership.members if node_id != me]
+        calls = [self._peers.call(node_id, DigestRequest(), self._config.control_timeout) for node_id in others]
+        replies = await DeferredList(calls, consumeErrors=True)
+        self._lifecycle.check_running()
+        return {me: self.report()} | {
+            node_id: reply
+            for node_id, (_, reply) in zip(others, replies, strict=True)
+            if isinstance(reply, DigestReply) and node_id in self._core.membership.members
+        }
+
+    def _check_own_digests(self, reports: dict[int, DigestReply]) -> None:
+        """Record how far this node agrees with a majority. If it differs, stop it if its machine asks for that."""
+        majority = majority_digests(self._core.membership, self._kind, reports)
+        for index, own in reversed(self._kept):
+            if own == FAILED or index not in majority:
+                continue
+            if own == majority[index]:
+                self._agreed = max(self._agreed, index)
+            elif getattr(self._state.machine, "stops_if_diverged", False):
+                self._lifecycle.fail(StateDiverged(index, own, majority[index]))
+                return
+
+    def _is_urgent(self) -> bool:
+        """Return whether a rise of the feature levels waits for a comparison."""
+        since = self._core.rise_waits_since
+        return since is not None and self._all_reported <= since
+
+    async def _compare_as_leader(self, regular: bool) -> None:
+        """Compare the digests of all members, and append a ``DIGEST`` entry if another comparison is needed."""
+        core = self._core
+        term = core.term
+        reports = await self._reports()
+        if not core.leads or core.term != term:
+            return
+        self._set_alarm(describe_difference(self._me.node_id, reports))
+        self._all_reported = min(self._compared_at(reports.get(node_id)) for node_id in core.membership.members)
+        self._states_agree(0 if self._alarm else self._all_reported)
+        self._check_own_digests(reports)
+        if self._is_urgent():
+            rest = max(_URGENT_REST_SECONDS, _URGENT_REST_FACTOR * self._cost)
+            needed = self._entry <= (core.rise_waits_since or 0) or self._is_missed(reports)
+        else:
+            rest = _REST_FACTOR * self._cost
+            needed = regular and (self._state.changed_at > self._entry or self._is_missed(reports))
+        await self._lifecycle.sleep(0)  # the last call may have ended during a step, when nothing can be proposed
+        # Until it has applied an entry of its own term, this node does not know the last DIGEST entry.
+        up_to_date = self._state.last >= max(self._appended, (term, 0)) and self._hashing is None
+        if needed and up_to_date and self._has_rested(rest) and core.takes_proposals and not core.full_members:
+            self._appended = core.term, core.last.index + 1
+            self._driver.propose([NewEntry(b"", EntryKind.DIGEST)])
+
+    def _is_missed(self, reports: dict[int, DigestReply]) -> bool:
+        """Return whether a member has passed the last ``DIGEST`` entry, and has no digest for it."""
+        return self._entry > 0 and any(
+            report.kind == self._kind and report.applied >= self._entry > max(report.digests, default=(0,))[0]
+            for report in reports.values()
+        )
+
+    def _compared_at(self, report: DigestReply | None) -> int:
+        """Return the index of a member's newest digest, if this node has one to compare it with; else 0."""
+        if report is None:
+            return 0
+        if report.kind != self._kind:  # it runs a state machine of another kind, and will never have one
+            return self._newest_index
+        newest = max((at.index for at in report.digests), default=0)
+        return newest if any(at.index == newest for at in self._kept) else 0
+
+    def _set_alarm(self, alarm: str) -> None:
+        """Show where members differ, or nothing if they do not. Log when that begins and ends."""
+        if alarm and not self._alarm:
+            self.alarms += 1
+            self._log.critical(
+                "{alarm}. Results may depend on the member, and the cluster's version does not rise", alarm=alarm
+            )
+        elif self._alarm and not alarm:
+            self._log.info("The latest comparison has found no members whose states differ")
+        self._alarm = alarm
 
 
 def digest_kind_of(machine: Any) -> str:
@@ -273,7 +279,7 @@ def digest_kind_of(machine: Any) -> str:
     :raises TypeError: if the kind is not short, printable text.
     """
     if not IStateDigest.providedBy(machine):
-        return ""
+        return _WHOLE_STATE if isinstance(machine, FunctionStateMachine) else ""
     kind: object = machine.digest_kind
     if not isinstance(kind, str) or not 0 < len(kind) <= MAX_DIGEST_KIND or not kind.isprintable():
         raise TypeError(f"digest_kind must be 1 to {MAX_DIGEST_KIND} printable characters, not {kind!r}")

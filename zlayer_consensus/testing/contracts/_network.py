@@ -97,7 +97,7 @@ REQUESTS: dict[str, Any] = {
     ),
     "operate": OperateRequest(8, 9, 10, "remove_learner", b"arguments", 5000),
     "identify": IdentifyRequest(b"members"),
-    "digest": DigestRequest("store 1", 64, b"d" * 16),
+    "digest": DigestRequest(),
     "status": StatusRequest(1_700_000_000_000),
     "probe": ProbeRequest(),
 }
@@ -113,7 +113,7 @@ REPLIES: dict[str, Any] = {
     "propose": ProposeReply((ForwardedOutcome("", b"result", 12), ForwardedOutcome("not_leader", b"attributes", 0))),
     "operate": OperateReply("", b"result"),
     "identify": IdentifyReply(2, b"2" * 16, b"c" * 16, b"m", b"ms", 1, "b", "b:7001", ""),
-    "digest": DigestReply("store 1", (DigestAt(64, b"d" * 16), DigestAt(70, b"e")), 71),
+    "digest": DigestReply("store 1", (DigestAt(64, b"d" * 16), DigestAt(70, b"")), 71),
     "probe": ProbeReply(True),
     "status": StatusReply(
         role="leader",
@@ -144,7 +144,7 @@ _SMALLEST: tuple[tuple[RpcRequest, RpcReply], ...] = (
     (ProposeRequest(1, 0, 0, (ForwardedProposal(b"", 1, 0, 0, 1),)), ProposeReply((ForwardedOutcome("", b"", 0),))),
     (OperateRequest(1, 0, 0, "", b"", 1), OperateReply("", b"")),
     (IdentifyRequest(b""), IdentifyReply(2, b"2" * 16, b"", b"", b"", 0, "b", "", "")),
-    (DigestRequest("", 0, b""), DigestReply("", ())),
+    (DigestRequest(), DigestReply("", ())),
 )
 
 _MIB = 1 << 20

@@ -61,7 +61,7 @@ class Traffic:
             receiver = self._network.addressee  # the caller may have found that node at this address
         self._recorder.message(kind, sender, receiver, message)
         if kind == "request" and isinstance(message, DigestRequest):
-            self._context.count("digest verdict" if message.index else "digest request")
+            self._context.count("digest request")
         if kind == "reply" and self._hosts[receiver].process is None:
             self._check_address(target, message)
         elif self._hosts[sender].own_disk is None and self._hosts[receiver].own_disk is None:

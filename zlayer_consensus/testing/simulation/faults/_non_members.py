@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 from ....errors import ConsensusError
-from ....network import DigestRequest, Envelope, OperateRequest, ProposeRequest, RpcRequest
+from ....network import Envelope, OperateRequest, ProposeRequest, RpcRequest
 from ....raft import (
     MAX_TERM,
     NO_LOG,
@@ -157,5 +157,3 @@ def _offences(process: Process, core: RaftCore, random: Random) -> Iterator[tupl
     if core.term_at(core.commit_index):
         yield {}, AppendRequest(core.term + 1, 1, 0, LogId(core.term + 1, core.commit_index), (), 0)
     yield {"target_run_id": process.log_store.run_id.next(b"stranger")}, HeartbeatRequest(core.term + 1, 0, 1)
-    if process.inside.applied and (digests := process.node.metrics().digest) is not None:
-        yield {}, DigestRequest(digests.kind, process.inside.applied, b"false")
