@@ -203,7 +203,7 @@ class PagesTests(SynchronousTestCase):
                 "zconsensus member replace": lost,
                 "zconsensus certs": "ssh root@10.0.0.2 systemctl stop zconsensus",
                 "zconsensus log stat": stop,
-                "zconsensus log repair": damage,
+                "systemctl stop zconsensus\nmv": damage,
             },
         )
 

@@ -675,8 +675,9 @@ class StorageCorrupt(StorageError):
     code = "storage_corrupt"
     exit_code = ExitCode.DATA_DAMAGED
     advice = (
-        "nothing was changed; while a majority of the other nodes is well, repair this one with zconsensus log repair "
-        "DIRECTORY, and it gets back from them what it lost, or replace it by a new node under a new id"
+        "if the other members have a leader, move the data directory aside (never delete it), start the node with an "
+        "empty one, and replace the member with zconsensus member replace; otherwise this may be the last copy of the "
+        'data, so leave it as it is; see "When data is lost" in the documentation (docs/disaster.rst)'
     )
 
     def __init__(

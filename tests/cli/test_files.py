@@ -25,7 +25,7 @@ class NamesTests(CliTestCase):
         files = [line["file"] for line in self.of_kind("quarantine", "stat", self.data)]
         self.assertEqual([f"quarantine/{EVIL}"], files)
         (self.data / "snap" / EVIL).mkdir()
-        for command in (("stat",), ("verify",), ("repair", "--dry-run")):
+        for command in (("stat",), ("verify",)):
             found = self.run_log(*command, self.data, "--color", "never", exit_code=5)
             self.assertNotIn("\x1b", found.output, command)
             self.assertIn(r"snap/\x1b[2Jgone\n", found.output, command)
@@ -62,13 +62,12 @@ class OddFilesTests(CliTestCase):
         other = self.root / "node-2"
         make_log(other, 60, node_id=2)
         self.run_program("recover", other, "--lost", "1,3", "--plan", plan, "--yes")
-        self.refused(other / "identity", ("recover", "apply", plan, other, "--yes"), ("log", "repair", other, "--yes"))
+        self.refused(other / "identity", ("recover", "apply", plan, other, "--yes"))
         self.refused(
             self.data / "identity",
             ("log", "stat", self.data),
             ("log", "verify", self.data),
             ("log", "dump", self.data),
-            ("log", "repair", self.data, "--yes"),
             ("recover", "survey", self.data),
         )
         self.refused(segments(self.data)[1], ("log", "stat", self.data), ("log", "dump", self.data))

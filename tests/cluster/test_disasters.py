@@ -1,4 +1,4 @@
-"""Real nodes that lost something: a log that is repaired, a majority that is gone for good, a cluster from a backup."""
+"""Real nodes that lost something: damaged data, a majority that is gone for good, a cluster from a backup."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ from zlayer_consensus.demo._local_cluster import ClusterFailed, LocalCluster, fr
 from zlayer_consensus.errors import ClusterMismatch
 from zlayer_consensus.network import Envelope, HttpNetwork
 from zlayer_consensus.raft import LogId, RunId, VoteRequest
+
+JSON = {"Content-Type": "application/json"}
 
 
 @pytest.mark.slow
@@ -154,8 +156,8 @@ class CopiedDirectoryTests(DisasterTestCase):
         self.assertEqual([], await self.missing(cluster, 3, ["old", "new"]))
 
 
-class RepairedNodeTests(DisasterTestCase):
-    """A node that refuses to start, is repaired, starts, and gets back from the others what was cut."""
+class DamagedNodeTests(DisasterTestCase):
+    """A node with damaged data refuses to start, and is replaced as its last log line says."""
 
     async def damaged(self, cluster: LocalCluster, keys: list[str], damage: Callable[[Path], None]) -> int:
         """Writes, kills a follower, damages its data, and sees that it refuses to start; returns which it is."""
@@ -171,37 +173,37 @@ class RepairedNodeTests(DisasterTestCase):
         while process.poll() is None:
             await cluster.sleep(0.05)
         self.assertEqual(5, process.returncode)
-        self.assertIn("zconsensus log repair", cluster.nodes[victim].last_log_line())
+        for advice in ("have a leader", "aside (never delete it)", "member replace", "last copy", "docs/disaster.rst"):
+            self.assertIn(advice, cluster.nodes[victim].last_log_line())
         return victim
 
     async def comes_back(self, cluster: LocalCluster, victim: int, keys: list[str]) -> None:
-        """Repairs and starts it; it has everything again then, and its mark goes."""
+        """Replaces the member, and checks that the new one has all data and counts towards a majority."""
         data = self.data(cluster, victim)
-        self.assertEqual("rot", self.run_cli("log", "verify", data, exit_code=5)[-1]["verdict"])
-        done = self.run_cli("log", "repair", data, "--yes")[-1]
-        self.assertEqual(32, len(done["repair_id"]))
-        self.assertEqual("clean", self.run_cli("log", "verify", data)[-1]["verdict"])
-        self.assertEqual(done["repair_id"], self.run_cli("log", "stat", data)[0]["repair_id"])
+        verdict = self.run_cli("log", "verify", data, exit_code=5)[-1]
+        self.assertEqual("rot", verdict["verdict"])
+        self.assertIn(verdict["advice"], cluster.nodes[victim].last_log_line())
+        data.rename(data.with_name("damaged"))
         cluster.restart(victim)
-        await cluster.wait_ready(timeout=PATIENCE)
-        end = time.monotonic() + PATIENCE
-        while (await cluster.status(victim))["repair"]:
-            self.assertLess(time.monotonic(), end)
+        await self.logged(cluster, victim, "its data directory is empty, but")
+        end, path = time.monotonic() + PATIENCE, f"/v1/members/{victim}/replace"
+        while True:  # refused while the leader still remembers the old member as responding
+            code, _, body = await cluster.request(await cluster.leader(), "POST", path, body=b"{}", headers=JSON)
+            if code == 200:
+                break
+            self.assertLess(time.monotonic(), end, body)
             await cluster.sleep(0.1)
-        told = Path(cluster.nodes[victim].log_path).read_text(encoding="utf-8")
-        self.assertIn(f"was repaired (repair {done['repair_id']}): it does not vote", told)
-        self.assertIn(f"the log of node {victim} is complete again", told)
+        await cluster.wait_ready(timeout=PATIENCE)
         await self.put(cluster, await cluster.leader(), ["after"])
         await self.agree(cluster, cluster.nodes)
         self.assertEqual([], await self.missing(cluster, victim, [*keys, "after"]))
-        self.assertIsNone(self.run_cli("log", "stat", data)[0]["repair_id"])
-        # It counts again: with it alone, the leader has its majority.
+        # With it alone, the leader has its majority.
         leader = await cluster.leader()
         cluster.kill(next(node_id for node_id in cluster.nodes if node_id not in (victim, leader)))
         await self.put(cluster, leader, ["counted"])
 
-    async def test_a_damaged_log(self) -> None:
-        """S-02."""
+    async def test_member_with_a_damaged_record_is_replaced(self) -> None:
+        """A flipped bit is not mistaken for an unfinished write (S-02)."""
 
         def flipped(data: Path) -> None:
             newest = segments(data)[-1]
@@ -211,7 +213,7 @@ class RepairedNodeTests(DisasterTestCase):
         cluster, keys = await self.cluster(3), [f"key-{n}" for n in range(20)]
         await self.comes_back(cluster, await self.damaged(cluster, keys, flipped), keys)
 
-    async def test_a_log_that_is_lost(self) -> None:
+    async def test_member_without_segments_is_replaced(self) -> None:
         """S-08: nothing is kept but who the node is."""
 
         def lost(data: Path) -> None:
@@ -221,7 +223,7 @@ class RepairedNodeTests(DisasterTestCase):
         cluster, keys = await self.cluster(3), [f"key-{n}" for n in range(20)]
         await self.comes_back(cluster, await self.damaged(cluster, keys, lost), keys)
 
-    async def test_a_damaged_snapshot(self) -> None:
+    async def test_member_with_a_damaged_snapshot_is_replaced(self) -> None:
         """S-16: the log does not reach back to another."""
 
         def flipped(data: Path) -> None:

@@ -73,7 +73,6 @@ class Node:
         self.disk = Disk()
         self.hold_disk = False
         self.hold_apply = False
-        self.hold_clearing = False
         self.machine: list[Entry] = []
         self.epoch = 0
         self.random: Callable[[], float] | None = None
@@ -175,12 +174,6 @@ class Node:
         request = self.log_reads.pop(0)
         self.input("log_read", request, self.disk.written.serve(request))
 
-    def clear_repair(self) -> None:
-        """Remove the mark of a repair."""
-        self.hold_clearing = False
-        self.disk.repair = b""
-        self.input("repair_cleared")
-
     # -- looking
 
     @property
@@ -232,8 +225,6 @@ class Node:
         if effects.stepped_down is not None:
             self.stepped_down.append(effects.stepped_down)
         self.removed = self.removed or effects.removed
-        if effects.repaired and not self.hold_clearing:
-            self.clear_repair()
         cluster.check(self)
         self._apply()
 

@@ -32,7 +32,6 @@ def recovered_state(
     tail: Sequence[Entry] = (),
     snapshot: SnapshotPoint | None = None,
     applied: int = 0,
-    repair: bytes = b"",
 ) -> RecoveredState:
     """Return what a node recovers from a log.
 
@@ -47,7 +46,6 @@ def recovered_state(
         tail=tuple(tail or entries[-1:]),
         snapshot=snapshot,
         last_applied=max(applied, snapshot.last.index if snapshot else 0),
-        repair=repair,
     )
 
 
@@ -134,7 +132,6 @@ class Disk:
         self.snapshot: SnapshotPoint | None = None
         self.data: list[Entry] = []
         self._installed = False
-        self.repair = b""
 
     def begin(self, persist: Persist) -> None:
         """Start a write."""
@@ -193,15 +190,4 @@ class Disk:
             purged=log.purged,
             tail=log.entries[-tail:] if tail else (),
             snapshot=self.snapshot,
-            repair=self.repair,
         )
-
-    def cut(self, last: int, term: int, repair: bytes) -> None:
-        """Repair a damaged log as the tool does: what follows ``last`` is gone, later votes too."""
-        log = self.durable
-        assert not self.pending and log.purged.index <= last <= log.last.index
-        del log.entries[last - log.purged.index :]
-        state = log.hard_state
-        log.hard_state = HardState(term, 0 if term < state.term else state.voted_for, min(state.commit, last))
-        self.written = log.copy()
-        self.repair = repair

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from dataclasses import replace
 from random import Random
 from typing import Any, ClassVar, TypeVar
 
@@ -172,10 +171,10 @@ class NodeCluster:
             self.result(start)
         return self.leader()
 
-    def emptied(self, node_id: int, **changes: Any) -> MemLogStore:
-        """Return a member's log without an entry, for its next start, and with these changes of its identity."""
+    def emptied(self, node_id: int) -> MemLogStore:
+        """Return a member's log without an entry, for its next start."""
         old, new = self.logs[node_id], MemLogStore(node_id)
-        new.identity, new.run_id = replace(old.identity, **changes), old.run_id.next(self.random.randbytes(8))
+        new.identity, new.run_id = old.identity, old.run_id.next(self.random.randbytes(8))
         return new
 
     def crash(self, node_id: int) -> None:

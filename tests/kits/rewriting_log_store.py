@@ -126,10 +126,6 @@ class RewritingLogStore:
         self.known_run_ids = dict(known_run_ids)
         return self._executor.run(self._save)
 
-    def clear_repair(self) -> Deferred[None]:
-        """See ILogStore. Nobody repairs it."""
-        return self._executor.run(lambda: None)
-
     def space(self, keep: int) -> Deferred[DiskSpace]:
         """See ILogStore. It does not look, and fails when there is none."""
         return self._executor.run(self._files.free, _HOME).addCallback(DiskSpace)

@@ -228,16 +228,15 @@ class FollowerReadTests(TestCase):
 
     def test_h72_a_request_that_is_no_acknowledgement_needs_heartbeats(self) -> None:
         """The sender has no vote, or may have forgotten one, or is not a majority with the leader."""
-        for what, nodes, missing, repair, sender in (
-            ("five voters", 5, 0, b"", 2),
-            ("a log that lacks what was acknowledged", 3, 1, b"", 2),
-            ("a log that was repaired", 3, 0, b"r" * 16, 2),
-            ("a stranger", 3, 0, b"", 77),
+        for what, nodes, missing, sender in (
+            ("five voters", 5, 0, 2),
+            ("a log that lacks what was acknowledged", 3, 1, 2),
+            ("a stranger", 3, 0, 77),
         ):
             with self.subTest(what):
                 c, leader = led(nodes)
                 term, last = leader.core.term, leader.core.last.index
-                request = ReadIndexRequest(term, 77, last - missing, repair=repair)
+                request = ReadIndexRequest(term, 77, last - missing)
                 self.assertIsNone(c.ask(1, sender, request))
                 self.assertEqual(len(c.sent(HeartbeatRequest)), nodes - 1)
 

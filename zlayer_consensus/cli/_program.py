@@ -29,7 +29,7 @@ _COMMANDS: Final = {
     "backup": ("_backup", "Save the state of a running cluster in a file."),
     "restore": ("_restore", "Create a new cluster from a backup."),
     "recover": ("_recover", "Create a new cluster from the survivors when a majority is lost."),
-    "log": ("log._group", "Inspect and repair the log and the snapshots of a node."),
+    "log": ("log._group", "Inspect the log and the snapshots of a node."),
 }
 """For each command: the module that defines it as ``NAME_command``, and its summary in the help."""
 
@@ -70,7 +70,7 @@ _EXIT_CODES = "\b\nExit codes:\n" + "\n".join(f"  {code:<3}  {code.meaning}" for
 )
 @click.version_option(package_name="zlayer-consensus", prog_name="zconsensus")
 def program() -> None:
-    """Set up, use, administer, back up and repair a zlayer-consensus cluster."""
+    """Set up, use, administer, back up and restore a zlayer-consensus cluster."""
 
 
 for name, (module, summary) in _COMMANDS.items():

@@ -51,7 +51,6 @@ class Peer:
     lag: int
     alarmed: bool
     full: bool
-    repair: str
     transport: str
     last_contact: float | None
 
@@ -83,7 +82,6 @@ class Status:
     full: bool
     free_bytes: int | None
     needed_bytes: int
-    repair: str
     pending_proposals: int
     members: tuple[Member, ...]
     joint: bool

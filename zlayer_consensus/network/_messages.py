@@ -61,14 +61,12 @@ class SnapshotChunkReply:
         another transfer is in progress; retry. ``installed``: the receiver has everything up to ``last`` on disk, from
         this transfer or from before. ``restart``: send the manifest again. ``stale``: the term is old. ``full``: the
         receiver's disk has no room for the snapshot; retry.
-    :param repair: the id of the repair of the receiver's log, as in the replies of :mod:`zlayer_consensus.raft`.
     """
 
     term: int
     status: str
     part: int = 0
     offset: int = 0
-    repair: bytes = b""
 
 
 class ForwardedProposal(NamedTuple):

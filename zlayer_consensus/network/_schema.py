@@ -206,7 +206,6 @@ NONCES = _sized(
 NONCE = Field(f"{2 * NONCE_BYTES} hexadecimal digits", _nonce)
 _RUN_ID = Field(f"a list of a count and {NONCES.form}", _run_id)
 _SCHEMA_ID = _sized("8 bytes, or none", bytes, 0, 8)
-_REPAIR = _sized("16 bytes, or none", bytes, 0, 16)
 CLUSTER_ID = _sized("16 bytes, or none", bytes, 0, 16)
 _TERM = _integer("an integer from 1 to 2^62-1", 1, MAX_TERM)
 _TERM_OR_0 = _integer("an integer from 0 to 2^62-1", 0, MAX_TERM)
@@ -340,21 +339,20 @@ _ENDPOINTS = (
         "vote",
         "control",
         _schema(VoteRequest, _last_term, term=_TERM, last=_LOG_ID, campaign=U64, pre_vote=_BOOL, transfer=_BOOL),
-        _schema(VoteReply, term=_TERM_OR_0, campaign=U64, pre_vote=_BOOL, granted=_BOOL, repair=_REPAIR),
+        _schema(VoteReply, term=_TERM_OR_0, campaign=U64, pre_vote=_BOOL, granted=_BOOL),
         _FRAME,
         _FRAME,
     ),
     Endpoint(
         "heartbeat",
         "control",
-        _schema(HeartbeatRequest, term=_TERM, commit=_INDEX, round=U64, repaired=_REPAIR, distrusted=_BOOL),
+        _schema(HeartbeatRequest, term=_TERM, commit=_INDEX, round=U64, distrusted=_BOOL),
         _schema(
             HeartbeatReply,
             term=_TERM_OR_0,
             round=U64,
             last_index=_INDEX,
             commit=_INDEX,
-            repair=_REPAIR,
             full=_BOOL,
             levels=_LEVELS,
             writing=_BOOL,
@@ -387,7 +385,6 @@ _ENDPOINTS = (
             match=_INDEX,
             conflict=_LOG_ID,
             last_index=_INDEX,
-            repair=_REPAIR,
             full=_BOOL,
         ),
         _MAX_APPEND,
@@ -409,7 +406,7 @@ _ENDPOINTS = (
             done=_BOOL,
             needed=_BOOL,
         ),
-        _schema(SnapshotChunkReply, term=_TERM_OR_0, status=_STATUS, part=_INDEX, offset=_INDEX, repair=_REPAIR),
+        _schema(SnapshotChunkReply, term=_TERM_OR_0, status=_STATUS, part=_INDEX, offset=_INDEX),
         max(_MAX_CHUNK, _MAX_MANIFEST) + _FRAME,
         _FRAME,
     ),
@@ -417,15 +414,15 @@ _ENDPOINTS = (
         "timeout-now",
         "control",
         _schema(TimeoutNowRequest, term=_TERM),
-        _schema(TimeoutNowReply, term=_TERM_OR_0, repair=_REPAIR),
+        _schema(TimeoutNowReply, term=_TERM_OR_0),
         _FRAME,
         _FRAME,
     ),
     Endpoint(
         "read-index",
         "control",
-        _schema(ReadIndexRequest, term=_TERM_OR_0, context=U64, last_index=_INDEX, lazy=_BOOL, repair=_REPAIR),
-        _schema(ReadIndexReply, term=_TERM_OR_0, context=U64, index=_INDEX, repair=_REPAIR),
+        _schema(ReadIndexRequest, term=_TERM_OR_0, context=U64, last_index=_INDEX, lazy=_BOOL),
+        _schema(ReadIndexReply, term=_TERM_OR_0, context=U64, index=_INDEX),
         _FRAME,
         _FRAME,
     ),

@@ -27,7 +27,6 @@ from ..raft import (
     MembershipChange,
     NewEntry,
     PeerAlarm,
-    PeerRepair,
     Persist,
     RaftCore,
     Reply,
@@ -57,7 +56,6 @@ class Outlets:
     :param changed: role, term, leader or configuration have changed.
     :param stepped_down: this node no longer leads.
     :param fell_back: a peer has lost entries that it had acknowledged.
-    :param peer_repair: a peer's log was repaired, or is complete again.
     :param written: a write to the log is durable.
     :param apply: ``Applier.pump`` applies what is committed, once all inputs are processed and the core is in a
         consistent state. This may give the driver further inputs, after which it is called again.
@@ -74,7 +72,6 @@ class Outlets:
     changed: Callable[[StateChange], object]
     stepped_down: Callable[[SteppedDown], object]
     fell_back: Callable[[PeerAlarm], object]
-    peer_repair: Callable[[PeerRepair], object]
     written: Callable[[], object]
     apply: Callable[[], object]
     idle: Callable[[], object]
@@ -332,10 +329,6 @@ class Driver(Part):
             outlets.stepped_down(effects.stepped_down)
         for alarm in effects.alarms:
             outlets.fell_back(alarm)
-        for repair in effects.repairs:
-            outlets.peer_repair(repair)
-        if effects.repaired:
-            self._clear_repair()
         if effects.removed:
             # Others may still wait for this node's replies (H-47).
             self._lifecycle.fail_later(self._grace, NodeRemoved(self._me.node_id))
@@ -382,16 +375,6 @@ class Driver(Part):
                 self._lifecycle.fail_with(failure)
 
         _ = self._log_store.read(request.first, request.last, request.max_bytes).addCallbacks(read, failed)
-
-    def _clear_repair(self) -> None:
-        """The leader has found this member's log complete again: remove the repair marker."""
-
-        def cleared(_: None) -> None:
-            self._me.update(self._log_store.identity)
-            self._log.info("the log of node {node} is complete again; the node votes and counts", node=self._me.node_id)
-            self._input(self._core.repair_cleared)
-
-        _ = self._log_store.clear_repair().addCallbacks(cleared, self._lifecycle.fail_with)
 
     # Stop.
 

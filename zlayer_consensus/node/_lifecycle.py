@@ -246,6 +246,8 @@ class Lifecycle:
 
     def _log_cause(self, error: BaseException | None) -> None:
         text = str(error) if isinstance(error, ConsensusError) else f"{type(error).__name__}: {error}"
+        if isinstance(error, ConsensusError) and error.advice:
+            text += f"; {error.advice}"
         self._log.critical("node {node} stops: {text}", node=self._me.node_id, text=text)
 
     def shutdown(self) -> Deferred[None]:

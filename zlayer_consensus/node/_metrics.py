@@ -56,7 +56,6 @@ class PeerMetrics:
     :param lag: the number of entries that it lacks.
     :param last_contact: seconds since it last responded; infinite if it never did.
     :param alarmed: whether it has lost acknowledged entries, so that it does not count towards a quorum.
-    :param repair: the id of a repair of its log, while it does not count because the log may be incomplete; else empty.
     :param full: whether its disk is full.
     :param transport: how requests get to it; see :meth:`~zlayer_consensus.network.INetwork.transport`.
     """
@@ -67,7 +66,6 @@ class PeerMetrics:
     lag: int
     last_contact: float
     alarmed: bool = False
-    repair: bytes = b""
     full: bool = False
     transport: str = ""
 
@@ -138,8 +136,6 @@ class Metrics:
     :param recovered: whether all entries are applied that were known to be committed at the start.
     :param transferring: the id of the node to which leadership is being transferred, or None.
     :param stopped: whether the node has stopped, or is about to.
-    :param repair: the id of a repair after which this node's log may lack acknowledged entries, so that it does not
-        vote; else empty.
     :param full: whether this node's disk is full.
     :param free_bytes: free disk space at the last measurement; None before the first.
     :param needed_bytes: the disk counts as full while less than this is free.
@@ -185,7 +181,6 @@ class Metrics:
     pending_reads: int = 0
     stopped: bool = False
     term_jumps: int = 0
-    repair: bytes = b""
     full: bool = False
     free_bytes: int | None = None
     needed_bytes: int = 0

@@ -280,13 +280,6 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             last=core.last.index,
             applied=applied.index,
         )
-        if core.repair:
-            node.log.warn(
-                "the log of node {node} was repaired (repair {repair}): it does not vote, or count towards a quorum, "
-                "until the leader has found the log complete",
-                node=me.node_id,
-                repair=core.repair.hex(),
-            )
         self._parts.start()
 
     async def _leave(self) -> None:

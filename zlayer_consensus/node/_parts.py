@@ -191,7 +191,6 @@ class Parts:
                 changed=self._changed,
                 stepped_down=self.announcements.stepped_down,
                 fell_back=self.announcements.fell_back,
-                peer_repair=self.announcements.repaired,
                 written=self.space.log_written,
                 apply=self.applier.pump,
                 idle=observers.notify,
@@ -353,7 +352,6 @@ class Parts:
                     lag=p.lag,
                     last_contact=now - p.last_contact,
                     alarmed=p.alarmed,
-                    repair=p.repair,
                     full=p.full,
                     transport=self.peers.transport(peer),
                 )
@@ -368,7 +366,6 @@ class Parts:
             transferring=core.transferring,
             pending_proposals=self.proposals.counts.pending,
             pending_reads=self.reads.count,
-            repair=core.repair,
             full=self.space.full,
             free_bytes=self.space.free,
             needed_bytes=self.space.needed,

@@ -411,7 +411,7 @@ class SnapshotReceiver(Part):
 
     def _reply(self, status: str) -> SnapshotChunkReply:
         part, offset = self._receiver.position if self._receiver is not None else (0, 0)
-        return SnapshotChunkReply(self._core.term, status, part, offset, self._core.repair)
+        return SnapshotChunkReply(self._core.term, status, part, offset)
 
     def _forget(self, chunk: SnapshotChunk) -> None:
         """Drop a transfer whose entries have arrived in another way."""

@@ -10,7 +10,6 @@ from ._effects import (
     LogRead as LogRead,
     LogWrite as LogWrite,
     PeerAlarm as PeerAlarm,
-    PeerRepair as PeerRepair,
     Persist as Persist,
     Proposed as Proposed,
     ReadReady as ReadReady,

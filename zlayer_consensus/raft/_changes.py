@@ -226,9 +226,6 @@ def transfer(s: State, token: Token, target: int | None) -> None:
         s.out.refused += (Refused(token, TransferInProgress(leader.transfer.target)),)
     elif leader.transfer is not None:
         leader.transfer.tokens.append(token)
-    elif p.repair:
-        reason = "its log was repaired, and is not known to be complete yet"
-        s.out.refused += (Refused(token, TransferFailed(target, reason)),)
     elif not is_live(s, p):
         s.out.refused += (Refused(token, TransferFailed(target, "it does not respond")),)
     else:

@@ -214,11 +214,6 @@ class RaftCore:
         self._s.states_agree_at = index
 
     @property
-    def repair(self) -> bytes:
-        """The id of a repair, while the log may lack acknowledged entries and this member does not vote; else empty."""
-        return self._s.repair
-
-    @property
     def distrusted(self) -> bool:
         """Whether the leader does not count this member, because its log lost acknowledged entries."""
         return self._s.distrusted
@@ -273,7 +268,6 @@ class RaftCore:
                 last - p.match_index,
                 p.last_ack,
                 p.alarmed,
-                p.repair,
                 p.full,
             )
             for peer, p in peers.items()
@@ -596,15 +590,6 @@ class RaftCore:
                 _replication.check_space(s, s.leader)
                 _changes.hand_over_if_full(s, s.leader)
                 _replication.replicate_all(s)
-
-        return self._step(now, run)
-
-    def repair_cleared(self, now: float) -> Effects:
-        """Record that the repair marker was durably removed, as ``Effects.repaired`` asked."""
-        s = self._s
-
-        def run() -> None:
-            s.repair = s.clearing = b""
 
         return self._step(now, run)
 

@@ -49,8 +49,6 @@ class RecoveredState:
         leave it empty; the core needs at least the last entry, unless the snapshot ends there.
     :param snapshot: the newest snapshot, if there is one.
     :param last_applied: the last index that the state machine has applied; usually the snapshot's.
-    :param repair: the id of a repair after which the log may lack entries that this member acknowledged; otherwise
-        empty.
     """
 
     hard_state: HardState = _FRESH
@@ -61,7 +59,6 @@ class RecoveredState:
     tail: tuple[Entry, ...] = ()
     snapshot: SnapshotPoint | None = None
     last_applied: int = 0
-    repair: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,19 +204,6 @@ class PeerAlarm:
     last_index: int
 
 
-@dataclass(frozen=True, slots=True)
-class PeerRepair:
-    """A peer's log was repaired. It does not count towards a quorum until its log is complete again.
-
-    :param until: the index of an entry that must first be committed without the peer, and be durable there. 0 once that
-        is the case, and the peer counts again.
-    """
-
-    peer: int
-    repair: bytes
-    until: int
-
-
 @dataclass(slots=True)
 class Effects:
     """The result of one input. The driver executes the fields in the order listed here.
@@ -240,9 +224,6 @@ class Effects:
     :param change: set if role, term, leader or configuration changed.
     :param stepped_down: set if this member is no longer the leader.
     :param alarms: peers that lost acknowledged entries.
-    :param repairs: peers whose log was repaired, or is complete again after a repair.
-    :param repaired: if not empty, this member's log is complete again after the repair with this id. Durably remove the
-        repair marker, then call ``repair_cleared``.
     :param removed: this member is no longer in the committed configuration.
     """
 
@@ -262,6 +243,4 @@ class Effects:
     change: StateChange | None = None
     stepped_down: SteppedDown | None = None
     alarms: tuple[PeerAlarm, ...] = ()
-    repairs: tuple[PeerRepair, ...] = ()
-    repaired: bytes = b""
     removed: bool = False

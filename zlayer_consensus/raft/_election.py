@@ -16,7 +16,7 @@ from ._types import MAX_TERM, Role
 
 def may_campaign(s: State) -> bool:
     """Return whether this member may start an election now."""
-    able = s.is_voter and not s.repair and not s.stalled and not s.stopped
+    able = s.is_voter and not s.stalled and not s.stopped
     return able and s.term < MAX_TERM and s.role is not Role.LEADER
 
 
@@ -83,17 +83,14 @@ def _count(s: State) -> None:
 
 
 def on_vote_request(s: State, token: Token, sender: int, message: VoteRequest) -> None:
-    """Grant or refuse a vote. A granted vote is sent once it is durable (H-01).
-
-    A member whose log was repaired grants no votes, since its log and term may be older than what it acknowledged.
-    """
+    """Grant or refuse a vote. A granted vote is sent once it is durable (H-01)."""
     asked = message.transfer and is_member(s, sender)  # the transfer flag of a non-member is ignored
     sticky = not asked and _hears_leader(s)
-    fit = not s.repair and message.last >= s.log.last
+    fit = message.last >= s.log.last
     if message.pre_vote:
         granted = message.term > s.term and not sticky and fit
         granted = on_pre_vote_request(s, sender, message, granted)
-        s.reply(token, VoteReply(s.term, message.campaign, True, granted, s.repair))
+        s.reply(token, VoteReply(s.term, message.campaign, True, granted))
         return
     if message.term > s.term and not sticky:
         deadline, led = s.election_deadline, s.role is Role.LEADER
@@ -114,7 +111,7 @@ def on_vote_request(s: State, token: Token, sender: int, message: VoteRequest) -
             s.become_follower(s.term, None)
         s.set_term(s.term, sender)
         s.election_deadline = s.now + s.random_timeout()
-    reply = VoteReply(s.term, message.campaign, False, granted, s.repair)
+    reply = VoteReply(s.term, message.campaign, False, granted)
     s.when_vote_persisted(lambda: s.reply(token, reply))
 
 
@@ -151,7 +148,7 @@ def on_vote_lost(s: State, peer: int, request: VoteRequest) -> None:
 
 def on_timeout_now(s: State, token: Token, sender: int, message: TimeoutNowRequest) -> None:
     """Start an election immediately, if the current leader asks for it (H-94)."""
-    reply = TimeoutNowReply(s.term, s.repair)
+    reply = TimeoutNowReply(s.term)
     s.when_vote_persisted(lambda: s.reply(token, reply))
     if message.term == s.term and s.leader_id == sender and s.role is Role.FOLLOWER:
         campaign(s, transfer=True)

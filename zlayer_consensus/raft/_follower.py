@@ -65,11 +65,9 @@ def on_heartbeat(s: State, token: Token, sender: int, message: HeartbeatRequest)
         follow_commit(s, message.commit)
         if is_member(s, sender):  # a member whose log is complete knows its leader
             s.distrusted = message.distrusted
-            if s.repair and message.repaired == s.repair != s.clearing:
-                s.out.repaired = s.clearing = s.repair
 
     def reply() -> None:
-        log = s.log.durable, s.commit_index, s.repair, s.full
+        log = s.log.durable, s.commit_index, s.full
         s.reply(token, HeartbeatReply(s.term, message.round, *log, s.offered_levels, s.writing, s.schema_id))
 
     s.when_vote_persisted(reply)

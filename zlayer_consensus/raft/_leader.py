@@ -12,7 +12,6 @@ from ._elapsed import advance_time
 from ._messages import AppendReply, AppendRequest, HeartbeatReply, HeartbeatRequest
 from ._progress import NO_LIMIT, LeaderState, Progress, ProgressState
 from ._quorum import agreed_index, has_quorum
-from ._repairs import note_repair, note_repaired
 from ._replication import (
     append_local,
     check_space,
@@ -142,9 +141,6 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
     if reply.term != s.term:
         return
     p.heard(s.now)
-    if reply.repair:
-        note_repair(s, leader, peer, p, reply.repair, reply.last_index)
-    repaired = note_repaired(s, peer, p, request.repaired, reply.repair)
     p.levels, p.schema_id = reply.levels, reply.schema_id
     if reply.writing or reply.full:
         p.progressed_at = s.now
@@ -159,9 +155,7 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
     if p.owes_round:
         send_heartbeat(s, leader, peer, p)
     replicate(s, peer, p)
-    if repaired:
-        advance_commit(s)
-    if s.leader is leader and p.round_acked > leader.confirmed:
+    if p.round_acked > leader.confirmed:
         _reads.confirm(s, leader)
 
 
@@ -187,8 +181,6 @@ def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendRe
     if leader is None or p is None or request.term != s.term or reply.term != s.term:
         return
     p.heard(s.now)
-    if reply.repair:
-        note_repair(s, leader, peer, p, reply.repair, reply.last_index)
     current = request.stream == p.stream and reply.seq == request.seq
     if current:
         _settle(p, request.seq)
@@ -200,12 +192,6 @@ def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendRe
         check_space(s, leader)
         if current and p.state is not ProgressState.SNAPSHOT:
             p.start_over(request.prev.index + 1)  # it has all entries before these
-    elif reply.success and p.repair and reply.repair != p.repair:  # it was sent before the repair
-        if current and p.state is not ProgressState.SNAPSHOT:
-            # The repair marker was just removed, which the next heartbeat reply will show. Then probe again.
-            p.start_over(p.match_index + 1)
-            p.paused = True
-        return
     elif reply.success:
         _matched(s, leader, peer, p, reply.match, current)
     elif current and p.state is not ProgressState.SNAPSHOT:
@@ -311,7 +297,7 @@ def advance_commit(s: State) -> None:
     leader = s.leader
     if leader is None or s.commit_index == s.log.last.index:
         return
-    match = {peer: p.match_index for peer, p in leader.peers.items() if p.trusted}
+    match = {peer: p.match_index for peer, p in leader.peers.items() if not p.alarmed}
     match[s.node_id] = s.log.durable
     index = agreed_index(s.membership, match)
     if index <= s.commit_index or s.log.term_at(index) != s.term:

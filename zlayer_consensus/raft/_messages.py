@@ -2,9 +2,6 @@
 
 Every request gets exactly one reply. Replies repeat the identifiers of their request, since a reply may arrive after
 the requester's term, campaign or stream has changed.
-
-``repair`` in a reply is empty unless the replying member's log was repaired, and may still lack entries that the member
-had acknowledged. It is then the id of that repair, and the member does not count towards a quorum.
 """
 
 from __future__ import annotations
@@ -40,7 +37,6 @@ class VoteReply:
     campaign: int
     pre_vote: bool
     granted: bool
-    repair: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,14 +46,12 @@ class HeartbeatRequest:
     :param commit: the commit index, but at most the receiver's match index, so that the receiver need not check its
         log.
     :param round: the number of the leader's heartbeat round, which the reply repeats.
-    :param repaired: the id of the receiver's repair once its log is complete again; otherwise empty.
     :param distrusted: whether the receiver is excluded from quorums because its log lost acknowledged entries.
     """
 
     term: int
     commit: int
     round: int
-    repaired: bytes = b""
     distrusted: bool = False
 
 
@@ -77,7 +71,6 @@ class HeartbeatReply:
     round: int
     last_index: int
     commit: int
-    repair: bytes = b""
     full: bool = False
     levels: FeatureLevels = FIRST_LEVELS
     writing: bool = False
@@ -123,7 +116,6 @@ class AppendReply:
     match: int
     conflict: LogId
     last_index: int
-    repair: bytes = b""
     full: bool = False
 
 
@@ -139,7 +131,6 @@ class TimeoutNowReply:
     """``term`` is the receiver's term when the request arrived."""
 
     term: int
-    repair: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +146,6 @@ class ReadIndexRequest:
     context: int
     last_index: int = 0
     lazy: bool = False
-    repair: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +155,6 @@ class ReadIndexReply:
     term: int
     context: int
     index: int
-    repair: bytes = b""
 
 
 Request = VoteRequest | HeartbeatRequest | AppendRequest | TimeoutNowRequest | ReadIndexRequest

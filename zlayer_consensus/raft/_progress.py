@@ -75,22 +75,6 @@ class Progress:
     """Whether the peer lost acknowledged entries, which excludes it from quorums."""
     full: bool = False
     """Whether the peer's disk is full, so that it gets entries only if no majority has space (S-10)."""
-    repair: bytes = b""
-    """The id of the peer's repair, while its log may lack acknowledged entries and it is excluded from quorums."""
-    repair_until: int = 0
-    """The repair is over once this entry is committed without the peer, and durable there."""
-    repaired: bytes = b""
-    """The id of the last repair that is over. Late replies may still name it."""
-
-    @property
-    def trusted(self) -> bool:
-        """Whether the peer counts towards majorities."""
-        return not self.alarmed and not self.repair
-
-    @property
-    def counted(self) -> int:
-        """The match index to use for the commit index: 0 if the peer is not trusted."""
-        return self.match_index if self.trusted else 0
 
     def heard(self, now: float) -> None:
         """Record that the peer answered in this term."""
@@ -120,7 +104,6 @@ class PeerProgress:
     lag: int
     last_contact: float
     alarmed: bool
-    repair: bytes = b""
     full: bool = False
 
 

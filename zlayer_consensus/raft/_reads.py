@@ -58,7 +58,7 @@ def assign(s: State, leader: LeaderState) -> None:
 
 def confirm(s: State, leader: LeaderState) -> None:
     """Release the reads whose heartbeat round a quorum has acknowledged."""
-    acknowledged = {peer: p.round_acked for peer, p in leader.peers.items() if p.trusted}
+    acknowledged = {peer: p.round_acked for peer, p in leader.peers.items() if not p.alarmed}
     acknowledged[s.node_id] = leader.round
     confirmed = agreed_index(s.membership, acknowledged)
     if leader.confirmed < confirmed == leader.round:
@@ -70,7 +70,7 @@ def confirm(s: State, leader: LeaderState) -> None:
         s.out.reads += tuple([ReadReady(pending.token, index) for pending in reads if pending.remote_context is None])
         for pending in reads:
             if pending.remote_context is not None:
-                s.reply(pending.token, ReadIndexReply(s.term, pending.remote_context, index, s.repair))
+                s.reply(pending.token, ReadIndexReply(s.term, pending.remote_context, index))
         open_waiting(s, leader)
 
 
@@ -82,9 +82,9 @@ def on_read_index(s: State, token: Token, sender: int, message: ReadIndexRequest
         if sender in leader.commit_streak.spared:
             replicate(s, sender, p)
     if leader is None or message.term > s.term:
-        s.reply(token, ReadIndexReply(s.term, message.context, 0, s.repair))
+        s.reply(token, ReadIndexReply(s.term, message.context, 0))
     elif leader.ready and _acknowledges(leader, sender, message) and has_quorum(s.membership, {s.node_id, sender}):
-        s.reply(token, ReadIndexReply(s.term, message.context, s.commit_index, s.repair))
+        s.reply(token, ReadIndexReply(s.term, message.context, s.commit_index))
     else:
         add(s, leader, PendingRead(token, message.context), message.lazy)
 
@@ -92,7 +92,7 @@ def on_read_index(s: State, token: Token, sender: int, message: ReadIndexRequest
 def _acknowledges(leader: LeaderState, sender: int, message: ReadIndexRequest) -> bool:
     """Return whether the request counts as an acknowledgement. A sender that lost entries may have lost a vote too."""
     p = leader.peers.get(sender)
-    return p is not None and p.trusted and not message.repair and message.last_index >= p.match_index
+    return p is not None and not p.alarmed and message.last_index >= p.match_index
 
 
 def _ask(s: State) -> None:
@@ -104,7 +104,7 @@ def _ask(s: State) -> None:
 def _send(s: State, leader_id: int, tokens: list[Token], lazy: bool) -> int:
     s.read_context += 1
     s.asked_reads[s.read_context] = tokens
-    s.send(leader_id, ReadIndexRequest(s.term, s.read_context, s.log.durable, lazy, s.repair))
+    s.send(leader_id, ReadIndexRequest(s.term, s.read_context, s.log.durable, lazy))
     return s.read_context
 
 

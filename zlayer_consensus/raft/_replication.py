@@ -203,14 +203,12 @@ def send_heartbeat(s: State, leader: LeaderState, peer: int, p: Progress) -> Non
     p.heartbeats += 1
     commit = min(p.match_index, s.commit_index)
     p.commit_sent = max(p.commit_sent, commit)
-    # The repair is over once the entry was committed without the peer, and is durable there.
-    done = p.repair if p.repair and min(p.match_index, s.commit_index) >= p.repair_until else b""
-    s.send(peer, HeartbeatRequest(s.term, commit, leader.round, done, p.alarmed))
+    s.send(peer, HeartbeatRequest(s.term, commit, leader.round, p.alarmed))
 
 
 def is_live(s: State, p: Progress) -> bool:
     """Return whether a peer counts as reachable for the quorum check."""
-    return p.trusted and s.now - p.last_ack <= s.config.election_timeout_max
+    return not p.alarmed and s.now - p.last_ack <= s.config.election_timeout_max
 
 
 def live_peers(s: State, leader: LeaderState) -> set[int]:
@@ -220,5 +218,5 @@ def live_peers(s: State, leader: LeaderState) -> set[int]:
 
 def quorum_without_self(s: State, leader: LeaderState) -> bool:
     """Return whether a majority of other members is live, and their logs are durable beyond this member's."""
-    ahead = {peer for peer in live_peers(s, leader) if leader.peers[peer].counted > s.log.durable}
+    ahead = {peer for peer in live_peers(s, leader) if leader.peers[peer].match_index > s.log.durable}
     return has_quorum(s.membership, ahead - {s.node_id})

@@ -152,10 +152,6 @@ class State:
         self.read_context = 0
         self.leaving: tuple[list[Token], int, float] | None = None
         """``(tokens, target, deadline)`` of a leadership transfer, until the new leader is known."""
-        self.repair = start.repair
-        """The id of a repair, while the log may lack acknowledged entries and this member does not vote."""
-        self.clearing = b""
-        """The repair whose marker is being removed."""
         self.distrusted = False
         """Whether the leader does not count this member, because its log lost acknowledged entries."""
         self.full = False
@@ -428,7 +424,7 @@ class State:
         self.refuse([read.token for read in reads if read.remote_context is None])
         for read in reads:
             if read.remote_context is not None:
-                self.reply(read.token, ReadIndexReply(self.term, read.remote_context, 0, self.repair))
+                self.reply(read.token, ReadIndexReply(self.term, read.remote_context, 0))
 
     def fail_follower_reads(self) -> None:
         """Refuse the reads that wait for a reply from the former leader."""
@@ -448,4 +444,4 @@ class State:
     ) -> AppendReply:
         """Build the reply to an append."""
         last = self.log.last.index
-        return AppendReply(self.term, message.stream, message.seq, success, match, conflict, last, self.repair, full)
+        return AppendReply(self.term, message.stream, message.seq, success, match, conflict, last, full)

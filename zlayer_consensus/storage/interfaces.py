@@ -149,9 +149,6 @@ class ILogStore(Interface):
     def adopt(identity: Identity) -> Deferred[None]:
         """Set ``node_id``, ``cluster_id``, ``origin`` and ``name`` durably. Only once, before the first write."""
 
-    def clear_repair() -> Deferred[None]:
-        """Clear ``identity.repair`` durably. Does nothing if it is empty."""
-
     def save_run_ids(known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
         """Save the newest known run id of each node, by incarnation. They are durable before any later write is."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import pty
 import re
@@ -11,7 +10,6 @@ import shlex
 import subprocess
 import sys
 import tracemalloc
-from pathlib import Path
 from typing import Any
 
 from tests.cli.log.test_dump import ORDERS, Order
@@ -246,7 +244,6 @@ class DocumentTests(CliTestCase):
         lines += self.lines("stat", other, exit_code=5)
         flip(segments(other)[-1], 100)
         lines += self.lines("stat", other, exit_code=5)
-        lines += self.repaired_lines(other)
         segments(self.data)[1].unlink()
         lines += self.lines("stat", self.data, exit_code=5)
         known = self.documented()
@@ -255,12 +252,6 @@ class DocumentTests(CliTestCase):
             seen.setdefault(line["kind"], set()).update(set(line) - {"kind"})
         self.assertEqual({}, {kind: keys - known.get(kind, set()) for kind, keys in seen.items() if keys - known[kind]})
         self.assertEqual(set(known), set(seen) | {"leftover"})
-
-    def repaired_lines(self, directory: Path) -> list[dict[str, Any]]:
-        """Repairs a damaged log, and says what it shows."""
-        (directory / "snap").mkdir()
-        found = self.run_program("log", "repair", directory, "--yes", "--json")
-        return [json.loads(line) for line in found.stdout.splitlines()]
 
 
 class ManyEntriesTests(CliTestCase):

@@ -332,7 +332,7 @@ class DumpTests(CliTestCase):
         self.run_log("dump", self.root, exit_code=4)
         file = self.root / "file"
         file.write_bytes(b"")
-        for command in ("dump", "stat", "verify", "repair"):
+        for command in ("dump", "stat", "verify"):
             self.assertIn("is not a directory", self.run_log(command, file, exit_code=4).output)
         make_log(self.data, 3)
         self.assertIn("is not a directory", self.run_log("diff", self.data, file, exit_code=4).output)
@@ -370,7 +370,6 @@ class UsageTests(CliTestCase):
             ("diff", self.root),
             ("polish", self.root),
             ("dump", ""),
-            ("repair", ""),
             ("diff", self.root, ""),
             ("stat", self.root, "--snapshots", ""),
         ):

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler
 from typing import Any, NamedTuple
 from unittest import mock
 
-from tests.kits.cli import CliTestCase, flip, make_log, records, save_snapshot, segments
+from tests.kits.cli import CliTestCase, flip, make_log, records, segments
 from zlayer_consensus.cli._output import Output
 
 
@@ -68,17 +68,6 @@ class LogTests(CliTestCase):
         path = segments(self.data)[-1]
         flip(path, records(path)[1].position + 80)
         self.assertEqual(labels[:1], [bar.label for bar in self.bars("stat", self.data, "--full", exit_code=5)])
-
-    def test_a_repair_that_writes_entries_anew_has_a_bar_for_that(self) -> None:
-        save_snapshot(self.data, 30)
-        segment = segments(self.data)[0]
-        covered = next(each for each in records(segment) if each.first == 10)
-        flip(segment, covered.position + 70)
-        with watched() as bars:
-            self.run_program("log", "repair", self.data, "--yes")
-        (writing,) = (bar for bar in bars if bar.label == "writing")
-        self.assertLessEqual(sum(writing.steps), writing.length)
-        self.assertGreater(sum(writing.steps), 0)
 
 
 class BackupTests(CliTestCase):

@@ -178,7 +178,7 @@ class VerifyTests(CliTestCase):
             flip(path, 40)
             found = self.verdict("verify", exit_code=5)
             self.assertEqual((f"snap/{name}/{part}", opening), (found["file"], found["opening"]))
-            self.assertIn("snapshot", found["advice"])
+            self.assertEqual(StorageCorrupt.advice, found["advice"])
             self.assertEqual("rot", self.verdict("stat", "--full", exit_code=5)["verdict"])
             flip(path, 40)
         (self.data / "snap" / "40-1" / "1").unlink()
@@ -223,7 +223,7 @@ class VerifyTests(CliTestCase):
 
     def test_snapshots_that_are_not_where_one_says_are_not_taken_for_none(self) -> None:
         for wrong in (self.root / "absent", self.data / "identity"):
-            for command in ("verify", "stat", "repair"):
+            for command in ("verify", "stat"):
                 found = self.run_log(command, self.data, "--snapshots", wrong, exit_code=4)
                 self.assertIn("given with --snapshots", found.output)
 

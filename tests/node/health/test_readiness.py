@@ -75,14 +75,6 @@ class ReadinessTests(NodeTestCase):
         self.cluster.run(7.0)
         self.assertFalse(node.metrics().ready)
 
-    def test_a_repaired_log(self) -> None:
-        node = self.follower
-        self.cluster.crash(node.node_id)
-        self.cluster.isolate(self.cluster.make(node.node_id, self.cluster.emptied(node.node_id, repair=b"r" * 16)))
-        self.assertIn("was repaired", self.cluster.nodes[node.node_id].metrics().not_ready)
-        self.cluster.network.heal()
-        self.cluster.until(lambda: self.cluster.nodes[node.node_id].metrics().ready)
-
     def test_one_that_the_leader_distrusts(self) -> None:
         """It has every entry again, and still counts for nothing."""
         self.fill(10)

@@ -182,8 +182,8 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual((late.voter_ids, late.learner_ids), ({1, 2, 3}, {4}))
 
-    def test_a_late_member_that_asks_a_repaired_one(self) -> None:
-        """That one does not know with which list it began, but it knows who belongs to its cluster."""
+    def test_late_member_accepts_a_member_without_a_stored_list(self) -> None:
+        """A member that joined has no list of initial members, but it knows who belongs to its cluster."""
         late = self.late_member()
         log = self.cluster.logs[1]
         self.cluster.crash(1)
@@ -193,12 +193,14 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.result(late.bootstrap(self.members(1, 2, 3)))
         self.cluster.settle()
 
-    def test_a_late_member_that_asks_one_whose_log_is_lost(self) -> None:
-        """Repair has left it nothing but its cluster's id: it can tell nothing, and another one is asked."""
+    def test_late_member_skips_a_member_that_has_no_entries_yet(self) -> None:
+        """A member that has just joined knows only its cluster's id."""
         late = self.late_member()
         identity = self.cluster.logs[1].identity
         self.cluster.crash(1)
-        self.cluster.make(1, self.cluster.emptied(1, origin=b"", repair=bytes(16)))
+        log = self.cluster.emptied(1)
+        log.identity = dataclasses.replace(identity, origin=b"")
+        self.cluster.make(1, log)
         self.cluster.network.partition([self.cluster.address(1)], [self.cluster.address(2)])
         self.cluster.result(late.bootstrap(self.members(1, 2, 3)))
         self.assertEqual(late.metrics().cluster_id, identity.cluster_id)
@@ -227,43 +229,6 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.result(again.bootstrap(self.members(1, 2)))
         self.cluster.leader()
         self.assertEqual(again.voter_ids, {1})
-
-    def test_a_log_that_a_repair_emptied_is_the_leaders_to_fill(self) -> None:
-        """Also if the others still have just those members: nothing is written anew (H-29)."""
-        self.cluster.begin(1, 2, 3)
-        self.cluster.settle()
-        victim = next(i for i in (1, 2, 3) if not self.cluster.nodes[i].is_leader)
-        self.cluster.crash(victim)
-        node = self.cluster.make(victim, self.cluster.emptied(victim, repair=b"r" * 16))
-        self.cluster.result(node.bootstrap(self.members(1, 2, 3)))
-        self.assertEqual(node.metrics().last.index, 0)
-        self.cluster.until(lambda: node.metrics().last == self.cluster.leader().metrics().last)
-
-    def test_a_repaired_identity_does_not_know_with_which_list_it_began(self) -> None:
-        """And the voters may have changed since; that it is one of them has to do."""
-        leader = self.cluster.begin(1, 2, 3)
-        self.cluster.make(4)
-        self.cluster.result(leader.add_voter(4, self.cluster.address(4), "client4:8000"))
-        victim = self.cluster.followers()[0].node_id
-        self.cluster.crash(victim)
-        log = self.cluster.logs[victim].reopened()
-        log.identity = dataclasses.replace(log.identity, origin=b"")
-        node = self.cluster.make(victim, log)
-        self.cluster.result(node.bootstrap(self.members(1, 2, 3)))
-
-    def test_a_repaired_identity_and_a_log_that_removes_it(self) -> None:
-        """It starts like any other that is being removed: what removes it is not committed, and it may be needed."""
-        leader = self.cluster.begin(1, 2, 3)
-        victim = self.cluster.followers()[0]
-        removing = leader.remove_voter(victim.node_id)
-        self.cluster.until(lambda: victim.node_id not in victim.voter_ids)
-        self.assertLess(victim.metrics().commit_index, victim.metrics().last.index)
-        self.cluster.crash(victim.node_id)
-        log = self.cluster.logs[victim.node_id].reopened()
-        log.identity = dataclasses.replace(log.identity, origin=b"")
-        node = self.cluster.make(victim.node_id, log)
-        self.cluster.result(node.bootstrap(self.members(1, 2, 3)))
-        self.cluster.result(removing)
 
     def test_stop_ends_a_bootstrap(self) -> None:
         """J-47: it waits for as long as it takes, but not longer than the node lives."""

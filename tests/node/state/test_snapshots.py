@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator
 from hashlib import sha256
 from typing import Any, ClassVar
@@ -369,16 +368,6 @@ class ReceiverTests(NodeTestCase):
     def went_on(self) -> None:
         self.assertEqual(self.node.machine.state, self.state)
         self.cluster.result(self.cluster.leader().propose(["set", "b", 1]))
-
-    def test_a_repaired_node_says_so(self) -> None:
-        node_id, repair = self.node.node_id, b"r" * 16
-        self.cluster.crash(node_id)
-        log = self.cluster.logs[node_id].reopened()
-        log.identity = dataclasses.replace(log.identity, repair=repair)
-        self.node = self.cluster.make(node_id, log)
-        reply: Any = self.cluster.result(self.node.handle(self.envelope, self.chunk()))
-        self.assertEqual((reply.status, reply.repair), ("restart", repair))
-        self.cluster.settle()
 
     def test_gap_overlap_and_repetition(self) -> None:
         """A-25, A-26: the reply says where it goes on; nothing else is taken."""

@@ -79,18 +79,14 @@ def _content(entry: Entry) -> str:
 
 
 class Disk(NamedTuple):
-    """What a crash leaves.
-
-    :param repair: the mark of a repair, which it carries until its leader has found the log complete again.
-    """
+    """What a crash leaves."""
 
     hard: HardState
     log: tuple[Entry, ...]
-    repair: bytes = b""
 
     def after(self, write: LogWrite) -> Disk:
         """Return the disk after a write."""
-        hard, log, repair = self
+        hard, log = self
         if write.reset is not None:
             raise Violation("a log was reset, although nobody has a snapshot")
         if write.truncate_after is not None:
@@ -99,11 +95,11 @@ class Disk(NamedTuple):
             if entry.index != len(log) + 1:
                 raise Violation(f"entry {entry.id} was written where {len(log) + 1} belongs")
             log = (*log, entry)
-        return Disk(write.hard_state or hard, log, repair)
+        return Disk(write.hard_state or hard, log)
 
     def start(self) -> RecoveredState:
         """Return what a core finds that starts from here."""
-        return recovered_state(self.hard, self.log, tail=self.log, repair=self.repair)
+        return recovered_state(self.hard, self.log, tail=self.log)
 
 
 _decode = lru_cache(maxsize=4096)(Membership.decode)
@@ -254,16 +250,6 @@ class Member:
         self.pending, self.epoch = (), self.epoch + 1
         self.core = _core(self.node_id, self.config, self.disk)
 
-    def damage(self, keep: int) -> None:
-        """The log is damaged behind ``keep`` and repaired: what it acknowledged and whom it voted for is forgotten."""
-        log = self.disk.log[:keep]
-        self.disk = Disk(HardState(log[-1].term, 0, 0), log, b"%d" % (self.epoch + 1) * 16)
-        # What it votes from now on is compared with nothing: that it may vote twice in a term is the point.
-        self.votes = {}
-        self.pending, self.epoch = (), self.epoch + 1
-        self.core = _core(self.node_id, self.config, self.disk)
-        self.seen.append("log repaired")
-
     def propose(self) -> None:
         """Propose a command, another in each term."""
         self._call("propose", [NewEntry(b"%d" % self.core.term)], 0, NOW)
@@ -299,10 +285,6 @@ class Member:
             led = was_leader and name != "request"
             self.commits.append(Committed(log, self.core.term, config if led else None))
         self._note_role(was_leader, config)
-        if effects.repaired:
-            self.disk = self.disk._replace(repair=b"")
-            self.seen.append("repair cleared")
-            self._call("repair_cleared", NOW)
         while self.sync and self.pending:
             self.complete()
 

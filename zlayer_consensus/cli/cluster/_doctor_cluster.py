@@ -415,7 +415,7 @@ def _few_voters(cluster: _Cluster) -> Iterator[Finding]:
 
 
 def _followers(cluster: _Cluster) -> Iterator[Finding]:
-    """Report followers that have lost entries, are being repaired, or lag behind."""
+    """Report followers that have lost entries or lag behind."""
     for peer in cluster.best["replication"] if cluster.best["role"] == "leader" else ():
         name = cluster.name(peer["id"])
         if peer["alarmed"]:
@@ -429,14 +429,6 @@ def _followers(cluster: _Cluster) -> Iterator[Finding]:
             )
         elif peer["id"] not in cluster.alive:
             pass  # reported by _missing
-        elif peer["repair"]:
-            yield Finding(
-                ExitCode.HARMLESS,
-                name,
-                "is getting back what a repair removed from its log",
-                "It does not vote yet.",
-                "wait",
-            )
         elif peer["lag"] is not None and peer["lag"] > _LAG:
             yield Finding(
                 ExitCode.HARMLESS,

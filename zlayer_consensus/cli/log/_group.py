@@ -1,21 +1,19 @@
-"""``zconsensus log``: inspect and repair the data directory of a node."""
+"""``zconsensus log``: inspect the data directory of a node."""
 
 from __future__ import annotations
 
 import click
 
-from .._options import DIRECTORY, SNAPSHOTS, SNAPSHOTS_OF_EACH, YES, common_options
+from .._options import DIRECTORY, SNAPSHOTS, SNAPSHOTS_OF_EACH, common_options
 from .._output import Output
 from ._diff import diff
 from ._directory import DataDirectory, with_snapshots
 from ._dump import TYPES, Selection, dump, first_of_newest
 from ._payload import MODES, Payloads
-from ._repair import repair
 from ._stat import stat
 from ._verify import verify
 
 _DIRECTORY = click.argument("directory", type=DIRECTORY)
-_CLUSTER_ID_BYTES = 16
 _PAYLOAD = click.option(
     "--payload",
     type=click.Choice(MODES),
@@ -29,18 +27,6 @@ _APPLICATION = click.option(
 )
 
 
-def _cluster_id(_ctx: click.Context, _param: click.Parameter, value: str | None) -> bytes:
-    if value is None:
-        return b""
-    try:
-        found = bytes.fromhex(value)
-    except ValueError:
-        found = b""
-    if len(found) != _CLUSTER_ID_BYTES:
-        raise click.BadParameter(f"a cluster id has {2 * _CLUSTER_ID_BYTES} hexadecimal digits")
-    return found
-
-
 def _payloads(mode: str | None, application: str | None) -> Payloads:
     if application is not None and mode not in (None, "decoded"):
         raise click.UsageError("--application works with --payload decoded only")
@@ -51,8 +37,8 @@ def _payloads(mode: str | None, application: str | None) -> Payloads:
 def log_command() -> None:
     """Inspect the log and the snapshots of one node.
 
-    DIRECTORY is the node's data directory, or a copy of it. The node may be running, except for repair: the other
-    commands lock and write nothing.
+    DIRECTORY is the node's data directory, or a copy of it. The node may be running: these commands lock and
+    write nothing.
     """
 
 
@@ -137,39 +123,6 @@ def stat_command(
     if upto is not None and not full:
         raise click.UsageError("--to needs --full")
     ctx.exit(stat(DataDirectory(directory, snapshots), out, full, upto))
-
-
-@log_command.command("repair")
-@_DIRECTORY
-@SNAPSHOTS
-@click.option(
-    "--cluster",
-    callback=_cluster_id,
-    metavar="ID",
-    help="The cluster's id, if the identity is damaged and no segment has it. GET /v1/status of a member shows it.",
-)
-@click.option("--dry-run", is_flag=True, help="Show the repair, and change nothing.")
-@YES
-@common_options
-@click.pass_context
-def repair_command(
-    ctx: click.Context,
-    directory: str,
-    snapshots: str | None,
-    cluster: bytes,
-    dry_run: bool,
-    yes: bool,
-    out: Output,
-) -> None:
-    """Remove damaged data, so that the node can start and get it back from the other members.
-
-    The node must be stopped. The removed data is kept in the quarantine directory. If the node may have acknowledged
-    some of it, the node is marked, and does not vote until its log is complete again. The exit codes show the
-    directory's condition afterwards: 0 intact, 1 intact with a torn tail, which needs no repair, 5 damaged, 4 not
-    repairable.
-    """
-
-    ctx.exit(repair(DataDirectory(directory, snapshots), out, cluster_id=cluster, dry_run=dry_run, yes=yes))
 
 
 @log_command.command("diff")

@@ -99,7 +99,7 @@ def _identity(directory: DataDirectory, out: Output, identity: Identity | None) 
         out.put("identity", {**fields, "identity": state}, f"{out.heading('identity')}  {text}, {running}")
         return
     cluster, incarnation = identity.cluster_id.hex(), identity.incarnation.hex()
-    former, mark = [each.hex() for each in identity.former], identity.repair.hex()
+    former = [each.hex() for each in identity.former]
     fields |= {
         "identity": "ok",
         "node_id": identity.node_id,
@@ -115,12 +115,7 @@ def _identity(directory: DataDirectory, out: Output, identity: Identity | None) 
         f"  incarnation  {incarnation}",
         f"  format       {FORMAT_VERSION}",
     ]
-    if mark:
-        waits = "it does not vote until its log is complete again"
-        lines.append(f"  repaired     {out.warning(f'repair id {mark}: {waits}')}")
-    out.put(
-        "identity", {**fields, "format": FORMAT_VERSION, "former": former, "repair_id": mark or None}, "\n".join(lines)
-    )
+    out.put("identity", {**fields, "format": FORMAT_VERSION, "former": former}, "\n".join(lines))
 
 
 def _hard_state(directory: DataDirectory, out: Output, index: LogIndex) -> None:
@@ -394,10 +389,6 @@ def _other_files(directory: DataDirectory, out: Output, found: Findings | None) 
     for path in _files_below(directory, layout.quarantine):
         size, name = files.size(path), directory.name(path)
         out.put("quarantine", {"file": name, "bytes": size}, f"  {printable(name)}  {size:,} bytes")
-    for path in (layout.repaired, layout.replaced):
-        if files.exists(path):
-            text = f"{directory.name(path)}: left by an interrupted repair; finish it: {directory.command('repair')}"
-            out.put("leftover", {"file": directory.name(path)}, out.warning(f"  {printable(text)}"))
     leftovers = [*(found.leftovers if found is not None else ()), *list_snapshots(files, directory.snapshots)[1]]
     if files.exists(f"{layout.directory}/{IDENTITY_NAME}.tmp"):
         leftovers.append(f"{layout.directory}/{IDENTITY_NAME}.tmp")

@@ -100,13 +100,9 @@ def fit(directory: DataDirectory, identity: Identity) -> tuple[bool, Manifest | 
 def refusal(directory: DataDirectory, error: StorageError) -> Verdict:
     """Return the verdict for an error from opening a store."""
     if isinstance(error, StorageCorrupt):
-        advice = (
-            f"If a majority of the other members is intact: {directory.command('repair')}. It removes the "
-            "damaged data, after asking you, and the node gets it back from them."
-        )
         return Verdict(
             "rot", "refuses", error.reason, directory.name(error.path), error.offset, error.first_index,
-            error.last_index or None, advice, error.exit_code,
+            error.last_index or None, error.advice, error.exit_code,
         )  # fmt: skip
     if isinstance(error, WrongIdentity):
         newer = error.field == "format version"

@@ -18,15 +18,6 @@ from .._output import Output, amount
 from ._directory import DataDirectory
 from ._verdict import Verdict, fit, judge, refusal, show_finding, show_verdict
 
-_UNREAD = (
-    "The node can start, since it does not read this part then, but stops when it reads it later. While the other "
-    "members are intact, stop the node, and then: "
-)
-_SNAPSHOT_ADVICE = (
-    " moves the damaged snapshot to quarantine. The node then starts from the previous snapshot if the log reaches "
-    "back to it. Otherwise it gets one from the leader, and does not vote until then."
-)
-
 
 def verify(directory: DataDirectory, out: Output) -> ExitCode:
     """Check log and snapshots; return the exit code for the worst problem.
@@ -57,7 +48,6 @@ def _severity(verdict: Verdict) -> tuple[int, bool]:
 class _Verification:
     def __init__(self, directory: DataDirectory, out: Output) -> None:
         self._directory = directory
-        self._repair = directory.command("repair")
         self._out = out
         self._seen: set[tuple[str, int]] = set()
         self._worst: Verdict | None = None
@@ -150,9 +140,7 @@ class _Verification:
             index, tail = full_replay(self._directory.files, part.path, part.header, part.following, before)
         except StorageCorrupt as error:
             verdict = refusal(self._directory, error)
-            self._finding(
-                verdict if self._refused else replace(verdict, opening="opens", advice=_UNREAD + self._repair)
-            )
+            self._finding(verdict if self._refused else replace(verdict, opening="opens"))
             return None
         except StorageFailed:
             if not self._directory.is_gone(part.path):
@@ -191,7 +179,6 @@ class _Verification:
                 continue
             verdict = refusal(self._directory, damage)
             self._broken_snapshots = self._broken_snapshots or is_newest
-            verdict = replace(verdict, advice=self._repair + _SNAPSHOT_ADVICE)
             # A start opens the newest snapshot only, which may be one whose name is damaged.
             self._finding(verdict if is_newest or each.position is None else replace(verdict, opening="opens"))
 

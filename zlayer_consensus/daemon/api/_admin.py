@@ -107,7 +107,6 @@ class AdminApi:
             "full": metrics.full,
             "free_bytes": metrics.free_bytes,
             "needed_bytes": metrics.needed_bytes,
-            "repair": metrics.repair.hex(),
             "pending_proposals": metrics.pending_proposals,
             "members": _members(metrics.membership),
             "joint": metrics.membership.joint,
@@ -324,7 +323,6 @@ def _peer(peer: int, metrics: Any) -> dict[str, Any]:
         "lag": metrics.lag,
         "alarmed": metrics.alarmed,
         "full": metrics.full,
-        "repair": metrics.repair.hex(),
         "transport": metrics.transport,
         "last_contact": round(contact, 3) if contact is not None and math.isfinite(contact) else None,
     }

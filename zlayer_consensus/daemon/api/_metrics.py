@@ -312,9 +312,9 @@ def _peers(m: Metrics) -> Iterator[Metric]:
     )
     yield _gauges(
         "zconsensus_peer_excluded",
-        "At the leader: 1 if a peer does not count towards a quorum, because its log has lost entries or was repaired.",
+        "At the leader: 1 if a peer does not count towards a quorum, because its log has lost entries.",
         to,
-        {peer: bool(each.alarmed or each.repair) for peer, each in peers.items()},
+        {peer: each.alarmed for peer, each in peers.items()},
     )
 
 

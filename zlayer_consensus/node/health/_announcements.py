@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from twisted.logger import LogLevel
 
-from ...raft import Member, Membership, PeerAlarm, PeerRepair, RaftCore, SteppedDown, default_name, has_quorum, majority
+from ...raft import Member, Membership, PeerAlarm, RaftCore, SteppedDown, default_name, has_quorum, majority
 from .._context import NodeContext, Part
 from .._log_limit import LogLimit
 from ..members._address_book import AddressBook
@@ -162,19 +162,6 @@ class Announcements(Part):
             match=alarm.match_index,
             last=alarm.last_index,
         )
-
-    def repaired(self, repair: PeerRepair) -> None:
-        """Log that a peer's log was repaired, or is complete again."""
-        if repair.until:
-            self._log.warn(
-                "the log of {peer} was repaired (repair {repair}): it does not count towards a quorum until it has "
-                "entry {until}, which must be committed without it.",
-                peer=self._who(repair.peer),
-                repair=repair.repair.hex(),
-                until=repair.until,
-            )
-        else:
-            self._log.info("the log of {peer} is complete again, and counts.", peer=self._who(repair.peer))
 
     def _who(self, node_id: int) -> str:
         member = self._book.member(node_id)

@@ -91,8 +91,6 @@ class Readiness(Part):
         if self._lifecycle.leaving:
             return "the node is stopping"
         core, me = self._core, self._me.node_id
-        if core.repair:
-            return "its log was repaired, and is not known to be complete yet"
         lag = self._lag()
         if lag and (arriving := self._receiver.under_way()):
             return arriving

@@ -147,13 +147,12 @@ class Bootstrap(Part):
     async def _finish_interrupted(self) -> None:
         """Finish a bootstrap that a crash has interrupted before the first entry, with the stored list of members.
 
-        A node without a stored list has joined, and a node whose log was repaired had entries. Both receive their log
-        from the leader.
+        A node without a stored list has joined, and receives its log from the leader.
         """
         while self._me.initial_members:
             await self._lifecycle.sleep(_RETRY_FROM)
         core, identity = self._core, self._me.identity
-        if core.last == NO_LOG and core.snapshot is None and identity.origin and not identity.repair:
+        if core.last == NO_LOG and core.snapshot is None and identity.origin:
             await self._start_with(decode_members(identity.origin)[1], identity.origin, identity.name)
 
     def _check_list(self, members: list[InitialMember]) -> str:
@@ -257,7 +256,7 @@ class Bootstrap(Part):
                 f"node {reply.node_id} responds at {member.peer_address}, not node {member.node_id}"
             )
         if not reply.members and not reply.membership:
-            if reply.cluster_id:  # it has joined or lost its stored list, and its log is empty
+            if reply.cluster_id:  # it has joined, and its log is empty
                 return f"belongs to cluster {reply.cluster_id.hex()}, but does not know its members yet"
             return "runs, but has not been told to bootstrap the cluster"
         if reply.members != listed and not reply.membership:

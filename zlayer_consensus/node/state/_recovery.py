@@ -16,7 +16,7 @@ async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore,
     :param name: the configured name, or an empty string.
     :raises StorageError: if a store cannot be opened or belongs to another node, or the two do not fit together.
     """
-    start = dataclasses.replace(await log_store.open(), repair=log_store.identity.repair)
+    start = await log_store.open()
     check_node(log_store.identity, node_id, name)
     manifest = await store.open()
     must_yield = log_needs_reset(start, manifest)

@@ -90,14 +90,6 @@ class MemLogStore:
         self.identity = adopted
         return succeed(None)
 
-    def clear_repair(self) -> Deferred[None]:
-        """See :meth:`ILogStore.clear_repair`."""
-        refusal = self._refusal("clear_repair")
-        if refusal is not None:
-            return fail(refusal)
-        self.identity = replace(self.identity, repair=b"")
-        return succeed(None)
-
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
         """See :meth:`ILogStore.save_run_ids`."""
         refusal = self._refusal("save_run_ids")

@@ -153,13 +153,6 @@ class FileLogStore:
     def _adopted(self, identity: Identity) -> None:
         self.identity = identity
 
-    def clear_repair(self) -> Deferred[None]:
-        """See :meth:`ILogStore.clear_repair`."""
-        refusal = self._refusal("clear_repair")
-        if refusal is not None:
-            return fail(refusal)
-        return self._run(self._writer.clear_repair).addCallback(self._adopted)
-
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
         """See :meth:`ILogStore.save_run_ids`."""
         refusal = self._refusal("save_run_ids")

@@ -193,15 +193,6 @@ class LogWriter:
         return adopted
 
     @_final
-    def clear_repair(self) -> Identity:
-        """Clear ``identity.repair``; see ``ILogStore.clear_repair``."""
-        if self._identity.repair:
-            unmarked = replace(self._identity, repair=b"")
-            write_identity(self._file_system, self._layout.directory, unmarked)
-            self._identity = unmarked
-        return self._identity
-
-    @_final
     def move(self, identity: Identity, state: HardState) -> None:
         """Move the log to another cluster, durably, in a recovery from the loss of a majority.
 

@@ -85,7 +85,7 @@ else:
 
 REQUESTS: dict[str, Any] = {
     "vote": VoteRequest(5, LogId(4, 10), 3, True, False),
-    "heartbeat": HeartbeatRequest(5, 7, 9, b"r" * 16),
+    "heartbeat": HeartbeatRequest(5, 7, 9, True),
     "append": AppendRequest(
         5, 2, 3, LogId(4, 10), (Entry.make(11, 4, EntryKind.COMMAND, b"x" * 9), Entry.make(12, 5, EntryKind.NOOP)), 11
     ),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from typing import Any
 
 from ...network import SnapshotChunkReply
@@ -28,7 +28,7 @@ from ...raft import (
 )
 from .._inside import Inside
 from ._evidence import Evidence, quorum
-from ._mirror import Copy, Mark, Mirror, mark, positions
+from ._mirror import Copy, Mark, Mirror, mark
 
 
 class Violation(Exception):
@@ -95,8 +95,6 @@ class Checker:
         """Called with the id of a node that has just appended a new configuration."""
         self.on_entry: Callable[[Entry, int | None], object] | None = None
         """Called with each entry that a node writes, and the term of the entry before it."""
-        self.on_repair_cleared: Callable[[int], object] | None = None
-        """Called with the id of a node whose repaired log is complete again."""
         self.elections = 0
         self.snapshots = 0
         """How often a node took or received a newer snapshot than it had."""
@@ -117,8 +115,6 @@ class Checker:
         self._votes: dict[tuple[int, int], int] = {}
         self._known: dict[tuple[int, int], tuple[int, int | None]] = {}
         """The checksum and the term of the predecessor for every entry that any node ever had, by (index, term)."""
-        self._before_repair: dict[int, Copy] = {}
-        """The durable logs of repaired nodes before the repair, until their logs are complete again."""
 
     def violated(self, invariant: str, text: str) -> Violation:
         """Record a violation, and return it for the caller to raise."""
@@ -149,29 +145,6 @@ class Checker:
             memberships += [observed.membership] if observed.membership is not None else []
             self._commit(node_id, observed.commit, observed.purging.index, latest.state.term, tuple(memberships))
         self._observed.pop(node_id, None)
-
-    def repaired(self, node_id: int, start: RecoveredState) -> None:
-        """Record that a node's damaged log was truncated by a repair, so that it may have lost entries and votes.
-
-        If the lost part contained a truncation, the entries that it removed are back. Entries that the node
-        acknowledged before the repair still count for a leader that does not know of the repair. That is safe: the node
-        does not vote, so the next leader needs the votes of the other nodes that hold these entries.
-        """
-        self._taken.pop(node_id, None)
-        self._before_repair[node_id] = self.mirrors[node_id].durable
-        left = list(positions(start))
-        unknown = [each for each in left if (each.index, each.term) not in self._known]
-        self._require("repair", f"left are {unknown}, which nobody ever had" if unknown else "", f"node {node_id}")
-        marks = [(each.term, self._known[each.index, each.term][0]) for each in left]
-        configs = [each for each in left if each in self.configs]
-        self.mirrors[node_id] = Mirror.repaired(start, marks, configs)
-        self._votes = {key: candidate for key, candidate in self._votes.items() if key[1] != node_id}
-
-    def repair_cleared(self, node_id: int) -> None:
-        """Record that the leader has confirmed a repaired log as complete, and that the repair marker is gone."""
-        self._before_repair.pop(node_id, None)
-        if self.on_repair_cleared is not None:
-            self.on_repair_cleared(node_id)
 
     # Events of log stores
 
@@ -374,8 +347,7 @@ class Checker:
             since = observed.newest[0].index if observed.newest else 0
             further = [self.configs[each] for each in self.mirrors[node_id].latest.configs if each.index > since]
             memberships = (observed.membership or core.membership, *further, core.membership)
-            known = {peer for peer, each in core.progress().items() if each.repair} if self._before_repair else set()
-            self._commit(node_id, observed.commit, commit, term, memberships, known)
+            self._commit(node_id, observed.commit, commit, term, memberships)
         former = observed.membership
         self._configuration(node_id, observed, core)
         new = role is Role.LEADER and (observed.role is not Role.LEADER or term != observed.term)
@@ -464,20 +436,11 @@ class Checker:
         right = new.outgoing == (old.voters if new.voters != old.voters else frozenset())
         return "" if right else f"voters go from {sorted(old.voters)} to {new}"
 
-    def _commit(
-        self,
-        node_id: int,
-        seen: int,
-        commit: int,
-        term: int,
-        memberships: tuple[Membership, ...],
-        repaired: Set[int] = frozenset(),
-    ) -> None:
+    def _commit(self, node_id: int, seen: int, commit: int, term: int, memberships: tuple[Membership, ...]) -> None:
         """Check that newly committed entries are on a quorum, and match what was committed before.
 
         :param seen: the previous commit index of the node.
         :param memberships: the configurations that the node may have used to count the quorum.
-        :param repaired: the nodes that it knows to be repaired.
         """
         latest, committed = self.mirrors[node_id].latest, self.committed
         for index in range(max(seen, latest.base.index) + 1, commit + 1):
@@ -489,7 +452,7 @@ class Checker:
                     text = f"node {node_id} commits {found} at {index}, where {committed[index - 1]} was committed"
                     raise self.violated("commit is final", text)
                 continue
-            having = {i for i in self.mirrors if self._has(i, index, found, i not in repaired)}
+            having = {i for i, mirror in self.mirrors.items() if mirror.durable.covers(index, found)}
             if not any(quorum(membership, having) for membership in memberships):
                 voters = [(sorted(each.voters), sorted(each.outgoing)) for each in memberships]
                 text = (
@@ -510,16 +473,6 @@ class Checker:
                 self._committed_configs.append(position)
         if commit > len(committed):
             raise self.violated("commit", f"node {node_id} says {commit} is committed, known is {len(committed)}")
-
-    def _has(self, node_id: int, index: int, found: Mark, before: bool) -> bool:
-        """Return whether a node has an entry durably.
-
-        :param before: whether to count entries that the node had before its log was repaired.
-        """
-        mirror, earlier = self.mirrors.get(node_id), self._before_repair.get(node_id)
-        if before and earlier is not None and earlier.covers(index, found):
-            return True
-        return mirror is not None and mirror.durable.covers(index, found)
 
     def _elected(self, node_id: int, term: int) -> None:
         self.elections += 1

@@ -84,7 +84,6 @@ class Host:
     :param checker: records violations.
     :param quorums: knows which nodes were removed.
     :param launch: creates the next process of this machine.
-    :param repair: repairs the damaged log of this machine, and returns whether that was possible.
     """
 
     def __init__(
@@ -96,7 +95,6 @@ class Host:
         checker: Checker,
         quorums: Quorums,
         launch: Callable[[Host], Process],
-        repair: Callable[[Host], bool],
     ) -> None:
         self.node_id = node_id
         self.founder = founder
@@ -142,7 +140,6 @@ class Host:
         self._checker = checker
         self._quorums = quorums
         self._launch = launch
-        self._repair = repair
         self._watching: list[Trigger] = []
 
     @property
@@ -357,10 +354,7 @@ class Host:
             self.gone = "removed"
         elif code == "storage_corrupt":
             context.count("bit rot refused")
-            if self.random.random() < 0.7 and self._repair(self):
-                self.restart(context.span(self.random))
-            else:
-                self.gone = "damaged"
+            self.gone = "damaged"
         elif code == "version_too_old":
             self.upgraded = True
             self.restart(context.span(self.random))

@@ -104,14 +104,6 @@ class Mirror:
         if upto.index <= self.durable.last:
             self.durable.purge(upto)
 
-    @classmethod
-    def repaired(cls, start: RecoveredState, marks: list[Mark], configs: list[LogId]) -> Mirror:
-        """Return the mirror of a repaired log, with the marks and configurations that are left in it."""
-        other = cls()
-        other.durable = Copy(start.purged, marks, start.hard_state, configs)
-        other.latest = other.durable.copy()
-        return other
-
     def opened(self, start: RecoveredState) -> str:
         """Check a recovered log. Return what is wrong with it, or adopt its state and return an empty string."""
         wrong = self._compare_state(start.hard_state)

@@ -55,14 +55,6 @@ class ObservedLogStore:
         """See :meth:`~zlayer_consensus.storage.ILogStore.adopt`."""
         return self._inner.adopt(identity)
 
-    def clear_repair(self) -> Deferred[None]:
-        """See :meth:`~zlayer_consensus.storage.ILogStore.clear_repair`."""
-
-        def cleared(_: None) -> None:
-            self._checker.repair_cleared(self._node_id)
-
-        return self._inner.clear_repair().addCallback(cleared)
-
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
         """See :meth:`~zlayer_consensus.storage.ILogStore.save_run_ids`."""
         return self._inner.save_run_ids(known_run_ids)

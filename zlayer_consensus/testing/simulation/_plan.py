@@ -323,7 +323,7 @@ KINDS = {
     "disk error": 1.0,
     "bit rot": 2.0,
     "bit rot while running": 2.0,
-    "lost tail": 3.0,
+    "lost tail": 1.0,
     "wipe": 1.0,
     "add voter": 2.0,
     "add learner": 1.5,
@@ -358,7 +358,6 @@ _STAGE_TIMEOUTS = 2.5
 SEPARATE_KINDS = {
     "overtaken leader": 0.06,
     **STAGED_KINDS,
-    "lost commit": 0.06,
     "new addresses": 0.06,
     "copied disk": 0.06,
     "outdated disk": 0.06,

@@ -33,7 +33,6 @@ from .faults._members import MemberFaults
 from .faults._network import NetworkFaults
 from .faults._non_members import NonMemberFaults
 from .faults._process import ProcessFaults
-from .faults._repair import Operator
 from .faults._snapshots import SnapshotFaults
 
 
@@ -81,8 +80,7 @@ class World:
             scenario=scenario,
             stopped=self._node_stopped,
         )
-        operator = Operator(context, hosts, checker, quorums)
-        make = partial(Host, context=context, checker=checker, quorums=quorums, launch=launch, repair=operator.repair)
+        make = partial(Host, context=context, checker=checker, quorums=quorums, launch=launch)
         cluster = Cluster(context, hosts, make)
         traffic = Traffic(context, hosts, network, recorder, checker, working)
         workload = Workload(context, scenario, cluster, ledger, checker, working)
@@ -109,7 +107,6 @@ class World:
         timeline.after = self._after
         checker.on_configuration = changes.configured
         checker.on_entry = working.appended
-        checker.on_repair_cleared = self._repair_cleared
 
         self.timeline = timeline
         self.recorder = recorder
@@ -117,7 +114,6 @@ class World:
         self.checker = checker
         self.workload = workload
         self._ledger = ledger
-        self._quorums = quorums
         self._working = working
         self._network = network
         self._cluster = cluster
@@ -138,11 +134,6 @@ class World:
     def _node_stopped(self, process: Process) -> None:
         self.workload.stopped(process)
         process.host.stopped(process)
-
-    def _repair_cleared(self, node_id: int) -> None:
-        """Record that the repaired log of a node is complete again."""
-        self.context.count("repair cleared")
-        self._quorums.found(node_id)
 
     # Running
 

@@ -70,7 +70,6 @@ class Faults:
             "bit rot": disks.rot,
             "bit rot while running": disks.rot_while_running,
             "lost tail": disks.lost_tail,
-            "lost commit": disks.lost_commit,
             "wipe": disks.wipe,
             "lost disk": disks.lost_disk,
             "copied disk": copies.copied_disk,

@@ -99,60 +99,24 @@ class DiskFaults:
         host.arm((operation,), random.choice((1, 1, random.randint(1, 8))), fire)
 
     def lost_tail(self, random: Random) -> None:
-        """Damage the end of a voter's log, with its latest acknowledged entries, and kill the leader later (J-98).
-
-        Often a minority of voters is cut off before that: then only the leader and this voter had these entries.
-        """
-        self._lose_tail(random, 0.7, (1, 500, 2000, 8000), 0)
-
-    def lost_commit(self, random: Random) -> None:
-        """Do the same as :meth:`lost_tail`, but always with a lagging minority, more damage, and a longer outage."""
-        self._lose_tail(random, 1.0, (1500, 3000, 6000), 5)
-
-    def _lose_tail(self, random: Random, alone: float, sizes: tuple[int, ...], away: int) -> None:
+        """Damage the last records of a stopped node: it must not take them for an unfinished write (S-02)."""
         host = self.expendable_host(random)
-        if host is None or host.when_down is not None or host.process is None:
+        if host is None or host.when_down is not None:
             return
         self._quorums.lose(host.node_id, "damaged")
-        late = self._fall_behind(random, host) if random.random() < alone else set()
 
         def flip(orderly: bool) -> None:
             logs = [path for path, _ in host.files.files() if path.endswith(".seg")]
             if not orderly or not logs:
                 self._quorums.found(host.node_id)
-                self._network.reconnect(late)
                 return
             path = max(logs)
             used = len(host.files.peek(path, 0, 1 << 30).rstrip(b"\0"))
-            offset = max(0, used - random.choice(sizes))
-            self._flip(host, random, path, offset, "lost tail")
-            host.restart(0.1 * self._context.span(random))
-            self._context.later(0.0 if late else random.choice((0.1, 1.0)) * self._context.span(random), strike)
-
-        def strike() -> None:
-            for leader in self._cluster.leaders()[:1]:
-                if leader is not host:
-                    leader.kill()
-                    leader.restart(self._context.long_span(random) + away * self._context.config.election_timeout_max)
-            self._network.reconnect(late)
+            self._flip(host, random, path, max(0, used - random.choice((1, 500, 2000, 8000))), "lost tail")
+            host.restart(self._context.span(random))
 
         host.when_down = flip
-        self._context.later(
-            random.random() * self._context.long_span(random) if late else 0.0, self._cluster.shut_down, host
-        )
-
-    def _fall_behind(self, random: Random, host: Host) -> set[tuple[str, str]]:
-        """Cut off a minority of the voters, neither the leader nor ``host`` among them; return the links."""
-        voters = self._quorums.committed().voters
-        running = [each for each in self._cluster.hosts.values() if each.process is not None and each.node_id in voters]
-        others = [each.address for each in running if each is not host and each not in self._cluster.leaders()]
-        random.shuffle(others)
-        late = others[: (len(voters) - 1) // 2]
-        rest = [each.address for each in self._cluster.hosts.values() if each.address not in late]
-        pairs = self._network.partition(late, rest)
-        # Heal the partition eventually, even if the later steps of the fault never run.
-        self._context.later(4 * self._context.long_span(random), self._network.reconnect, pairs)
-        return pairs
+        self._cluster.shut_down(host)
 
     def _is_member(self, host: Host) -> bool:
         return host.own_disk is None and host.node_id in self._quorums.committed().members
