@@ -1,5 +1,5 @@
-"""A snapshot on its way breaks off, three times: its receiver is stopped for a while, and goes on where it was; it is
-killed, and goes on there, too; the sender is killed, and another one begins afresh.
+"""A snapshot transfer is interrupted three times. If the receiver is stopped for a while, the transfer continues. If
+the receiver or the sender is killed, it starts over.
 
 ``python -m tests.acceptance.broken_off --keys 200000``
 """
@@ -75,8 +75,10 @@ class BrokenOff:
         await self._installed(down)
         sent = self._sent(leader, down)[told:]
         scene.say(f"node {down} was killed when it had {there} bytes; it was sent {sent} after that")
-        if not sent or not 0 <= there - sent[0][1] <= 1:  # the byte that ends a part is sent again
-            raise Violation(f"node {down} had {there} bytes, and was sent {sent}")
+        if not sent or sent[0][1]:
+            raise Violation(f"the transfer to node {down} did not start over: {sent}")
+        if self._received(down):
+            raise Violation(f"node {down} has kept parts of the interrupted transfer")
 
     async def _sender_killed(self, leader: int) -> None:
         scene = self._scene
@@ -138,13 +140,13 @@ class BrokenOff:
         directory = os.path.join(self._scene.cluster.nodes[node_id].directory, "data", "snap")
         there = 0
         for path, _, names in os.walk(directory):
-            if "announced" in names:
-                there += sum(_size(os.path.join(path, name)) for name in names if name != "announced")
+            if path.endswith(".tmp"):
+                there += sum(_size(os.path.join(path, name)) for name in names)
         return there
 
 
 def _size(path: str) -> int:
-    """Return the size of a file that may get another name at any time."""
+    """Return the size of a file that may be renamed or deleted at any time."""
     try:
         return os.path.getsize(path)
     except FileNotFoundError:

@@ -136,60 +136,42 @@ class BreakTests(TransferCase):
         """The leader has given the transfer up; the next one goes on where it was."""
         self.goes_on_after(lambda: self.lose_connection(self.lead._node.config.snapshot_timeout + 30.0))
 
-    def test_receiver_that_restarts(self) -> None:
-        """Its next process goes on where that one was (H-66)."""
-        self.goes_on_after(lambda: self.restart(orderly=True))
-
-    def test_receiver_that_is_killed(self) -> None:
-        """The same, without a word (H-66)."""
-        self.goes_on_after(lambda: self.restart(orderly=False))
-
-    def test_receiver_that_restarts_while_it_is_not_asked(self) -> None:
-        """It keeps them as long as they may be needed, through further restarts."""
-
-        def restarts() -> None:
-            self.isolate()
-            for orderly in (True, False, True):
-                self.restart(orderly=orderly)
-                self.isolate()
-                self.assertEqual(len(self.unfinished()), 1)
-
-        self.goes_on_after(restarts)
-
-    def test_rot_in_a_part_under_way(self) -> None:
-        """It is sent again, as fast as all else."""
+    def starts_over_after_restart(self, *, orderly: bool) -> None:
         self.cluster.network.heal()
         self.until_sent(0.6)
-        self.isolate()
-        [name] = self.unfinished()
-        [part] = [each for each in self.cluster.disks[self.behind].list(f"/data/snap/{name}") if each.endswith(".part")]
-        self.cluster.disks[self.behind].corrupt(f"/data/snap/{name}/{part}", 100, b"\xff\xff")
-        self.restart(orderly=False)
-        self.sent.clear()
-        self.until_installed(2.0)
-        sizes = [size for size, _ in self.manifest(self.lead_id).parts]
-        self.assertEqual(min(sent.begin for sent in self.sent), sum(sizes[: int(part.removesuffix(".part"))]))
-
-    def test_rot_in_what_was_received(self) -> None:
-        """It is seen before it is installed; the snapshot is sent again, and the node goes on."""
-        self.cluster.network.heal()
-        self.until_sent(0.6)
-        self.isolate()
-        [name] = self.unfinished()
-        self.cluster.disks[self.behind].corrupt(f"/data/snap/{name}/1", 100, b"\xff\xff")
-        self.restart(orderly=False)
+        self.restart(orderly=orderly)
+        self.assertEqual(self.unfinished(), [])
         self.sent.clear()
         self.until_installed()
-        self.assertEqual(self.sent[-1].end, self.manifest(self.lead_id).size)
         self.assertEqual(min(sent.begin for sent in self.sent), 0)
-        self.assertFalse(self.cluster.nodes[self.behind].metrics().stopped)
+        self.assertEqual(self.sent[-1].end, self.manifest(self.lead_id).size)
+
+    def test_transfer_starts_over_after_the_receiver_has_restarted(self) -> None:
+        self.starts_over_after_restart(orderly=True)
+
+    def test_transfer_starts_over_after_the_receiver_was_killed(self) -> None:
+        self.starts_over_after_restart(orderly=False)
+
+    def test_part_that_is_damaged_while_it_arrives_is_sent_again(self) -> None:
+        self.cluster.network.heal()
+        self.until_sent(0.6)
+        self.isolate()
+        self.cluster.run(0.1)
+        [name] = self.unfinished()
+        disk = self.cluster.disks[self.behind]
+        part = max(map(int, disk.list(f"/data/snap/{name}")))
+        sizes = [size for size, _ in self.manifest(self.lead_id).parts]
+        self.assertLess(disk.size(f"/data/snap/{name}/{part}"), sizes[part])
+        disk.corrupt(f"/data/snap/{name}/{part}", 100, b"\xff\xff")
+        self.sent.clear()
+        self.cluster.network.heal()
+        self.until_installed()
+        self.assertEqual(min(sent.begin for sent in self.sent), sum(sizes[:part]))
 
     def test_a_later_snapshot_of_the_same_leader(self) -> None:
         """What was received of the earlier one is of no use any more, and goes."""
         self.cluster.network.heal()
         self.until_sent(0.6)
-        self.isolate()
-        self.restart(orderly=True)
         self.isolate()
         self.cluster.run(self.lead._node.config.snapshot_timeout + 30.0, step=0.1)
         self.fill()

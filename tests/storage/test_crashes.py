@@ -5,8 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 from collections.abc import Hashable, Iterator, Sequence
-from dataclasses import replace
-from typing import Any, ClassVar
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -15,7 +14,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.crashes import make_log, make_machine_store
 from tests.kits.rewriting_log_store import RewritingLogStore
 from zlayer_consensus.errors import StorageFailed
-from zlayer_consensus.raft import LogId
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, IExecutor
 from zlayer_consensus.storage.log.recovery import _Recovery
 from zlayer_consensus.testing import SimulatedFileSystem
@@ -29,15 +27,11 @@ from zlayer_consensus.testing.crashes import (
     explore_crashes,
 )
 from zlayer_consensus.testing.crashes._explore import explore_failures
-from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogSubject, log_story, outcome
+from zlayer_consensus.testing.crashes._logs import GatedExecutor, LogSubject, log_story
 from zlayer_consensus.testing.crashes._scripts import SCRIPTS, random_script
 from zlayer_consensus.testing.crashes._snapshots import (
-    SNAPSHOT_STEPS,
     SnapshotContent,
-    SnapshotStep,
     SnapshotSubject,
-    read_newest,
-    receive,
 )
 from zlayer_consensus.testing.crashes._survivors import survivors
 
@@ -60,37 +54,13 @@ class FileLogCrashTests(LogStoreCrashContract, SynchronousTestCase):
 
 
 class TidySnapshotSubject(SnapshotSubject):
-    """Sees that an opening leaves nothing unfinished but parts of a transfer, and that the transfer can go on."""
-
-    sent: ClassVar = {
-        step.content.point.last: step.content
-        for steps in SNAPSHOT_STEPS.values()
-        for step in steps
-        if isinstance(step, SnapshotStep)
-    }
+    """Also checks that opening the store deletes all unfinished snapshots."""
 
     def recover(self, files: SimulatedFileSystem) -> SnapshotContent | None:
         found = super().recover(files)
-        left = self.unfinished(files)
-        if left:
-            [name] = left
-            self.go_on_with(files.crash("all"), name)
+        if left := [name for name in files.list("/data/snap") if name.endswith(".tmp")]:
+            raise AssertionError(f"opening the store has not deleted {left}")
         return found
-
-    def unfinished(self, files: SimulatedFileSystem) -> list[str]:
-        return [name for name in files.list("/data/snap") if name.endswith(".tmp")]
-
-    def go_on_with(self, files: SimulatedFileSystem, name: str) -> None:
-        index, term = name.partition(".")[0].split("-")
-        made = self.sent[LogId(int(term), int(index))]
-        store = make_machine_store(files, GatedExecutor())
-        outcome(store.open())
-        parts = [each for each in files.list(f"/data/snap/{name}") if each != "announced"]
-        receive(store, made)
-        after = read_newest(store)
-        outcome(store.close())
-        if not parts or after != replace(made, installed=True) or self.unfinished(files):
-            raise AssertionError(f"{parts} were received, and the transfer did not go on to its end: {after}")
 
 
 @pytest.mark.slow

@@ -378,8 +378,7 @@ class ISnapshotReceiver(Interface):
     def publish() -> Deferred[Manifest]:
         """Make the snapshot durable and the newest one, with ``installed`` set in its manifest.
 
-        :raises ValueError: if parts are missing, or a part that an earlier process received is damaged now. Call
-            ``abort``, and receive the snapshot again.
+        :raises ValueError: if parts are missing, or if a newer snapshot was published meanwhile.
         """
 
     def abort() -> Deferred[None]:
@@ -395,8 +394,7 @@ class IStateMachineStore(Interface):
     def open() -> Deferred[Manifest | None]:
         """Find the newest snapshot, and delete unfinished ones. The state itself is not read yet.
 
-        Received parts of an unfinished transfer may stay, so that :meth:`receiver` can continue it. A machine that
-        provides :class:`IWorkingDirectory` is opened as well.
+        A machine that provides :class:`IWorkingDirectory` is opened as well.
 
         :raises StorageCorrupt: if the newest snapshot's manifest is damaged, or does not fit its files.
         """
@@ -429,8 +427,8 @@ class IStateMachineStore(Interface):
     def receiver(manifest: Manifest) -> ISnapshotReceiver:
         """Start receiving a snapshot, or continue the current transfer if it has the same manifest.
 
-        A transfer can thus continue after a lost connection and, if the store keeps received parts, after a restart.
-        A current transfer with another manifest is cancelled, and its receiver refuses further writes.
+        A transfer can thus continue after a lost connection. A current transfer with another manifest is cancelled,
+        and its receiver refuses further writes.
 
         :raises ValueError: if there is a newer snapshot, or one of the same index and another term.
         """

@@ -16,7 +16,6 @@ from .._executor import IExecutor, ThreadExecutor
 from .._function_machine import as_state_machine
 from ..files import IFileSystem, RealFileSystem
 from ..interfaces import ApplyContext, IStateMachine, IStateMachineStore, Manifest
-from ._received import Received
 from ._scrub import ScrubProgress, SnapshotScrub
 from ._store import SnapshotStore
 from ._streams import BUFFER_BYTES, ReaderParts, ReceiverParts, WriterParts
@@ -134,7 +133,7 @@ class FileStateMachine(SnapshotStore):
         self._part_bytes = part_bytes
         self._reserve = reserve
 
-    def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
+    def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...]]:
         return self._directory.open(self._keep)
 
     def _writer_parts(self, point: SnapshotPoint) -> WriterParts:
@@ -144,11 +143,8 @@ class FileStateMachine(SnapshotStore):
         directory = self._directory
         return PartsReader(directory.files, directory.path_of(manifest.point.last), manifest, directory.block_bytes)
 
-    def _receiver_parts(self, manifest: Manifest, received: Received | None) -> ReceiverParts:
-        return PartsReceiver(self._directory, manifest, received)
-
-    def _forget_received(self, received: Received) -> None:
-        self._directory.discard(received.path)
+    def _receiver_parts(self, manifest: Manifest) -> ReceiverParts:
+        return PartsReceiver(self._directory, manifest)
 
     def _remove(self, position: LogId) -> None:
         self._directory.remove(position)

@@ -14,7 +14,6 @@ from ...raft import LogId, SnapshotPoint
 from .._executor import InlineExecutor
 from .._function_machine import FunctionStateMachine, as_state_machine
 from ..interfaces import ApplyContext, IStateMachine, IStateMachineStore, Manifest
-from ._received import Received
 from ._scrub import ScrubProgress
 from ._store import SnapshotStore
 from ._streams import ReaderParts, ReceiverParts, WriterParts
@@ -79,9 +78,9 @@ class MemStateMachine(SnapshotStore):
         other._snapshots = self._snapshots
         return other
 
-    def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
+    def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...]]:
         positions = tuple(sorted(self._snapshots, key=lambda position: position.index))
-        return (self._snapshots[positions[-1]].manifest if positions else None), positions, None
+        return (self._snapshots[positions[-1]].manifest if positions else None), positions
 
     def _writer_parts(self, point: SnapshotPoint) -> WriterParts:
         return _Writer(self._snapshots)
@@ -89,11 +88,8 @@ class MemStateMachine(SnapshotStore):
     def _reader_parts(self, manifest: Manifest) -> ReaderParts:
         return _Reader(self._snapshots[manifest.point.last])
 
-    def _receiver_parts(self, manifest: Manifest, received: Received | None) -> ReceiverParts:
+    def _receiver_parts(self, manifest: Manifest) -> ReceiverParts:
         return _Receiver(self._snapshots, manifest)
-
-    def _forget_received(self, received: Received) -> None:
-        """Do nothing: a transfer never survives the process."""
 
     def _remove(self, position: LogId) -> None:
         del self._snapshots[position]
@@ -163,8 +159,6 @@ class _Reader:
 
 
 class _Receiver:
-    start = (0, 0)
-
     def __init__(self, snapshots: dict[LogId, _Snapshot], manifest: Manifest) -> None:
         self._snapshots = snapshots
         self._manifest = manifest
@@ -189,9 +183,6 @@ class _Receiver:
 
     def publish(self, manifest: Manifest) -> Manifest:
         return _publish(self._snapshots, manifest, self._parts)
-
-    def suspend(self) -> None:
-        self.discard()
 
     def discard(self) -> None:
         self._parts, self._data = [], bytearray()

@@ -22,7 +22,6 @@ from ..interfaces import (
     Manifest,
     ScrubStep,
 )
-from ._received import Received
 from ._scrub import ScrubProgress
 from ._streams import BUFFER_BYTES, Reader, ReaderParts, Receiver, ReceiverParts, Writer, WriterParts, uncancelled
 from ._working_directory import WorkingDirectory
@@ -69,8 +68,6 @@ class SnapshotStore:
         self._readers: Counter[LogId] = Counter()
         self._writer: Writer | None = None
         self._receiver: Receiver | None = None
-        self._received: Received | None = None
-        """A transfer that an earlier process has left incomplete, until it is continued or deleted."""
         self._to_scrub: list[LogId] = []
         """The snapshots that the current scrub has yet to verify, oldest first."""
         self._reservation_failure_logged = False
@@ -78,8 +75,8 @@ class SnapshotStore:
 
     # Implemented by subclasses. All except `_..._parts` and `_scrub_step` block.
 
-    def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
-        """Return the newest snapshot, all positions, oldest first, and an interrupted transfer, if there is one."""
+    def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...]]:
+        """Return the newest snapshot, and all positions, oldest first."""
         raise NotImplementedError
 
     def _writer_parts(self, point: SnapshotPoint) -> WriterParts:
@@ -88,11 +85,7 @@ class SnapshotStore:
     def _reader_parts(self, manifest: Manifest) -> ReaderParts:
         raise NotImplementedError
 
-    def _receiver_parts(self, manifest: Manifest, received: Received | None) -> ReceiverParts:
-        raise NotImplementedError
-
-    def _forget_received(self, received: Received) -> None:
-        """Delete the data of an interrupted transfer."""
+    def _receiver_parts(self, manifest: Manifest) -> ReceiverParts:
         raise NotImplementedError
 
     def _remove(self, position: LogId) -> None:
@@ -120,7 +113,7 @@ class SnapshotStore:
         self._state = "opening"
         try:
             async with self._opening:
-                self._newest, positions, self._received = await self._executor.run(self._recover)
+                self._newest, positions = await self._executor.run(self._recover)
                 await self._open_machine()
         except Exception:
             if self._state == "opening":
@@ -198,18 +191,9 @@ class SnapshotStore:
             if self._receiver is receiver:
                 self._receiver = None
 
-        parts = self._receiver_parts(manifest, self._take_received(manifest))
-        receiver = Receiver(self._executor, parts, manifest, self._publish, ended)
+        receiver = Receiver(self._executor, self._receiver_parts(manifest), manifest, self._publish, ended)
         self._receiver = receiver
         return receiver
-
-    def _take_received(self, manifest: Manifest) -> Received | None:
-        """Return the interrupted transfer of this snapshot. An interrupted transfer of another snapshot is deleted."""
-        received, self._received = self._received, None
-        if received is None or received.manifest == manifest:
-            return received
-        self._in_background(self._executor.run(self._forget_received, received))
-        return None
 
     def scrub(self, max_bytes: int) -> Deferred[ScrubStep]:
         """See :meth:`IStateMachineStore.scrub`."""
@@ -246,7 +230,7 @@ class SnapshotStore:
         return self._newest is not None and self._newest.point.last == position
 
     def close(self) -> Deferred[None]:
-        """See :meth:`IStateMachineStore.close`. Deletes unpublished snapshots, but keeps received data."""
+        """See :meth:`IStateMachineStore.close`. Deletes unpublished snapshots."""
         if self._state == "closed":
             return succeed(None)
         opened, self._state = self._state != "new", "closed"
@@ -269,7 +253,7 @@ class SnapshotStore:
         if self._writer is not None:
             steps.append(self._writer.abort)
         if self._receiver is not None:
-            steps.append(self._receiver.suspend)
+            steps.append(self._receiver.abort)
         if self._machine_is_open:
             machine: Any = self.machine
             steps.append(lambda: maybeDeferred(machine.close))
@@ -300,10 +284,6 @@ class SnapshotStore:
             self._positions.sort(key=lambda position: position.index)
         if self._newest is None or manifest.point.last.index >= self._newest.point.last.index:
             self._newest = manifest
-        received = self._received
-        if received is not None and received.manifest.point.last.index <= self._newest.point.last.index:
-            self._received = None
-            self._in_background(self._executor.run(self._forget_received, received))
         await self._prune()
         return manifest
 

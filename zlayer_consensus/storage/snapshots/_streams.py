@@ -49,10 +49,6 @@ class ReaderParts(Protocol):
 class ReceiverParts(Protocol):
     """The blocking part of a receiver."""
 
-    @property
-    def start(self) -> tuple[int, int]:
-        """Part and offset of the first byte to receive. It is not the beginning if an earlier transfer continues."""
-
     def write(self, part: int, offset: int, data: bytes) -> None:
         """Write bytes of a part. The last ones trigger its verification.
 
@@ -60,13 +56,7 @@ class ReceiverParts(Protocol):
         """
 
     def publish(self, manifest: Manifest) -> Manifest:
-        """Make the snapshot durable under its final name.
-
-        :raises ValueError: if a part from an earlier transfer does not match the manifest.
-        """
-
-    def suspend(self) -> None:
-        """Close open files, and keep the received data, so that the transfer can continue later."""
+        """Make the snapshot durable under its final name."""
 
     def discard(self) -> None:
         """Delete the received data."""
@@ -288,7 +278,7 @@ class Receiver(_Unpublished):
     ) -> None:
         super().__init__(executor, publish, ended)
         self.manifest = manifest
-        self.position = parts.start
+        self.position = (0, 0)
         self.failed = False
         """Whether the storage failed, so that this receiver cannot continue."""
         self._parts: ReceiverParts = parts
@@ -353,14 +343,3 @@ class Receiver(_Unpublished):
             raise
         self._end()
         return manifest
-
-    def suspend(self) -> Deferred[None]:
-        """Stop, and keep the received data for a later process. Does nothing after ``publish`` or ``abort``."""
-        if self._state in ("ended", "aborted"):
-            return succeed(None)
-        self._state = "suspended"
-        return uncancelled(self._suspend())
-
-    async def _suspend(self) -> None:
-        await self._executor.run(self._parts.suspend)
-        self._end()

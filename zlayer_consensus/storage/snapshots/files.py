@@ -16,7 +16,6 @@ from ...errors import StorageCorrupt, StorageFailed
 from ...raft import MAX_INDEX, MAX_TERM, LogId, SnapshotPoint
 from ..files import IFile, IFileLock, IFileSystem
 from ..interfaces import Manifest
-from ._received import ANNOUNCED, PARTIAL_SUFFIX, Received, announce, find_received, tidy
 from ._reserve import SnapshotReserve
 from .format import MAX_MANIFEST_FILE, MAX_PARTS, ManifestDamage, seal_manifest, unseal_manifest
 from .parts import BLOCK_BYTES, check_size, corrupt, verify_part
@@ -46,13 +45,12 @@ class SnapshotDirectory:
         self._lock: IFileLock | None = None
         self._numbers = itertools.count()
 
-    def open(self, keep: int) -> tuple[Manifest | None, tuple[LogId, ...], Received | None]:
+    def open(self, keep: int) -> tuple[Manifest | None, tuple[LogId, ...]]:
         """Lock the directory, and delete leftovers and snapshots beyond ``keep``.
 
         The result is durable: the directory is synced first, as a crash may have followed a rename.
 
-        :return: the newest snapshot, all positions in order, and an interrupted transfer that can continue.
-
+        :return: the newest snapshot, and all positions in order.
         :raises StorageCorrupt: if the newest snapshot is damaged. Nothing was changed.
         """
         files = self.files
@@ -68,22 +66,16 @@ class SnapshotDirectory:
             self.reserve.open()
             positions = self.positions(names)
             newest = self.load(positions[-1]) if positions else None
-            unfinished = [posixpath.join(self.root, name) for name in names if name.endswith(_TMP)]
-            received = find_received(files, unfinished, positions[-1].index if positions else 0)
-            for path in unfinished:
-                if received is None or path != received.path:
-                    self._remove_tree(path)
-            if received is not None:
-                tidy(files, received)
-                # No other unfinished snapshot may get the same name.
-                self._numbers = itertools.count(_number(received.path) + 1)
+            for name in names:
+                if name.endswith(_TMP):
+                    self._remove_tree(posixpath.join(self.root, name))
             files.sync_dir(self.root)
             for position in positions[:-keep]:
                 self.remove(position)
         except BaseException:
             self.release()
             raise
-        return newest, tuple(positions[-keep:]), received
+        return newest, tuple(positions[-keep:])
 
     def release(self) -> None:
         """Release the lock."""
@@ -192,12 +184,6 @@ class SnapshotDirectory:
         self.files.remove(path)
 
 
-def _number(tmp: str) -> int:
-    """Return the number in the name of an unfinished snapshot, which makes the name unique."""
-    number = tmp.removesuffix(_TMP).rpartition(".")[2]
-    return int(number) if number.isdigit() else 0
-
-
 class PartsWriter:
     """Writes the parts of a new snapshot."""
 
@@ -265,19 +251,14 @@ class PartsWriter:
 
 
 class PartsReceiver:
-    """Writes the parts of a snapshot that a leader sends.
+    """Writes the parts of a snapshot that a leader sends."""
 
-    :param received: the transfer of an earlier process to continue, or None.
-    """
-
-    def __init__(self, directory: SnapshotDirectory, manifest: Manifest, received: Received | None = None) -> None:
+    def __init__(self, directory: SnapshotDirectory, manifest: Manifest) -> None:
         self._directory = directory
         self._manifest = manifest
-        self._tmp = directory.tmp_path(manifest.point.last) if received is None else received.path
+        self._tmp = directory.tmp_path(manifest.point.last)
         self._file: IFile | None = None
-        self._started = received is not None
-        self.start = (0, 0) if received is None else (received.parts, received.more)
-        """Part and offset of the first byte to receive."""
+        self._started = False
 
     def write(self, part: int, offset: int, data: bytes) -> None:
         """Write bytes of a part. The caller must have checked that they are the next ones.
@@ -286,11 +267,9 @@ class PartsReceiver:
         """
         files, block = self._directory.files, self._directory.block_bytes
         self._begin()
-        name = posixpath.join(self._tmp, str(part))
-        path = name + PARTIAL_SUFFIX
+        path = posixpath.join(self._tmp, str(part))
         if self._file is None:
-            self._file = files.open(path) if offset else files.create(path)
-            self._write_again(path, offset)
+            self._file = files.create(path)
         self._directory.reserve.give(len(data))
         self._file.write(offset, data)
         if offset + len(data) < self._manifest.parts[part][0]:
@@ -303,25 +282,10 @@ class PartsReceiver:
         except StorageCorrupt as damage:
             files.remove(path)
             raise ValueError(f"part {part} was not received as announced: {damage.reason}") from damage
-        files.rename(path, name)
-        files.sync_dir(self._tmp)
-
-    def _write_again(self, path: str, size: int) -> None:
-        """Write the data of an earlier process again.
-
-        If that process's sync failed, the data may exist only in the page cache, and the next sync would not report
-        this.
-        """
-        assert self._file is not None
-        block = self._directory.block_bytes
-        for offset in range(0, size, block):
-            self._file.write(offset, self._directory.files.read(path, offset, min(block, size - offset)))
 
     def _begin(self) -> None:
         if not self._started:
             self._directory.begin(self._tmp)
-            self._directory.reserve.give(len(seal_manifest(self._manifest)))
-            announce(self._directory.files, self._tmp, self._manifest)
             self._started = True
 
     def _close(self) -> None:
@@ -329,23 +293,9 @@ class PartsReceiver:
             self._file.close()
             self._file = None
 
-    def suspend(self) -> None:
-        """Close open files. The received data stays, so that a later process can continue."""
-        self._close()
-
     def publish(self, manifest: Manifest) -> Manifest:
-        """Make the snapshot durable under its final name.
-
-        :raises ValueError: if a part that an earlier process has received is damaged.
-        """
+        """Make the snapshot durable under its final name."""
         self._begin()
-        files, block = self._directory.files, self._directory.block_bytes
-        for part in range(self.start[0]):
-            try:
-                verify_part(files, posixpath.join(self._tmp, str(part)), self._manifest, part, block)
-            except StorageCorrupt as damage:
-                raise ValueError(f"part {part} was damaged after it was received: {damage.reason}") from damage
-        files.remove(posixpath.join(self._tmp, ANNOUNCED))
         return self._directory.publish(self._tmp, manifest)
 
     def discard(self) -> None:

@@ -378,12 +378,12 @@ class StateMachineStoreContract(Base):
 
     @contract_test
     async def test_half_received_is_no_snapshot_after_reopening(self) -> None:
-        """After a restart, an interrupted transfer continues or starts again; the old snapshot stays."""
+        """After a restart, an interrupted transfer starts again, and the old snapshot stays."""
         target, (source, manifest, data) = await self.opened(), await self.saved(point(5))
         await save(target, point(2), [b"old"])
         await target.receiver(manifest).write(0, 0, data[:1000])
         target = await self.reopened(target)
         await self.assert_newest(target, point(2), [b"old"])
-        self.assertIn(target.receiver(manifest).position, [(0, 0), (0, 1000)])
+        self.assertEqual(target.receiver(manifest).position, (0, 0))
         await self.transfer(source, target)
         await self.assert_newest(target, point(5), _CHUNKS)

@@ -171,9 +171,9 @@ class StateMachineStoreCrashContract(_Crashes):
         """The same holds while the store receives a snapshot from a leader."""
         self.crash_steps("receive")
 
-    def test_crashes_of_transfers_that_go_on(self) -> None:
+    def test_crashes_of_interrupted_transfers(self) -> None:
         """The store is closed and opened again in the middle of a transfer."""
-        self.crash_steps("resume")
+        self.crash_steps("restart")
 
     def test_crashes_of_snapshots_of_one_position(self) -> None:
         """A second snapshot of the same position does not replace the first one."""
@@ -189,7 +189,7 @@ class StateMachineStoreCrashContract(_Crashes):
 
     def test_failing_operations(self) -> None:
         """A published snapshot survives the failure of any operation."""
-        for name in ("take", "resume", "give up"):
+        for name in ("take", "restart", "give up"):
             story = snapshot_story(self.make_machine_store, SNAPSHOT_STEPS[name])
             self.fail_each(self.subject(), story, SimulatedFileSystem(), name)
 

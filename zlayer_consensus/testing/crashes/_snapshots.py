@@ -42,15 +42,15 @@ class SnapshotContent:
         return f"snapshot at {self.point.last}, {len(self.chunks)} chunks, {digest}{came}"
 
 
-Kind = Literal["take", "receive", "resume", "abort", "break off"]
+Kind = Literal["take", "receive", "restart", "abort", "break off"]
 
 
 @dataclass(frozen=True)
 class SnapshotStep:
     """One step of a node with a snapshot.
 
-    :param kind: ``take``; ``receive``, or ``resume`` with a restart of the store in the middle; ``abort`` while it is
-        written; or ``break off`` while it is received.
+    :param kind: ``take``; ``receive``; ``restart`` the store during a transfer, and receive it again; ``abort`` while
+        it is written; or ``break off`` while it is received.
     """
 
     kind: Kind
@@ -75,7 +75,7 @@ def _steps(*kinds: tuple[Kind, int]) -> tuple[SnapshotStep, ...]:
 SNAPSHOT_STEPS: dict[str, tuple[SnapshotStep | Literal["reopen"], ...]] = {
     "take": _steps(("take", 1), ("take", 5), ("take", 9), ("take", 12)),
     "receive": _steps(("receive", 2), ("receive", 7), ("take", 8), ("receive", 15)),
-    "resume": _steps(("take", 3), ("resume", 8), ("break off", 10), ("resume", 12), ("take", 14)),
+    "restart": _steps(("take", 3), ("restart", 8), ("break off", 10), ("restart", 12), ("take", 14)),
     "twice": _steps(("take", 3), ("take", 3), ("receive", 3)),
     "give up": _steps(("abort", 1), ("take", 2), ("abort", 6), ("break off", 7), ("break off", 9), ("receive", 11)),
     "stops": (
@@ -142,7 +142,7 @@ def write(store: IStateMachineStore, made: SnapshotContent, publish: bool = True
 def receive(
     store: IStateMachineStore, made: SnapshotContent, then: Literal["publish", "abort", "stop"] = "publish"
 ) -> None:
-    """Receive a snapshot in chunks, as from a leader, and continue an earlier transfer if there was one.
+    """Receive a snapshot in chunks, as from a leader.
 
     :param then: how it ends. Before an ``abort`` or a ``stop``, only two thirds of the snapshot arrive.
     """
@@ -150,18 +150,11 @@ def receive(
     receiver = store.receiver(manifest)
     size = sum(map(len, parts))
     upto = size if then == "publish" else 2 * size // 3
-    taken_over = receiver.position
     while not receiver.complete:
         part, at = receiver.position
         if sum(map(len, parts[:part])) + at >= upto:
             break
-        try:
-            outcome(receiver.write(part, at, parts[part][at : at + _CHUNK_BYTES]))
-        except ValueError:
-            # A power failure may have damaged the beginning of this part, which is then sent again, once.
-            if part != taken_over[0] or not taken_over[1]:
-                raise
-            taken_over = (part, 0)
+        outcome(receiver.write(part, at, parts[part][at : at + _CHUNK_BYTES]))
     if then == "publish":
         outcome(receiver.publish())
     elif then == "abort":
@@ -201,7 +194,7 @@ def snapshot_story(make: MakeMachineStore, steps: Iterable[SnapshotStep | Litera
             elif step.kind == "break off":
                 receive(store, step.content, "abort")
             else:
-                if step.kind == "resume":
+                if step.kind == "restart":
                     receive(store, step.content, "stop")
                     outcome(store.close())
                     store = make(files, GatedExecutor())
