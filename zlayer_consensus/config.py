@@ -126,7 +126,7 @@ class ConsensusConfig:
         """Refuse invalid values, and combinations that cannot work."""
         try:
             for setting in attrs.fields(ConsensusConfig):
-                convert(getattr(self, setting.name), setting.type, setting.alias)
+                convert(getattr(self, setting.name), setting.type, setting.name)
         except InvalidValue as error:
             raise ConfigError(error.key, error.value, error.rule) from None
         if self.election_timeout_max_ms <= self.election_timeout_min_ms:

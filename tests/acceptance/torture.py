@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any
 
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
-from zlayer_consensus.daemon.config._parser import TRANSPORTS
+from zlayer_consensus.daemon.config._tables import TRANSPORTS
 from zlayer_consensus.demo._local_cluster import ClusterFailed
 
 from ._clients import AGAIN, Client, Register, content, number_in

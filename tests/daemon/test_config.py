@@ -20,9 +20,10 @@ from zlayer_consensus.daemon._assembly import initial_members
 from zlayer_consensus.daemon.config._advertised import loopback_warning
 from zlayer_consensus.daemon.config._arguments import config_from_arguments
 from zlayer_consensus.daemon.config._effective import effective_config
-from zlayer_consensus.daemon.config._model import ConfigFileError, NodeConfig, Sources, StorageConfig
+from zlayer_consensus.daemon.config._model import ConfigFileError, NodeConfig, Sources
 from zlayer_consensus.daemon.config._parser import load_config, parse_config
 from zlayer_consensus.daemon.config._sample import sample_config
+from zlayer_consensus.daemon.config._tables import StorageConfig
 from zlayer_consensus.node import InitialMember
 from zlayer_consensus.tls import CertificateAuthority
 
@@ -209,7 +210,7 @@ class RefusedTests(SynchronousTestCase):
         self.refused("storage.fsync", None, "unknown key", storage__fsync=False)
         self.refused("raft.cluster_name", '"x"', "belongs in [node]", raft__cluster_name="x")
         self.refused("id", None, "unknown key", id=1)
-        self.refused("tsl", None, "unknown table", tsl={})
+        self.refused("tsl", None, 'unknown key; did you mean "tls"?', tsl={})
         self.refused("node", None, "must be a table", node=3)
         row = {"id": 1, "peer": "a:1", "client": "a:2", "weight": 3}
         self.refused("cluster.members[1].weight", None, "unknown key", cluster__members=[row])
@@ -233,28 +234,28 @@ class RefusedTests(SynchronousTestCase):
     def test_wrong_type(self) -> None:
         self.refused("node.id", '"1"', "must be an integer", node__id="1")
         self.refused("node.id", "true", "must be an integer", node__id=True)
-        self.refused("node.data_dir", "1", "must be text", node__data_dir=1)
-        self.refused("listen.peer", "7001", "must be text", listen__peer=7001)
+        self.refused("node.data_dir", "1", "must be a directory", node__data_dir=1)
+        self.refused("listen.peer", "7001", "must be a Twisted endpoint", listen__peer=7001)
         self.refused("raft.enable_prevote", "1", "must be true or false", raft__enable_prevote=1)
         self.refused("raft.heartbeat_interval_ms", "1.5", "must be an integer", raft__heartbeat_interval_ms=1.5)
         self.refused("raft.rpc_timeout", '"5s"', "must be a number", raft__rpc_timeout="5s")
         self.refused("cluster.members", "{}", "must be a list", cluster__members={})
-        self.refused("cluster.members[1]", "1", "must be {id", cluster__members=[1])
+        self.refused("cluster.members[1]", None, "must be {id", cluster__members=[1])
         self.refused("cluster.join", '"a:1"', "must be a list", text=JOIN, cluster__join="a:1")
-        self.refused("log.level", "3", "must be text", log__level=3)
+        self.refused("log.level", "3", "must be one of debug", log__level=3)
         self.refused("listen.allowed_hosts", '"a"', "must be a list", listen__allowed_hosts="a")
         for name in ("http://a", "a:80", "*", "", 1):
             key = "listen.allowed_hosts[1]"
             self.refused(key, json.dumps(name), "must be a host name", listen__allowed_hosts=[name])
 
     def test_impossible_value(self) -> None:
-        self.refused("node.id", "0", "must be between 1 and", node__id=0)
-        self.refused("node.id", str(1 << 63), "must be between 1 and", node__id=1 << 63)
+        self.refused("node.id", "0", "must be an integer between 1 and", node__id=0)
+        self.refused("node.id", str(1 << 63), "must be an integer between 1 and", node__id=1 << 63)
         self.refused("node.data_dir", '""', "not be empty", node__data_dir="")
         self.refused("log.level", '"loud"', "must be one of debug, info", log__level="loud")
         self.refused("log.format", '"xml"', "must be one of text, json", log__format="xml")
-        self.refused("node.transport", '"udp"', 'must be "stream" or "http"', node__transport="udp")
-        self.refused("storage.segment_bytes", "1", "must be between", storage__segment_bytes=1)
+        self.refused("node.transport", '"udp"', "must be one of stream, http, quic", node__transport="udp")
+        self.refused("storage.segment_bytes", "1", "must be an integer between", storage__segment_bytes=1)
         self.refused("raft.profile", '"moon"', "must be one of lan, wan", raft__profile="moon")
         self.refused(
             "raft.rpc_timeout", "NaN", "must be a number between 0.001 and 3600", raft__rpc_timeout=float("nan")
@@ -319,8 +320,8 @@ class RefusedTests(SynchronousTestCase):
         self.refused("cluster.members", listed, "itself, x (id 9)", node__name="x", node__id=9, advertise=own)
 
     def test_empty_lists(self) -> None:
-        self.refused("cluster.members", "[]", "must be a list of", cluster__members=[])
-        self.refused("cluster.join", "[]", "must be a list of", text=JOIN, cluster__join=[])
+        self.refused("cluster.members", "[]", "must not be empty", cluster__members=[])
+        self.refused("cluster.join", "[]", "must not be empty", text=JOIN, cluster__join=[])
 
     def test_duplicate_member_id(self) -> None:
         rows = [{"id": 1, "peer": "a:1", "client": "a:2"}, {"id": 1, "peer": "b:1", "client": "b:2"}]
@@ -686,7 +687,7 @@ class DocumentationTests(SynchronousTestCase):
     def test_every_raft_key_with_its_default(self) -> None:
         text = (DOCS / "configuration.rst").read_text(encoding="utf-8")
         for field in attrs.fields(ConsensusConfig):
-            if field.alias.startswith("_"):
+            if field.alias != field.name:
                 self.assertNotIn(field.name, text + sample_config(), "internal settings are not documented")
             elif field.name != "cluster_name":
                 row = f"   * - ``{field.name}``\n     - ``{json.dumps(field.default)}``\n"
@@ -695,6 +696,6 @@ class DocumentationTests(SynchronousTestCase):
     def test_every_other_key(self) -> None:
         text = (DOCS / "configuration.rst").read_text(encoding="utf-8")
         keys = ["id", "data_dir", "cluster_name", "application", "peer", "client", "members", "join", "level"]
-        keys += [field.name for field in attrs.fields(StorageConfig)]
+        keys += StorageConfig.__struct_fields__
         for key in keys:
             self.assertIn(f"   * - ``{key}``\n", text)

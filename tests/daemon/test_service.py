@@ -166,7 +166,7 @@ class OptionsTests(SynchronousTestCase):
         path = self.write(CONFIG.replace("id = 1\n", "id = 0\n"))
         for arguments, problem in (
             ((), "--config FILE"),
-            (("--config", path), f"{path}: node.id = 0: must be between"),
+            (("--config", path), f"{path}: node.id = 0: must be an integer between"),
             (("--colour",), "--colour"),
             (("--config", self.write(), "more"), "unexpected argument more"),
         ):

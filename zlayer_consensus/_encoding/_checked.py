@@ -54,8 +54,8 @@ def convert(value: object, declared: Any, key: str = "") -> Any:
             result = msgspec.convert(value, tuple if origin is tuple else declared)
         except (msgspec.ValidationError, UnicodeError):
             raise InvalidValue(key, value, f"must be {_describe(declared)}") from None
-    for check in filter(callable, notes):
-        if (rule := check(result)) is not None:
+    for check in notes:
+        if callable(check) and (rule := check(result)) is not None:
             raise InvalidValue(key, value, rule)
     return result
 

@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from .._addresses import address_rule
-from ..daemon.config._table import text_rule
+from ..daemon.config._tables import text_rule
 from ..errors import ExitCode
 from ..node import InitialMember, encode_members
 from ..offline.backup import BackupDamage

@@ -21,7 +21,7 @@ from ..errors import ConsensusError
 from ..node import ConsensusNode
 from ..offline.backup import BackupDamage, BackupFile, BackupHeader, encode_backup_head
 from ..storage import IExecutor, ISnapshotReader, RealFileSystem
-from .config._model import BackupConfig
+from .config._tables import BackupConfig
 
 _T = TypeVar("_T")
 _CHUNK_BYTES: Final = 256 << 10

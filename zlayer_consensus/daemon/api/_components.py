@@ -12,7 +12,7 @@ from ...kv import KeyValueService
 from ...network import Traffic
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
-from ..config._model import StorageConfig
+from ..config._tables import StorageConfig
 from ..process._gc import CollectorStats
 from ._errors import ErrorResponses
 

@@ -17,7 +17,7 @@ from ...raft import default_name
 from ...storage import RealFileSystem
 from ...storage.consistency import check_node
 from ...storage.log.identity import read_identity
-from ._model import ConfigFileError, NodeConfig
+from ._model import NodeConfig
 
 
 class EffectiveConfig(NamedTuple):
@@ -73,5 +73,4 @@ def _check_certificate(config: NodeConfig, name: str) -> None:
     """Refuse the certificate of another member: all others would refuse this node."""
     if config.peer_tls is not None and config.peer_tls.name != name:
         rule = f"belongs to the member {config.peer_tls.name}, and this node is {name}"
-        source = config.sources.of("tls.peer.certificate")
-        raise ConfigFileError(source, "tls.peer.certificate", config.peer_tls.certificate, rule)
+        raise config.sources.error("tls.peer.certificate", config.peer_tls.certificate, rule)

@@ -3,28 +3,33 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import attrs
+from msgspec import UNSET
 
 from ...config import ConsensusConfig
 from ...errors import ConfigError
 from ._advertised import is_for_this_machine
 from ._clients import Clients
+from ._tables import BackupConfig, ConfiguredMember, LogConfig, StorageConfig
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls, PeerTls
 
-MISSING: Any = object()
+_SECRET_FILES = (".token", ".key")
+"""Keys that name a file with a secret. Errors show their value only if it is an existing path, since it might be the
+secret itself."""
 
 
 class ConfigFileError(ConfigError):
     """A setting breaks a rule. Its text is one line: file or environment variable, key, value, rule."""
 
     def __init__(self, path: str, key: str, value: object, rule: str) -> None:
-        shown = "" if value is MISSING else f" = {_shown(value)}"
-        super().__init__(key, None if value is MISSING else value, rule)
+        shown = "" if value is UNSET else f" = {_shown(value)}"
+        super().__init__(key, None if value is UNSET else value, rule)
         # A quoted key can hold anything; the line stays one line.
         printable = json.dumps(key[:200], ensure_ascii=False)[1:-1]
         self.args = (f"{path}: {printable}{shown}: {rule}" if key else f"{path}: {rule}",)
@@ -46,59 +51,20 @@ class Sources:
         """Return the file or the variable that a setting, or a part of it, comes from."""
         return self.variables.get(key.partition("[")[0], self.path)
 
+    def error(self, key: str, value: object, rule: str) -> ConfigFileError:
+        """Return the error for a setting that breaks a rule."""
+        if key.endswith(_SECRET_FILES) and not (isinstance(value, str) and os.path.exists(self.resolve(value))):
+            value = UNSET
+        return ConfigFileError(self.of(key), key, value, rule)
+
+    def resolve(self, path: str) -> str:
+        """Return the absolute form of a path that may be relative to the file."""
+        base = os.path.dirname(os.path.abspath(self.path))
+        return os.path.normpath(os.path.join(base, os.path.expanduser(path)))
+
     def overrides(self) -> str:
         """Return which variables set which keys, as one line; empty if none does."""
         return ", ".join(f"{key} by {variable}" for key, variable in self.variables.items())
-
-
-@attrs.frozen
-class ConfiguredMember:
-    """One member in ``cluster.members``. Its id is 0 if the file has none; a new cluster needs all ids."""
-
-    node_id: int
-    peer_address: str
-    client_address: str
-    name: str
-
-
-@attrs.frozen(kw_only=True)
-class StorageConfig:
-    """The settings of the file stores.
-
-    :param segment_bytes: size of one segment file of the log. Purging frees whole segments.
-    :param reserve_bytes: size of the file that is reserved for the log when the disk is full.
-    :param quota_bytes: the memory use at which the key-value store stops accepting puts.
-    """
-
-    segment_bytes: int = 16 << 20
-    reserve_bytes: int = 4 << 20
-    quota_bytes: int = 1 << 30
-
-
-@attrs.frozen(kw_only=True)
-class LogConfig:
-    """The settings of the log.
-
-    :param level: the lowest level that is logged.
-    :param format: ``text``, or ``json`` for one JSON object per line.
-    """
-
-    level: str = "info"
-    format: str = "text"
-
-
-@attrs.frozen(kw_only=True)
-class BackupConfig:
-    """When and where to take backups.
-
-    :param directory: absolute path of the directory.
-    :param every_minutes: how often, counted from midnight UTC.
-    :param keep: how many backups are kept.
-    """
-
-    directory: str
-    every_minutes: int = 1440
-    keep: int = 7
 
 
 @attrs.frozen(kw_only=True)
@@ -145,7 +111,7 @@ class NodeConfig:
     members: tuple[ConfiguredMember, ...]
     join: tuple[str, ...]
     existing: bool
-    first_start_errors: tuple[ConfigFileError, ...]
+    first_start_errors: tuple[ConfigFileError, ...] = ()
     consensus: ConsensusConfig
     storage: StorageConfig
     backup: BackupConfig | None
@@ -171,7 +137,7 @@ class NodeConfig:
         if self.clients is None or self.client_tls is not None or local:
             return ""
         reason = "clients send their tokens unencrypted; name a certificate in [tls.client]"
-        return f"{self.sources.of('listen.client')}: listen.client = {_shown(self.client_endpoint)}: {reason}"
+        return str(self.sources.error("listen.client", self.client_endpoint, reason))
 
 
 def _shown(value: object) -> str:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+from inspect import signature
 
-import attrs
+import msgspec
 
 from ...config import ConsensusConfig
-from ._model import StorageConfig
+from ._tables import StorageConfig
 
 _SAMPLE_HEAD = """\
 # One node of a Raft cluster. Run it with: twistd -n --pidfile= zconsensus --config node.toml
@@ -96,11 +97,11 @@ members = [
 def sample_config() -> str:
     """Return a sample configuration file. It is valid, and describes a cluster of one node."""
     lines = [_SAMPLE_HEAD, "[raft]"]
-    for field in attrs.fields(ConsensusConfig):
-        if field.name != "cluster_name" and not field.alias.startswith("_"):
-            lines.append(f"# {field.name} = {json.dumps(field.default)}")
+    for key, setting in signature(ConsensusConfig).parameters.items():
+        if key != "cluster_name" and not key.startswith("_"):
+            lines.append(f"# {key} = {json.dumps(setting.default)}")
     lines += ["", "[storage]"]
-    lines += [f"# {field.name} = {json.dumps(field.default)}" for field in attrs.fields(StorageConfig)]
+    lines += [f"# {field.name} = {json.dumps(field.default)}" for field in msgspec.structs.fields(StorageConfig)]
     lines += ["", "[log]", "# debug, info, warn, error or critical.", '# level = "info"']
     lines += ["# text, or json for one JSON object per line.", '# format = "text"', ""]
     return "\n".join(lines)

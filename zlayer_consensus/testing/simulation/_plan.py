@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 from random import Random
-from typing import Any
+from typing import Any, Literal
 
 import attrs
 
@@ -215,7 +215,7 @@ class Knobs:
         """Draw all settings."""
         choice, uniform = random.choice, random.uniform
         shortest = choice((10, 50, 150, 500, 1500))
-        profile = "wan" if random.random() < 0.1 else "lan"
+        profile: Literal["lan", "wan"] = "wan" if random.random() < 0.1 else "lan"
         unit = shortest / 1000 * (4 if profile == "wan" else 1)
         delay, disk = choice((0.002, 0.02, 0.1)), choice((0.0, 0.0002, 0.002, 0.02, 0.1))
         # The smallest chunks would take hours where every message is slow.
@@ -248,7 +248,7 @@ class Knobs:
         )
 
 
-def _config(random: Random, shortest: int, profile: str, quick: bool) -> ConsensusConfig:
+def _config(random: Random, shortest: int, profile: Literal["lan", "wan"], quick: bool) -> ConsensusConfig:
     choice = random.choice
     bulk = shortest / 1000 * choice((0.5, 1, 3))
     unit_ms = shortest * (4 if profile == "wan" else 1)
