@@ -262,6 +262,18 @@ class FullDiskTests(SynchronousTestCase):
             self.assertEqual(taken, node.metrics().snapshot is not None)
         self.assertFalse(node.metrics().stopped)
 
+    def test_node_stays_full_after_a_snapshot_is_abandoned_for_lack_of_space(self) -> None:
+        """S-10: the next snapshot needs as much space as the one that did not fit."""
+        c = SmallDisks(self, holds=False, **self.settings | {"snapshot_logs_since_last": 10_000})
+        node = c.begin(1)
+        c.put_all(node, 300)
+        c.limit(1, room=250_000)  # more than low_space_bytes, and less than the state
+        c.until(lambda: node.metrics().full)
+        c.error(node.trigger("snapshot"), StorageFull)
+        for _ in range(30):
+            c.run(1.0, 0.1)
+            self.assertTrue(node.metrics().full)
+
     def test_a_snapshot_for_which_there_is_no_room_waits(self) -> None:
         """S-11, A-26: it is announced again and again, and taken when there is room."""
         c = self.cluster
