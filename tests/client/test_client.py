@@ -64,8 +64,8 @@ class Cluster:
         self.silent: set[str] = set()
         self.forgetful: set[str] = set()
         """They do what they are asked, but the connection is lost before the answer arrives. The status works."""
-        self.old: set[str] = set()
-        """They do not know ``/v3``."""
+        self.without_store: set[str] = set()
+        """They run another application, so they do not serve ``/v3``."""
         self.asked: list[tuple[str, str]] = []
         """Address, and method and path, of the requests that are not for the status."""
 
@@ -92,7 +92,7 @@ class Cluster:
             if bodyProducer is not None:
                 bodyProducer.startProducing(Sink())
             return Deferred()
-        if address in self.old:
+        if address in self.without_store:
             uri = uri.replace(b"/v3/", b"/unknown/")
         agent = self._other_agent if address in self.foreign else self._agent
         self._node.node_id = {TWO: 2, THREE: 3}.get(address, 1)
@@ -220,12 +220,10 @@ class FailOverTests(ClientTestCase):
             self.assertEqual(self.result(self.client.put(b"a", b"")).version, version)
         self.assertEqual(self.addresses()[2:], [ONE, TWO, TWO])
 
-    def test_members_of_an_older_version(self) -> None:
-        self.cluster.old = {ONE, TWO}
-        self.assertEqual(self.result(self.client.put(b"a", b"")).version, 1)
-        self.assertEqual(self.addresses()[-1], THREE)
-        self.cluster.old.add(THREE)
-        self.assertIn("older version", str(self.error(RequestRefused, self.client.get(b"a"))))
+    def test_request_for_a_key_is_refused_at_once_by_another_application(self) -> None:
+        self.cluster.without_store = {ONE, TWO, THREE}
+        self.assertEqual(self.error(RequestRefused, self.client.get(b"a")).reason, "not_found")
+        self.assertEqual(self.addresses(), [ONE])
 
     def test_election_is_waited_for(self) -> None:
         self.node.leader_id = None

@@ -62,7 +62,6 @@ from zlayer_consensus.kv import (
     Put,
     Range,
     Txn,
-    UnknownCommand,
     decode,
     encode,
 )
@@ -511,7 +510,7 @@ def _backup(data: bytes) -> None:
 
 
 def _command(data: bytes) -> None:
-    with suppress(DomainError, UnknownCommand):
+    with suppress(DomainError):
         command = decode(data)
         assert decode(encode(command)) == command
 

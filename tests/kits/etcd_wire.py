@@ -23,7 +23,7 @@ from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.api._mount import MountedResource
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.config._clients import Clients
-from zlayer_consensus.kv import VERSION, KeyValueMachine, KeyValueService, command_version
+from zlayer_consensus.kv import KeyValueMachine, KeyValueService
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import MemStateMachine
 
@@ -117,7 +117,6 @@ class EtcdCase(SynchronousTestCase):
         self.clients = Clients()
         self.cluster = cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(KeyValueMachine())
-        cluster.version, cluster.command_version = VERSION, command_version
         self.lead = cluster.begin(1, 2, 3)
         self.node = cluster.followers()[0]
         self.sites: dict[int, Any] = {}

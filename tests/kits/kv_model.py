@@ -254,7 +254,7 @@ class Replica:
 
     def _context(self) -> ApplyContext:
         self.index += 1
-        return ApplyContext(self.index, 1_700_000_000_000 + self.now_ms, self.now_ms, 2)
+        return ApplyContext(self.index, 1_700_000_000_000 + self.now_ms, self.now_ms)
 
     def apply(self, command: kv.Command | kv.AsClient) -> Any:
         """Return the result of a command, or the reason why it is refused."""
@@ -287,7 +287,7 @@ class ServiceTestCase(SynchronousTestCase):
     def start(self, size: int = 1, history_changes: int = 10_000, **config: Any) -> None:
         """Start a cluster, whose leader becomes :attr:`service`."""
         make = partial(kv.KeyValueMachine, history_changes=history_changes)
-        application = Application(make, types=kv.TYPES, version=kv.VERSION, command_version=kv.command_version)
+        application = Application(make, types=kv.TYPES)
         self.cluster: Cluster[Any, Any, Any] = Cluster(application, size, config=ConsensusConfig(**config))
         self.addCleanup(self.cluster.close)
         self._services: dict[object, kv.KeyValueService] = {}

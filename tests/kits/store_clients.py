@@ -99,7 +99,7 @@ class StoreTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = cluster = NodeCluster(self, election_timeout_min_ms=600, election_timeout_max_ms=900)
         cluster.make_machine = lambda: MemStateMachine(kv.KeyValueMachine())
-        cluster.types, cluster.version, cluster.command_version = kv.TYPES, kv.VERSION, kv.command_version
+        cluster.types = kv.TYPES
         cluster.step = 0.01
         self.clock = cluster.clock
         self.leader = cluster.begin(1, 2, 3)

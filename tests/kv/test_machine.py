@@ -37,7 +37,6 @@ from zlayer_consensus.kv import (
     Target,
     Txn,
     TxnResult,
-    UnknownCommand,
     decode,
     decode_result,
     encode,
@@ -310,44 +309,34 @@ class RefusedCommandTests(MachineTestCase):
             b"",
             b"\0" + put[1:],
             put[:1],
+            b"\x4d" + put[1:],
             put[:6],
             many[:-1],
             encode(Compact(1))[:-1],
             encode(Compact(1)) + b"\0",
         ):
             self.assertEqual(self.refused(data), "invalid_command", data)
+        valid = encode(Txn((), (Put(b"key", b"value"),)))
+        form = valid[:1]
         cases: tuple[Any, ...] = (
             None,
             {},
             [],
-            [[], []],
-            [[], [], [], []],
-            [[], {}, []],
-            [[], [[]], []],
-            [[], [1], []],
-            [[], [put[:6]], []],
-            [[], [encode(Txn())], []],
-            [[], [b"\x4d" + put[1:]], []],
-            [[[b"k", 9, 0, 1]], [], []],
-            [[[b"k", 1, 9, 1]], [], []],
-            [[[b"k", 1, 0]], [], []],
-            [[[b"k", 1, 0, None]], [], []],
-            [[b"k"], [], []],
+            {"Watch": {"key": b"k"}},
+            {"Delete": {}},
+            {"Delete": {"key": "text"}},
+            {"Delete": {"key": b"k", "unknown": 1}},
+            {"Txn": {"success": [1]}},
+            {"Txn": {"success": [{"Compact": {"revision": 1}}]}},
+            {"Txn": {"compare": [{"key": b"k", "target": 9, "comparison": 0, "operand": 1}]}},
+            {"Txn": {"compare": [{"key": b"k", "target": 1, "comparison": 0, "operand": None}]}},
         )
+        self.assertEqual(decode(form + _cbor.dumps({"Delete": {"key": b"k"}})), Delete(b"k"))
         for plain in cases:
-            reason = self.refused(b"\4" + _cbor.dumps(plain))
-            self.assertIn(reason, ("invalid_command", "invalid_compare"), plain)
-        valid = encode(Txn((), (Put(b"key", b"value"),)))
-        values = b"\4\x9a\x00\x10\x00\x00" + b"\x80" * (1 << 20)
-        for data in (valid[:-1], valid + b"\0", b"\4", b"\4\xc1\1", values):
+            self.assertEqual(self.refused(form + _cbor.dumps(plain)), "invalid_command", plain)
+        values = form + b"\x9a\x00\x10\x00\x00" + b"\x80" * (1 << 20)
+        for data in (valid[:-1], valid + b"\0", form, form + b"\xc1\1", values):
             self.assertEqual(self.refused(data), "invalid_command", data[:20])
-
-    def test_command_of_a_later_version(self) -> None:
-        """H-81: to skip what others carry out would be to differ from them; so the node stops, and nothing changes."""
-        self.apply(Put(b"a", b""))
-        error = self.assertRaises(UnknownCommand, self.machine.apply, b"\x4dk", ApplyContext(9, 0, 0))
-        self.assertIn("77", str(error))
-        self.assertEqual(self.machine.index, 1)
 
 
 class CodecTests(SynchronousTestCase):

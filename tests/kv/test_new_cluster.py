@@ -11,7 +11,6 @@ from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus import ConsensusNode, DomainError
 from zlayer_consensus.kv import (
     ANYBODY,
-    APPLICATION,
     TYPES,
     Command,
     Grant,
@@ -20,7 +19,6 @@ from zlayer_consensus.kv import (
     Put,
     Watch,
     Watcher,
-    command_version,
     decode_result,
     encode,
 )
@@ -32,8 +30,7 @@ NOW_US = NOW_MS * 1000
 class NewClusterTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = DiskCluster(self, application=lambda: (KeyValueMachine(),))
-        self.cluster.types, self.cluster.command_version = TYPES, command_version
-        self.cluster.version = APPLICATION.version
+        self.cluster.types = TYPES
 
     def execute(self, command: Command) -> Any:
         return decode_result(self.cluster.result(self.cluster.leader().propose(encode(command))))
@@ -78,18 +75,6 @@ class NewClusterTests(SynchronousTestCase):
         restore(self.cluster, back_up(self.cluster, self.cluster.begin(1)), 1, time_ms=(1 << 63) - 1)
         self.start(1)
         self.assertTrue(NOW_US < self.put() < (1 << 53) - 10**14)
-
-    def test_a_backup_of_version_1(self) -> None:
-        """The revision rises while the cluster still works at version 1, and a snapshot of that version keeps it."""
-        self.cluster.version = 1
-        leader = self.cluster.begin(1, 2, 3)
-        self.put()
-        restore(self.cluster, back_up(self.cluster, leader), 1, 2, time_ms=NOW_MS)
-        self.cluster.version = APPLICATION.version
-        self.cluster.result(self.cluster.make(1).trigger("snapshot"))
-        self.cluster.power_failure(1)
-        from_snapshot, from_log = (node.machine for node in self.start(1, 2))
-        self.assertEqual((from_snapshot.revision, from_snapshot.state_digest()), (NOW_US, from_log.state_digest()))
 
     def test_leases_continue_with_their_remaining_time(self) -> None:
         leader = self.cluster.begin(1)

@@ -39,10 +39,9 @@ class RunTests(SynchronousTestCase):
         expected |= {"watch: events", "watch: progress", "watch: compacted", "watch: events at a client"}
         self.assertEqual(expected - set(counts), set())
 
-    def test_leases_are_refused_until_the_upgrade_is_complete(self) -> None:
+    def test_run_with_coordination_and_an_upgrade_is_reproducible(self) -> None:
         plan = with_faults(Fault(0.0, "upgrade", 1))
         outcome = self.passed(plan)
-        self.assertGreater(outcome.counts["lock: command_too_new"], 0)
         self.assertGreater(outcome.counts["store: Grant"], 0)
         self.assertEqual(run_plan(plan), outcome)
 

@@ -117,8 +117,6 @@ class Members:
             url, *others = [each for each in self._order() if each not in tried] or [""]
             if not url and attempts.foreign.issuperset(self._given):
                 raise attempts.error(WrongCluster(self._caller.cluster_id))
-            if not url and attempts.without_path >= tried:
-                raise attempts.error()
             if not url and retry is not Retry.NEVER and last_start - started > max(pause, attempts.wait):
                 await self._caller.pause(max(pause, attempts.wait))
                 pause = next(delays)
@@ -141,9 +139,6 @@ class Members:
                 # If the cluster is merely slow, the next attempt needs more time than this one had.
                 allowed = max(request.silence or SILENCE_TIMEOUT, 2 * (self._clock.seconds() - started))
                 attempts.silence = max(attempts.silence, allowed)
-            if request.target.startswith("/v3/") and attempts.lacks_path(url, response):
-                self.avoid(url)
-                continue
             self._silent.pop(url, None)
             if response.status not in RETRY_STATUSES:
                 # Another request may have found the leader meanwhile.
@@ -262,8 +257,6 @@ class _Attempts:
         """Whether the last attempt has only requested the status."""
         self.foreign: set[str] = set()
         """The addresses that lead to another cluster."""
-        self.without_path: set[str] = set()
-        """The members that do not serve the request's path."""
         self._retry = retry
         self._reasons: dict[str, str] = {}
         self._last: ConsensusError | None = None
@@ -279,16 +272,6 @@ class _Attempts:
             self._reasons[url] += " (does the node expect TLS?)"
         if error.sent:
             self._may_have_happened(str(error))
-
-    def lacks_path(self, url: str, response: Response) -> bool:
-        """Return whether a member does not serve the path, and record that. Others may, during a rolling upgrade."""
-        error = response.error() if response.status == 404 else None
-        if not isinstance(error, RequestRefused) or error.reason != "not_found":
-            return False
-        self.without_path.add(url)
-        message = f"{url} does not serve /v3, so it has an older version or another application: {error}"
-        self._last = self._last or RequestRefused(error.reason, message)
-        return True
 
     def refused(self, url: str, response: Response) -> ConsensusError:
         """Record the error in a response, and return it.

@@ -1,9 +1,6 @@
 """The public names. Each is loaded when it is first used."""
 
-from ._commands import VERSION as VERSION
 from ._commands import AsClient as AsClient
-from ._commands import UnknownCommand as UnknownCommand
-from ._commands import command_version as command_version
 from ._commands import decode as decode
 from ._commands import decode_result as decode_result
 from ._commands import encode as encode

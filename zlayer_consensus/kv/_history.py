@@ -90,12 +90,12 @@ class History:
             self.compacted = self.dropped = last
             self._drop_up_to(last, len(self._events) - count)
 
-    def compact(self, revision: int, keep_events: bool) -> None:
+    def compact(self, revision: int) -> None:
         """Drop everything that only reads before a revision need. Call it only between commands.
 
-        :param keep_events: whether a watch can still start at that revision. Its events lose their previous values.
+        A watch can still start at that revision, but its events lose their previous values.
         """
-        last = revision - 1 if keep_events or revision == 1 else revision
+        last = revision - 1
         self._drop_up_to(last, bisect_right(self._events, last, key=_revision))
         self.compacted, self.dropped = revision, max(self.dropped, last)
         for position, event in enumerate(list(takewhile(lambda each: each[0] == revision, self._events))):

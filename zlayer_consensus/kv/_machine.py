@@ -21,10 +21,7 @@ from ._commands import (
     PUT,
     RANGE,
     TXN,
-    VERSION,
     AsClient,
-    PagedRange,
-    command_version,
     decode,
     takes_space,
 )
@@ -53,10 +50,10 @@ from ._model import (
     bounds,
 )
 from ._records import Pair, field_of, lease_of, within_bounds
-from ._snapshot import BLOCK_ITEMS, Snapshot, SnapshotLoader, usual_dropped
+from ._snapshot import BLOCK_ITEMS, Snapshot, SnapshotLoader
 from ._store import HISTORY_BYTES, HISTORY_CHANGES, Store
 
-_NUMBERS = struct.Struct("<QQQ")
+_NUMBERS = struct.Struct("<QQQQ")
 _LEASES_PER_TIMER: Final = 256
 """Maximum number of leases that one timer entry ends."""
 _INDEX_BITS: Final = 20
@@ -122,8 +119,6 @@ class KeyValueMachine:
         self._cleanup_steps: Iterator[None] = iter(())
         self._client = ""
         """The name of the present command's client; empty if it may use every lease."""
-        self._version = 1
-        """The version at which the cluster works at the present command."""
         self._visited = self._read_bytes = 0
         """What the present command has used of its budgets, besides the keys that it has changed."""
 
@@ -179,17 +174,13 @@ class KeyValueMachine:
         earlier digest.
         """
         store = self._store
-        digest = store.digest() + _NUMBERS.pack(store.revision, store.compacted, self.index)
-        # A state that version 1 can have has the digest that version 1 gives it.
-        if store.leases or store.history.dropped != usual_dropped(store.compacted):
-            digest += store.leases.digest() + store.history.dropped.to_bytes(8, "little")
-        return digest
+        numbers = _NUMBERS.pack(store.revision, store.compacted, store.history.dropped, self.index)
+        return store.digest() + store.leases.digest() + numbers
 
     def apply(self, command: bytes, context: ApplyContext) -> list[Any]:
         """Apply a command atomically.
 
         :raises DomainError: if the command is refused. Every replica refuses it for the same reason.
-        :raises UnknownCommand: if the command is from a later version. The node stops.
         """
         next(self._cleanup_steps, None)
         try:
@@ -199,8 +190,7 @@ class KeyValueMachine:
             if isinstance(error, DomainError):
                 self.index = context.index
             raise
-        # Version 1 also drops the newest revision if that is too large, so that no watch can see it.
-        self._store.commit(keep=self._store.revision + (2 if context.version < 2 else 1))
+        self._store.commit()
         self.index = context.index
         return result
 
@@ -234,8 +224,6 @@ class KeyValueMachine:
 
         No cluster creates a million revisions a second, so the time in microseconds is above all of them.
         """
-        # Not guarded by context.version: nodes of version 1 lack the toolkit level of a new cluster, and the old
-        # cluster may have issued fencing tokens after a backup of version 1.
         self._store.skip_to(min(context.time_ms * 1000, _MAX_SKIPPED_REVISION))
         self.index = context.index
 
@@ -278,7 +266,7 @@ class KeyValueMachine:
     # --- commands
 
     def _execute(self, command: Command | AsClient, context: ApplyContext) -> list[Any]:
-        self._client, self._version, self._visited, self._read_bytes = "", context.version, 0, 0
+        self._client, self._visited, self._read_bytes = "", 0, 0
         if isinstance(command, AsClient):
             self._client, command = command.name, command.command
         if isinstance(command, Put | Delete | Range):
@@ -286,7 +274,7 @@ class KeyValueMachine:
         if isinstance(command, Txn):
             return self._operation(self._choose(command))
         if isinstance(command, Compact):
-            self._store.compact(command.revision, keep_events=context.version >= 2)
+            self._store.compact(command.revision)
             return [COMPACT, self._store.revision, self._store.compacted]
         return self._lease_command(command, context)
 
@@ -298,13 +286,7 @@ class KeyValueMachine:
         if isinstance(operation, Range):
             return self._range(operation)
         self.txns += 1
-        results = []
-        for each in operation.operations:
-            # Version 1 refuses every operation that follows the read of a value larger than the budget. Replicas of
-            # both versions must agree on that during an upgrade.
-            if self._version < 2:
-                self._charge([0])
-            results.append(self._operation(each))
+        results = [self._operation(each) for each in operation.operations]
         return [TXN, self._store.revision_so_far, operation.succeeded, results]
 
     def _put(self, put: Put) -> list[Any]:
@@ -339,10 +321,6 @@ class KeyValueMachine:
     def _range(self, request: Range) -> list[Any]:
         self.ranges += 1
         store, sort = self._store, request.sort
-        if isinstance(request, PagedRange):
-            room = MAX_RESULT_BYTES - self._read_bytes
-            pairs, next_key = store.page(*bounds(request.key, request.range_end), request.limit, max_bytes=room)
-            return [RANGE, store.revision_so_far, self._read(pairs), next_key]
         pairs = self._visit(request, request.revision)
         count = len(pairs)
         pairs = [] if request.count_only else within_bounds(request, pairs)
@@ -475,5 +453,5 @@ def _holds(compare: Compare, record: bytes | None) -> bool:
     return record is not None and holds(record[RECORD_HEAD.size : RECORD_HEAD.size + len(operand) + 1], operand)
 
 
-APPLICATION = Application(KeyValueMachine, types=TYPES, version=VERSION, command_version=command_version)
+APPLICATION = Application(KeyValueMachine, types=TYPES)
 """The key-value store as an application."""

@@ -61,10 +61,11 @@ def within_bounds(request: Range, pairs: list[Pair]) -> list[Pair]:
     return pairs
 
 
-def check_record(key: bytes, record: bytes) -> None:
-    """Check a record from a snapshot against its share of the digest.
+def verified(key: bytes, record: bytes) -> bytes:
+    """Return a record from a snapshot, after checking it against its share of the digest.
 
     :raises ValueError: if the record is damaged.
     """
     if record[_SHARE] != _share(key, record[: _NUMBERS.size], record[RECORD_HEAD.size :]):
         raise ValueError(f"the record of the key {key!r} in the snapshot is damaged")
+    return record

@@ -8,9 +8,6 @@ The stream consists of blocks: a letter and a body. ``H`` (CBOR: format, revisio
 leases; ``K`` has keys with their records; ``V`` has events of the history, newest first; ``E`` ends the stream with
 counts and digests. A block that exceeds the size of a chunk is split: its last chunk starts with ``-``, the others with
 ``+``.
-
-Version 1 of the store knows neither ``L`` nor the header's ``dropped`` and the final block's ``leases``. They are
-written only if the state needs them, which it never does while the cluster works at that version.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ from . import _plain
 from ._history import Event
 from ._leases import Lease
 from ._ordered import OrderedMap
-from ._records import check_record
+from ._records import verified
 from ._store import Store
 
 _FORMAT: Final = 1
@@ -34,8 +31,8 @@ _CHUNK_BYTES: Final = 256 << 10
 
 _KEY: Final = struct.Struct("<II")  # length of the key, length of the record
 _EVENT: Final = struct.Struct("<QII")  # revision, length of the key, length of the old record plus 1, or 0 for none
-_HEADER_KEYS: Final = {"format", "revision", "compacted", "index"}
-_END_KEYS: Final = {"keys", "events", "digest"}
+_HEADER_KEYS: Final = {"format", "revision", "compacted", "dropped", "index"}
+_END_KEYS: Final = {"keys", "events", "digest", "leases"}
 
 
 class Snapshot(Iterator[bytes]):
@@ -52,13 +49,10 @@ class Snapshot(Iterator[bytes]):
             "format": _FORMAT,
             "revision": store.revision,
             "compacted": store.compacted,
+            "dropped": store.history.dropped,
             "index": index,
         }
-        if store.history.dropped != usual_dropped(store.compacted):
-            self._header["dropped"] = store.history.dropped
-        self._end = {"keys": len(store), "digest": store.digest()}
-        if store.leases:
-            self._end["leases"] = store.leases.digest()
+        self._end = {"keys": len(store), "digest": store.digest(), "leases": store.leases.digest()}
         self._leases = store.leases.packed()
         self._events: list[Event] = store.history.all()  # a copy, bounded by the window
         self._cursor: bytes | None = None  # the last key that was yielded
@@ -205,7 +199,7 @@ class SnapshotLoader:
         elif kind == b"V":
             self._past(block)
         elif kind == b"E":
-            self._end = _table(block, _END_KEYS, "leases")
+            self._end = _table(block, _END_KEYS)
         else:
             raise ValueError(f"the snapshot has a block {kind!r} in the wrong place")
 
@@ -227,7 +221,7 @@ class SnapshotLoader:
             at = key_at + key_size + record_size
             _check_end(at, block)
             key = block[key_at : key_at + key_size]
-            self._store.load(key, _checked(key, block[key_at + key_size : at]))
+            self._store.load(key, verified(key, block[key_at + key_size : at]))
 
     def _past(self, block: bytes) -> None:
         at = 1
@@ -240,7 +234,7 @@ class SnapshotLoader:
             at = key_at + key_size + max(before_size - 1, 0)
             _check_end(at, block)
             key = block[key_at : key_at + key_size]
-            before = _checked(key, block[key_at + key_size : at]) if before_size else None
+            before = verified(key, block[key_at + key_size : at]) if before_size else None
             self._store.load_event(revision, key, before)
             self._events += 1
 
@@ -251,21 +245,14 @@ class SnapshotLoader:
         """
         if self._header is None or self._end is None:
             raise ValueError("the snapshot is incomplete")
-        found = {"keys": len(self._store), "events": self._events, "digest": self._store.digest()}
-        if self._store.leases or "leases" in self._end:
-            found["leases"] = self._store.leases.digest()
+        store = self._store
+        found = {"keys": len(store), "events": self._events, "digest": store.digest(), "leases": store.leases.digest()}
         if found != self._end:
-            wrong = ", ".join(sorted(name for name in found if found[name] != self._end.get(name)))
+            wrong = ", ".join(sorted(name for name in found if found[name] != self._end[name]))
             raise ValueError(f"the snapshot's contents do not match its final block: {wrong}")
-        compacted = self._header["compacted"]
-        self._store.loaded(self._header["revision"], compacted, self._header.get("dropped", usual_dropped(compacted)))
+        store.loaded(self._header["revision"], self._header["compacted"], self._header["dropped"])
         index: int = self._header["index"]
         return index
-
-
-def usual_dropped(compacted: int) -> int:
-    """Return the only :attr:`History.dropped` that version 1 of the store can have. Revision 1 has no events."""
-    return 0 if compacted == 1 else compacted
 
 
 def _header(block: bytes) -> dict[str, Any]:
@@ -273,19 +260,14 @@ def _header(block: bytes) -> dict[str, Any]:
     version = found.get("format") if type(found) is dict else None
     if type(version) is not int or version != _FORMAT:
         raise ValueError(f"the snapshot has format {version!r}; only {_FORMAT} is supported")
-    return _table(block, _HEADER_KEYS, "dropped")
+    return _table(block, _HEADER_KEYS)
 
 
-def _table(block: bytes, keys: set[str], optional: str) -> dict[str, Any]:
+def _table(block: bytes, keys: set[str]) -> dict[str, Any]:
     table = _plain.loads(block[1:])
-    if type(table) is not dict or set(table) - {optional} != keys:
+    if type(table) is not dict or set(table) != keys:
         raise ValueError("a table in the snapshot must have exactly the keys " + ", ".join(sorted(keys)))
     return table
-
-
-def _checked(key: bytes, record: bytes) -> bytes:
-    check_record(key, record)
-    return record
 
 
 def _check_end(at: int, block: bytes) -> None:

@@ -201,22 +201,23 @@ class Store:
             self._replace(key, after, before)
         self._pending = 0
 
-    def compact(self, revision: int, keep_events: bool = True) -> None:
+    def compact(self, revision: int) -> None:
         """Delete the history before a revision, which becomes the oldest readable one. This creates no new revision.
 
-        :param keep_events: whether a watch can still start at that revision.
+        A watch can still start at that revision.
+
         :raises DomainError: with the reason ``future_revision``, or ``compacted`` if the revision was already
             compacted.
         """
         self._check_revision(revision)
-        if keep_events and revision == self.compacted > self.history.dropped > 0:
+        if revision == self.compacted > self.history.dropped > 0:
             raise DomainError("compacted", f"revision {revision} was compacted already", {"oldest": revision})
-        self.history.compact(revision, keep_events)
+        self.history.compact(revision)
 
     def skip_to(self, revision: int) -> None:
         """Raise the revision to at least ``revision``, and by at least 1, and compact everything before it."""
         self.revision = max(self.revision + 1, revision)
-        self.history.compact(self.revision, keep_events=True)
+        self.history.compact(self.revision)
 
     def _change(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         for observer in self._observers:

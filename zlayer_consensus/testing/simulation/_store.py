@@ -12,7 +12,6 @@ import attrs
 from ...application import Application
 from ...kv import (
     TYPES,
-    VERSION,
     Compare,
     Comparison,
     Delete,
@@ -23,7 +22,6 @@ from ...kv import (
     RangeResult,
     Target,
     Txn,
-    command_version,
     decode_result,
     encode,
 )
@@ -52,11 +50,8 @@ def encode_tagged(tag: bytes, command: bytes) -> bytes:
 
 
 def _command_version(command: bytes) -> int:
-    """Return the version that a command needs. Besides the store's own, version 2 adds those with ``_NEW``."""
-    if command[:1] == _NEW:
-        return 2
-    command = _untagged(command)
-    return 1 if command[:1] == _APPEND else command_version(command)
+    """Return the version that a command needs. To simulate upgrades, a version 2 adds those with ``_NEW``."""
+    return 2 if command[:1] == _NEW else 1
 
 
 class AppendingStore(KeyValueMachine):
@@ -108,13 +103,12 @@ class _StoreScenario(Scenario):
     """The key-value store, with clients that build on earlier results and follow the settings of the run.
 
     :param history_changes: the length of the store's history.
-    :param first_version: the version with which a cluster starts.
     """
 
-    def __init__(self, history_changes: int = HISTORY_CHANGES, first_version: int = 1) -> None:
+    def __init__(self, history_changes: int = HISTORY_CHANGES) -> None:
         super().__init__(
-            _application(history_changes, first_version),
-            upgrade_to=_application(history_changes, VERSION) if first_version < VERSION else None,
+            _application(history_changes, 1),
+            upgrade_to=_application(history_changes, 2),
             commands=_Clients(1, 0).next,
             read=lambda machine: (machine.revision, machine.digest()),
             model=VersionedRegister(),
@@ -126,11 +120,11 @@ class _StoreScenario(Scenario):
         return plan.evolve(knobs=plan.knobs.coordinated(Random(f"{seed} use of coordination")))
 
     def for_plan(self, plan: Plan) -> Scenario:
-        """For coordination, return a store with a short history, at the version that has leases or upgraded to it."""
+        """For coordination, return a store with a short history."""
         if not plan.knobs.coordination:
             return self
         history_changes = Random(f"{plan.seed} history").choice((3, 10, 30, 1000))
-        scenario = _StoreScenario(history_changes, 1 if plan.upgrades else VERSION)
+        scenario = _StoreScenario(history_changes)
         scenario.model, scenario.coordinates = self.model, True
         return scenario
 
