@@ -4,6 +4,8 @@ import json
 import os
 import tempfile
 from collections.abc import Callable
+from importlib import import_module
+from pkgutil import iter_modules
 from typing import Any
 from urllib.parse import quote
 
@@ -17,8 +19,9 @@ from twisted.web.server import Site
 
 from tests.kits.fake_node import FakeNode
 from tests.kits.heads import head_for
+from zlayer_consensus.daemon import api
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.daemon.api._routes import Routes
+from zlayer_consensus.daemon.api._routes import routes_of
 from zlayer_consensus.daemon.config._clients import Clients
 from zlayer_consensus.errors import ConfigError
 from zlayer_consensus.kv import Client, Right
@@ -112,10 +115,16 @@ class EveryRouteTests(AccessCase):
     """Whether a web page may send its token here. Browsers ask that without one."""
 
     def routes(self) -> list[tuple[str, str]]:
-        found = []
-        for rule in Routes.app.url_map.iter_rules():
-            path = str(rule.rule).replace("<node_id>", "2")
-            found += [(method, path) for method in sorted(rule.methods or ()) if (method, path) != self.PERMISSION]
+        modules = [import_module(each.name) for each in iter_modules(api.__path__, f"{api.__name__}.")]
+        classes = {each for module in modules for each in vars(module).values() if isinstance(each, type)}
+        found = sorted(
+            (method, route.path.replace("<node_id>", "2"))
+            for each in classes
+            for _, route in routes_of(each)
+            if not route.is_direct
+            for method in (route.methods + ["HEAD"] * ("GET" in route.methods))
+        )
+        found.remove(self.PERMISSION)
         keys = [(method, "/v1/kv/key") for method in ("GET", "HEAD", "PUT", "DELETE")]
         return [*found, *keys, ("GET", "/app/"), ("POST", "/app/")]
 

@@ -7,10 +7,12 @@ import re
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from attrs import evolve
 from twisted.web.iweb import IRequest
 
 from ..._addresses import address_rule
 from ..._version import VERSION
+from ...admission import Kind
 from ...errors import TargetMismatch
 from ...kv import KeyValueMachine, Right
 from ...node import ConsensusNode, Metrics
@@ -19,9 +21,20 @@ from ...web import LimitedSite
 from .._backups import ScheduledBackups
 from ..config._clients import Clients
 from ..process._gc import CollectorStats
-from ._access import principal_of
+from ._access import Policy, principal_of
 from ._components import Components
-from ._http import ApiError, Options, bad, integer_field, invalid_field, json_fields, read_json, reply_json
+from ._http import (
+    MAX_JSON_BYTES,
+    ApiError,
+    Options,
+    bad,
+    integer_field,
+    invalid_field,
+    json_fields,
+    read_json,
+    reply_json,
+)
+from ._routes import ADMINISTER, HEALTH, STATUS, route
 
 if TYPE_CHECKING:
     from ...tls import ListenerTls
@@ -48,6 +61,8 @@ class AdminApi:
 
     # --- status
 
+    # HAProxy checks with OPTIONS, by default.
+    @route("GET OPTIONS", "/health", HEALTH)
     def health(self, request: IRequest) -> bytes:
         """Serve ``GET /health``: 200 unless the node has stopped. The body has etcd's fields, too.
 
@@ -59,6 +74,7 @@ class AdminApi:
         reason = "" if alone or self._node.leader_id is not None else "RAFT NO LEADER"
         return reply_json(request, {"status": "live", "health": "false" if reason else "true", "reason": reason})
 
+    @route("GET OPTIONS", "/ready", HEALTH)
     def ready(self, request: IRequest) -> bytes:
         """Serve ``GET /ready``: 200 if this node has caught up, so that another may be stopped."""
         Options(request.uri, ())
@@ -67,6 +83,7 @@ class AdminApi:
             raise ApiError(503, "not_ready", metrics.not_ready, {b"retry-after": b"1"})
         return reply_json(request, {"status": "ready", "leader_id": metrics.leader_id})
 
+    @route("GET", "/v1/status", STATUS)
     def status(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/status``."""
         Options(request.uri, ())
@@ -145,6 +162,7 @@ class AdminApi:
         }
         return {"store": store}
 
+    @route("GET", "/v1/members", Policy(None, Kind.ADMINISTRATION, "administration"))
     def members(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/members``."""
         Options(request.uri, ())
@@ -155,6 +173,7 @@ class AdminApi:
 
     # --- administration
 
+    @route("POST", "/v1/members", ADMINISTER)
     async def add_member(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/members``."""
         keywords = _keywords(request)
@@ -184,6 +203,7 @@ class AdminApi:
             )
         return _show_members(request, membership)
 
+    @route("POST", "/v1/members/<node_id>/promote", ADMINISTER)
     async def promote(self, request: IRequest, node_id: str) -> bytes:
         """Serve ``POST /v1/members/{id}/promote``."""
         keywords = _keywords(request)
@@ -193,6 +213,7 @@ class AdminApi:
         membership = await self._node.add_voter(number, **keywords)
         return _show_members(request, membership)
 
+    @route("POST", "/v1/members/<node_id>/replace", ADMINISTER)
     async def replace_member(self, request: IRequest, node_id: str) -> bytes:
         """Serve ``POST /v1/members/{id}/replace``."""
         keywords = _keywords(request)
@@ -201,6 +222,7 @@ class AdminApi:
         membership = await self._node.replace_member(_path_id(node_id), address, **keywords)
         return _show_members(request, membership)
 
+    @route("DELETE", "/v1/members/<node_id>", evolve(ADMINISTER, body=0))
     async def remove_member(self, request: IRequest, node_id: str) -> bytes:
         """Serve ``DELETE /v1/members/{id}``."""
         options = Options(request.uri, (*_OPTIONS, "retain", "force"))
@@ -216,6 +238,7 @@ class AdminApi:
             )
         return _show_members(request, membership)
 
+    @route("PUT", "/v1/members/<node_id>/address", ADMINISTER)
     async def change_address(self, request: IRequest, node_id: str) -> bytes:
         """Serve ``PUT /v1/members/{id}/address``."""
         options = Options(request.uri, (*_OPTIONS, "force"))
@@ -229,6 +252,7 @@ class AdminApi:
         )
         return _show_members(request, membership)
 
+    @route("POST", "/v1/transfer", ADMINISTER)
     async def transfer(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/transfer``."""
         keywords = _keywords(request)
@@ -239,6 +263,7 @@ class AdminApi:
         leader_id = await self._node.transfer_leadership(target, **keywords)
         return reply_json(request, {"leader_id": leader_id})
 
+    @route("POST", "/v1/snapshot", ADMINISTER)
     async def snapshot(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/snapshot``: this node takes one now."""
         Options(request.uri, ())
@@ -248,12 +273,14 @@ class AdminApi:
         await self._node.trigger("snapshot")
         return reply_json(request, {"snapshot": _log_id(self._node.metrics().snapshot)})
 
+    @route("POST", "/v1/check", ADMINISTER)
     async def check_writes(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/check``: an entry that changes nothing goes through the log, and back to this node."""
         timeout = Options(request.uri, ("timeout",)).timeout
         json_fields(read_json(request, optional=True), "", ())
         return reply_json(request, {"index": await self._node.check_writes(timeout=timeout)})
 
+    @route("POST", "/v1/sessions", Policy(Right.WRITE, Kind.DATA, "session", MAX_JSON_BYTES, some_keys=True))
     async def open_session(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/sessions``."""
         keywords = _keywords(request)

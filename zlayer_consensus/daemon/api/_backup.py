@@ -8,13 +8,16 @@ from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 from twisted.web.iweb import IRequest
 
+from ...admission import Kind
 from ...errors import Overloaded
+from ...kv import Right
 from ...node import ConsensusNode
 from ...offline.backup import BACKUP_DIGEST_BYTES, encode_backup_head
 from ...storage import ISnapshotReader
 from .._backups import copy_backup, header_of
-from ._access import principal_of
+from ._access import Policy, principal_of
 from ._http import Options
+from ._routes import route
 from ._streams import Outflow
 
 _OPTIONS: Final = ("consistency", "forward", "timeout")
@@ -36,6 +39,7 @@ class BackupApi:
         self._served: set[str] = set()
         """The names of the clients that are being sent a backup."""
 
+    @route("GET", "/v1/backup", Policy(Right.READ, Kind.ADMINISTRATION, "administration"))
     async def backup(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/backup``. An error after the first byte aborts the connection."""
         options = Options(request.uri, _OPTIONS)

@@ -6,23 +6,29 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Any, Final
 
+from attrs import evolve
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from ... import etcd
-from ...admission import RefusalLog, Turns
+from ...admission import Kind, RefusalLog, Turns
 from ...errors import ConsensusError, DomainError
-from ...kv import Changes, Command, KeyValue, KeyValueService, Range, RangeResult
+from ...kv import Changes, Command, KeyValue, KeyValueService, Range, RangeResult, Right
 from ...node import Applied, ConsensusNode
 from ...raft import Member
 from ...web import Head, HttpResponse, Response
-from ._access import Gate, Principal
+from ._access import Gate, Policy, Principal
 from ._errors import ErrorResponses
-from ._http import ApiError, read_options, to_json, wants_native, write_options
+from ._http import MAX_JSON_BYTES, ApiError, read_options, to_json, wants_native, write_options
+from ._routes import ADMINISTER, HEALTH, STATUS, direct, v3
 from ._streams import JSON_HEADERS, STALL_TIMEOUT, Stream
 
 _VERSIONS: Final = to_json({"etcdserver": etcd.SERVER_VERSION, "etcdcluster": etcd.CLUSTER_VERSION})
+_TINY: Final = 1 << 10
+"""Longest body of a request that needs no token, or no slot."""
+_LEASE: Final = Policy(None, Kind.DATA, "lease", MAX_JSON_BYTES)
+_TXN: Final = Policy(None, Kind.DATA, "txn", 256 << 10, proposes_body=True, in_base64=True)
 
 _log = Logger()
 
@@ -77,7 +83,39 @@ class EtcdApi:
 
     # Keys and leases
 
-    def execute(
+    @v3("kv/put", evolve(_TXN, right=Right.WRITE, some_keys=True, label="put"))
+    def _put(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._execute(head, principal, etcd.parse_put(body), etcd.Encoder.operation)
+
+    @v3("kv/deleterange", Policy(Right.WRITE, Kind.DATA, "delete", MAX_JSON_BYTES, some_keys=True))
+    def _delete(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._execute(head, principal, etcd.parse_delete(body), etcd.Encoder.operation)
+
+    @v3("kv/txn", _TXN)
+    def _txn(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._execute(head, principal, etcd.parse_txn(body), etcd.Encoder.operation)
+
+    @v3("kv/compaction", ADMINISTER)
+    def _compact(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._execute(head, principal, etcd.parse_compaction(body), etcd.Encoder.compaction)
+
+    @v3("lease/grant", _LEASE)
+    def _grant(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._execute(head, principal, etcd.parse_grant(body), etcd.Encoder.grant)
+
+    @v3("lease/keepalive", _LEASE)
+    def _keep_alive(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._execute(head, principal, etcd.parse_keep_alive(body), etcd.Encoder.keep_alive)
+
+    @v3("lease/revoke kv/lease/revoke", _LEASE)
+    def _revoke(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._execute(head, principal, etcd.parse_revoke(body), etcd.Encoder.revoke)
+
+    @v3("lease/timetolive kv/lease/timetolive", _LEASE)
+    def _time_to_live(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._execute(head, principal, etcd.parse_time_to_live(body), etcd.Encoder.time_to_live)
+
+    def _execute(
         self, head: Head, principal: Principal, command: Command, encode: Callable[[etcd.Encoder, Any], bytes]
     ) -> Deferred[HttpResponse]:
         """Serve a request that is one command.
@@ -91,6 +129,7 @@ class EtcdApi:
         executing = self._store.execute(principal.client, command, **write_options(head))
         return executing.addCallbacks(respond, principal.log_forbidden)
 
+    @v3("kv/range", Policy(None, Kind.DATA, "range", MAX_JSON_BYTES))
     def range(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         """Serve ``kv/range``. Only a large response is sent in chunks."""
         (request, stale), options = etcd.parse_range(body), read_options(head)
@@ -124,6 +163,7 @@ class EtcdApi:
 
         return self._store.get(principal.client, key, **options).addCallbacks(respond, principal.log_forbidden)
 
+    @v3("lease/leases kv/lease/leases", _LEASE)
     def leases(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         """Serve ``lease/leases``."""
         etcd.parse_empty(body)
@@ -142,6 +182,7 @@ class EtcdApi:
 
     # Watches
 
+    @v3("watch", Policy(Right.READ, Kind.WATCH, "watch", MAX_JSON_BYTES, some_keys=True))
     def watch(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         """Serve ``watch``, until the client disconnects or the watch fails."""
         request, timeout = etcd.parse_watch(body), read_options(head).get("timeout")
@@ -182,11 +223,13 @@ class EtcdApi:
 
     # The cluster
 
-    def version(self) -> Deferred[HttpResponse]:
+    @direct("GET HEAD", "/version", evolve(HEALTH, body=_TINY))  # Patroni sends "{}"
+    def version(self, _head: Head, _principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
         """Serve ``GET /version``."""
         return _json(_VERSIONS)
 
-    def members(self, head: Head, body: bytes) -> Deferred[HttpResponse]:
+    @v3("cluster/member/list", evolve(HEALTH, body=_TINY))
+    def members(self, head: Head, _principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         """Serve ``cluster/member/list``.
 
         Patroni asks for the list before it authenticates. So an unknown client gets the URLs for clients, and nothing
@@ -214,7 +257,8 @@ class EtcdApi:
     def _urls(self, listener: str, address: str) -> list[str]:
         return [f"{'https' if listener in self._secure else 'http'}://{address}"] if address else []
 
-    def status(self, head: Head, body: bytes) -> Deferred[HttpResponse]:
+    @v3("maintenance/status", evolve(STATUS, body=_TINY))
+    def status(self, head: Head, _principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         """Serve ``maintenance/status``."""
         etcd.parse_empty(body)
 
@@ -235,6 +279,7 @@ class EtcdApi:
 
         return self._node.read_state(read, read_options(head).get("timeout"), linearizable=False)
 
+    @v3("auth/authenticate", Policy(None, Kind.DATA, "other", _TINY, public=True))
     def authenticate(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         """Serve ``auth/authenticate``.
 

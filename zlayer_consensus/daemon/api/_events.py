@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import attrs
+from attrs import evolve
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.interfaces import IDelayedCall, IPushProducer
 from twisted.python.failure import Failure
@@ -21,6 +22,7 @@ from ...errors import IncarnationMismatch, Overloaded
 from ...network import StatusReply
 from ...node import ConsensusNode, Metrics
 from ._http import Options, reply_json, to_json
+from ._routes import HEALTH, STATUS, route
 
 _INTERVAL: Final = 1.0
 """Seconds between polls of the members."""
@@ -67,6 +69,8 @@ class EventsApi:
         self._count = 0
         """The total number of events so far."""
 
+    # The CORS preflight request, which carries no token.
+    @route("OPTIONS", "/v1/events", evolve(HEALTH, for_members_pages=True))
     def preflight(self, request: IRequest) -> bytes:
         """Serve ``OPTIONS /v1/events``: another member's page may send the token here."""
         request.setResponseCode(204)
@@ -85,6 +89,7 @@ class EventsApi:
             request.setHeader(b"access-control-allow-credentials", b"true")
         request.setHeader(b"vary", b"origin")
 
+    @route("GET", "/v1/events", evolve(STATUS, for_members_pages=True))
     async def watch(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/events``, until the client disconnects."""
         Options(request.uri, ())
@@ -112,6 +117,7 @@ class EventsApi:
                 self._forget()
         return b""
 
+    @route("GET", "/v1/cluster", STATUS)
     async def cluster_state(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/cluster``: one state, without events."""
         Options(request.uri, ())

@@ -193,6 +193,11 @@ def bad(field: str, message: str, code: str = "invalid_option") -> ApiError:
     return ApiError(400, code, message, field=field)
 
 
+def not_found() -> ApiError:
+    """Return the error for an unknown path."""
+    return ApiError(404, "not_found", "there is nothing at this path")
+
+
 def text_of(value: bytes) -> str:
     """Return bytes from a client as one short printable line, in quotes, so that it is safe to log."""
     return repr(value[:80] + (b"..." if len(value) > 80 else b""))[1:]

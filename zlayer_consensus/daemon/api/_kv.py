@@ -9,6 +9,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.web.iweb import IRequest
 
+from ...admission import Kind
 from ...kv import (
     MAX_RANGE_KEYS,
     TO_THE_END,
@@ -20,11 +21,12 @@ from ...kv import (
     PutResult,
     Range,
     RangeResult,
+    Right,
     prefix_end,
 )
 from ...node import Applied
 from ...web import Head, HttpResponse, header_lines
-from ._access import Principal, principal_of
+from ._access import Policy, Principal, principal_of
 from ._http import (
     NO_STORE,
     ApiError,
@@ -35,6 +37,7 @@ from ._http import (
     to_json,
     write_options,
 )
+from ._routes import direct, route
 
 _NO_KEY: Final = to_json({"code": "key_not_found", "message": "there is no such key", "attributes": {}})
 _JSON: Final = b"application/json"
@@ -67,7 +70,8 @@ class KeyValueApi:
     def __init__(self, store: KeyValueService) -> None:
         self._store = store
 
-    def get(self, head: Head, principal: Principal) -> Deferred[HttpResponse]:
+    @direct("GET HEAD", "/v1/kv/...", Policy(None, Kind.DATA, "get"))
+    def get(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
         """Serve ``GET /v1/kv/{key}``."""
         key = _key_of(head)
         if b"?" not in head.target:
@@ -77,16 +81,19 @@ class KeyValueApi:
         reading = self._store.get(principal.client, key, revision=revision, **_read_keywords(options))
         return reading.addCallbacks(partial(_show_key, at=revision), principal.log_forbidden)
 
+    @direct("PUT", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "put", proposes_body=True, some_keys=True))
     def put(self, head: Head, principal: Principal, value: bytes) -> Deferred[HttpResponse]:
         """Serve ``PUT /v1/kv/{key}``."""
         executing = self._store.execute(principal.client, Put(_key_of(head), value), **write_options(head))
         return executing.addCallbacks(_show_put, principal.log_forbidden)
 
-    def delete(self, head: Head, principal: Principal) -> Deferred[HttpResponse]:
+    @direct("DELETE", "/v1/kv/...", Policy(Right.WRITE, Kind.DATA, "delete", some_keys=True))
+    def delete(self, head: Head, principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
         """Serve ``DELETE /v1/kv/{key}``."""
         executing = self._store.execute(principal.client, Delete(_key_of(head)), **write_options(head))
         return executing.addCallbacks(_show_delete, principal.log_forbidden)
 
+    @route("GET", "/v1/kv", Policy(None, Kind.DATA, "range"))
     async def range(self, request: IRequest) -> bytes:
         """Serve ``GET /v1/kv``: one page of a range."""
         options = Options(request.uri, (*_READ_OPTIONS, "prefix", "start", "end", "limit"))

@@ -31,6 +31,7 @@ from .._threads import in_thread
 from ..process._gc import CollectorStats
 from ._components import Components
 from ._http import Options, reply
+from ._routes import STATUS, route
 
 _TEXT: Final = b"text/plain; version=0.0.4; charset=utf-8"
 _FRESH_SECONDS: Final = 1.0
@@ -67,6 +68,7 @@ class MetricsApi:
         self._text: Deferred[bytes] | None = None
         self._fresh_until = 0.0
 
+    @route("GET", "/metrics", STATUS)
     def serve(self, request: IRequest) -> Deferred[bytes]:
         """Return all metrics in the text format of Prometheus."""
         Options(request.uri, ())

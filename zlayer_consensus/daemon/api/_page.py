@@ -10,7 +10,7 @@ from twisted.web.http import CACHED
 from twisted.web.resource import Resource
 
 from ._errors import ErrorResponses
-from ._http import ApiError, reply
+from ._http import ApiError, not_found, reply
 
 _TYPES: Final = {
     "html": b"text/html; charset=utf-8",
@@ -59,7 +59,7 @@ class PageResource(Resource):
         name = b"/".join(request.postpath).decode("latin-1") or "index.html"
         body = self._files.get(name)
         if body is None:
-            return self._errors.reply(request, ApiError(404, "not_found", "there is nothing at this path"))
+            return self._errors.reply(request, not_found())
         reply(request, 200, body, _TYPES[name.rpartition(".")[2]], _HEADERS)
         if request.setETag(b'"%b"' % sha256(body).hexdigest()[:32].encode()) is CACHED:
             request.responseHeaders.removeHeader(b"content-length")

@@ -10,27 +10,32 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.web.resource import IResource, Resource
 
-from ...admission import Turns
+from ...admission import Kind, Turns
 from ...config import ConsensusConfig
 from ...kv import KeyValueMachine, KeyValueService, Right
 from ...node import ConsensusNode
 from ...web import Head, LimitedSite, Response, Route
 from ..config._clients import Clients
-from ._access import Gate, Principal
+from ._access import Gate, Policy, Principal
 from ._admin import AdminApi
 from ._backup import BackupApi
 from ._components import Components
 from ._errors import DirectResource, ErrorResponses
 from ._etcd import EtcdApi
 from ._events import EventsApi
-from ._http import ApiError
+from ._http import MAX_JSON_BYTES, ApiError, not_found
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi, NodeCollector
+from ._page import PageResource
 
 if TYPE_CHECKING:
-    from ._routes import Endpoint, Routes
+    from ._router import Endpoint, Router
 
 _DEFAULTS: Final = ConsensusConfig()
+# The application's paths do not name keys, so they need the right for all keys.
+_APP_READ: Final = Policy(Right.READ, Kind.DATA, "app", 2 << 20, proposes_body=True)
+_APP_WRITE: Final = attrs.evolve(_APP_READ, right=Right.WRITE)
+_PAGE: Final = Policy(None, Kind.DATA, "ui", MAX_JSON_BYTES, public=True)
 
 
 def client_resource(
@@ -59,7 +64,7 @@ def client_resource(
     :param turns: the event loop's time budget for the node's clients; by default the resource has its own.
     """
     # Klein imports the reactor, and a program that only imports this package may not have installed its own yet.
-    from ._routes import Routes
+    from ._router import Router
 
     if clock is None:
         from twisted.internet import reactor as clock
@@ -68,27 +73,36 @@ def client_resource(
     errors = components.errors or ErrorResponses(node)
     clients = Clients() if clients is None else clients
     gate, turns = Gate(node, clients, allowed_hosts, clock.seconds), turns or Turns(clock)
-    store, keys, v3 = components.store, None, None
+    router, store = Router(errors), components.store
     if isinstance(machine, KeyValueMachine):
         store = store or KeyValueService(node, turns)
-        keys = KeyValueApi(store)
-        v3 = EtcdApi(node, store, gate, errors, clock, turns, components.certificates.keys())
+        router.add(KeyValueApi(store))
+        router.add(EtcdApi(node, store, gate, errors, clock, turns, components.certificates.keys()))
+    else:
+        for api in (KeyValueApi, EtcdApi):
+            router.refuse(api, "this node does not run the key-value store")
     components = attrs.evolve(components, errors=errors, store=store)
     admin = AdminApi(node, machine, components, clients)
-    metrics = MetricsApi(NodeCollector(node, machine, components), clock)
-    site = components.site
-    slots = () if site is None else (site.limits.reserved // 4,)
-    watch = EventsApi(node, clock, admin.store_status, *slots)
-    routes = Routes(errors, admin, metrics, BackupApi(node, machine, clock), watch, keys, v3, pages)
-    return ClientResource(routes, gate, errors, max_proposal_bytes)
+    router.add(admin)
+    router.add(MetricsApi(NodeCollector(node, machine, components), clock))
+    router.add(BackupApi(node, machine, clock))
+    slots = () if components.site is None else (components.site.limits.reserved // 4,)
+    router.add(EventsApi(node, clock, admin.store_status, *slots))
+    pages = errors.resource(not_found()) if pages is None else pages
+    router.mount("GET HEAD OPTIONS", "/app", _APP_READ, pages)
+    router.mount("*", "/app", _APP_WRITE, pages)
+    page = PageResource(errors)
+    router.mount("*", "/", _PAGE, page)
+    router.mount("*", "/ui", _PAGE, page)
+    return ClientResource(router, gate, errors, max_proposal_bytes)
 
 
 class ClientResource(Resource):
     """Finds the endpoint of every request, checks its policy, and passes the request on. It works in any site."""
 
-    def __init__(self, routes: Routes, gate: Gate, errors: ErrorResponses, max_proposal_bytes: int) -> None:
+    def __init__(self, router: Router, gate: Gate, errors: ErrorResponses, max_proposal_bytes: int) -> None:
         super().__init__()
-        self._routes = routes
+        self._router = router
         self._gate = gate
         self._errors = errors
         self._max_proposal_bytes = max_proposal_bytes
@@ -99,7 +113,7 @@ class ClientResource(Resource):
         if request.site.resource is not self:
             # No certificate identifies a client in another program's site, which may trust any CA, or verify nothing.
             head = head._replace(transport=None)
-        endpoint = self._routes.find(head)
+        endpoint = self._router.find(head)
         try:
             principal = self._gate.admit(head, endpoint.policy)
         except ApiError as error:
@@ -107,7 +121,7 @@ class ClientResource(Resource):
         request.setComponent(Principal, principal)
         self._gate.follow(request, head, principal)
         if endpoint.resource is not None:
-            return endpoint.resource(self._routes, request)
+            return endpoint.resource(request)
         serve, limit = endpoint.serve, endpoint.policy.body_limit(self._max_proposal_bytes)
         assert serve is not None
 
@@ -115,7 +129,7 @@ class ClientResource(Resource):
             body = content.read()
             if endpoint.policy.body and len(body) > limit:  # in another program's site; parsing it would take long
                 raise ApiError(413, "body_too_large", f"the body has more than {limit} bytes", limit=limit)
-            return serve(self._routes, head, principal, body)
+            return serve(head, principal, body)
 
         return DirectResource(respond, self._errors, head)
 
@@ -126,7 +140,7 @@ class ClientResource(Resource):
 
     def route(self, head: Head) -> Route:
         """Return how a site has to treat a request; see :meth:`LimitedSite.serve`."""
-        endpoint = self._routes.find(head)
+        endpoint = self._router.find(head)
         policy = endpoint.policy
         limit = policy.body_limit(self._max_proposal_bytes)
         try:
@@ -146,4 +160,4 @@ class ClientResource(Resource):
         if revocations != self._gate.revocations:  # while the request was arriving or waiting
             principal = self._gate.admit(head, endpoint.policy)
         assert endpoint.serve is not None
-        return endpoint.serve(self._routes, head, principal, body)
+        return endpoint.serve(head, principal, body)
