@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import re
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from attrs import evolve
+from msgspec import Meta, Struct
 from twisted.web.iweb import IRequest
 
 from ..._addresses import address_rule
@@ -28,9 +29,7 @@ from ._http import (
     ApiError,
     Options,
     bad,
-    integer_field,
     invalid_field,
-    json_fields,
     read_json,
     reply_json,
 )
@@ -41,6 +40,45 @@ if TYPE_CHECKING:
 
 _ID: Final = re.compile(r"[0-9]{1,19}", re.ASCII)
 _OPTIONS: Final = ("forward", "timeout")
+
+
+def _optional_address_rule(address: str) -> str | None:
+    return address_rule(address) if address else None
+
+
+_NodeId = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+_Address = Annotated[str, Meta(description="an address, host:port"), address_rule]
+_OptionalAddress = Annotated[str, Meta(description="an address, host:port"), _optional_address_rule]
+
+
+class _NoFields(Struct):
+    pass
+
+
+class _NewMember(Struct):
+    id: _NodeId
+    peer_address: _Address
+    client_address: _OptionalAddress = ""
+    role: Literal["learner", "voter"] = "learner"
+    auto_promote: bool | None = None
+    wait: bool | None = None
+
+
+class _NewAddresses(Struct):
+    peer_address: _Address
+    client_address: _OptionalAddress = ""
+
+
+class _Replacement(Struct):
+    peer_address: _OptionalAddress = ""
+
+
+class _Transfer(Struct):
+    target: _NodeId | None = None
+
+
+class _Snapshot(Struct):
+    id: _NodeId = 0
 
 
 class AdminApi:
@@ -176,38 +214,25 @@ class AdminApi:
     @route("POST", "/v1/members", ADMINISTER)
     async def add_member(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/members``."""
-        keywords = _keywords(request)
-        body = json_fields(
-            read_json(request), "", ("id", "peer_address"), ("client_address", "role", "auto_promote", "wait")
-        )
-        node_id = integer_field(body["id"], "id", 1)
-        peer_address = _address(body["peer_address"], "peer_address")
-        client_address = _address(body.get("client_address", ""), "client_address", may_be_empty=True)
-        role = body.get("role", "learner")
-        if role not in ("learner", "voter"):
-            raise invalid_field("role", "must be learner or voter")
-        flags = {name: _flag(body.get(name, False), name) for name in ("auto_promote", "wait")}
-        if role == "voter":
-            for name in ("auto_promote", "wait"):
-                if name in body:
-                    raise invalid_field(name, "applies to learners only; a voter has caught up before the response")
-            membership = await self._node.add_voter(node_id, peer_address, client_address, **keywords)
+        keywords = Options(request.uri, _OPTIONS).keywords
+        body = read_json(request, _NewMember)
+        member = body.id, body.peer_address, body.client_address
+        if body.role == "voter":
+            if body.auto_promote is not None or body.wait is not None:
+                name = "wait" if body.auto_promote is None else "auto_promote"
+                raise invalid_field(name, "applies to learners only; a voter has caught up before the response")
+            membership = await self._node.add_voter(*member, **keywords)
         else:
             membership = await self._node.add_learner(
-                node_id,
-                peer_address,
-                client_address,
-                blocking=flags["wait"],
-                auto_promote=flags["auto_promote"],
-                **keywords,
+                *member, blocking=bool(body.wait), auto_promote=bool(body.auto_promote), **keywords
             )
         return _show_members(request, membership)
 
     @route("POST", "/v1/members/<node_id>/promote", ADMINISTER)
     async def promote(self, request: IRequest, node_id: str) -> bytes:
         """Serve ``POST /v1/members/{id}/promote``."""
-        keywords = _keywords(request)
-        json_fields(read_json(request, optional=True), "", ())
+        keywords = Options(request.uri, _OPTIONS).keywords
+        read_json(request, _NoFields)
         number = _path_id(node_id)
         # Without an address: the leader knows the member's address, and whether it is a member.
         membership = await self._node.add_voter(number, **keywords)
@@ -216,9 +241,8 @@ class AdminApi:
     @route("POST", "/v1/members/<node_id>/replace", ADMINISTER)
     async def replace_member(self, request: IRequest, node_id: str) -> bytes:
         """Serve ``POST /v1/members/{id}/replace``."""
-        keywords = _keywords(request)
-        body = json_fields(read_json(request, optional=True), "", (), ("peer_address",))
-        address = _address(body.get("peer_address", ""), "peer_address", may_be_empty=True)
+        keywords = Options(request.uri, _OPTIONS).keywords
+        address = read_json(request, _Replacement).peer_address
         membership = await self._node.replace_member(_path_id(node_id), address, **keywords)
         return _show_members(request, membership)
 
@@ -231,11 +255,9 @@ class AdminApi:
         if number in self._node.learner_ids:
             if flags["retain"]:
                 raise bad("retain", f"node {number} is a learner already; retain applies to voters only")
-            membership = await self._node.remove_learner(number, timeout=options.timeout, forward=options.forward)
+            membership = await self._node.remove_learner(number, **options.keywords)
         else:
-            membership = await self._node.remove_voter(
-                number, **flags, timeout=options.timeout, forward=options.forward
-            )
+            membership = await self._node.remove_voter(number, **flags, **options.keywords)
         return _show_members(request, membership)
 
     @route("PUT", "/v1/members/<node_id>/address", ADMINISTER)
@@ -243,33 +265,26 @@ class AdminApi:
         """Serve ``PUT /v1/members/{id}/address``."""
         options = Options(request.uri, (*_OPTIONS, "force"))
         force = options.choice("force", ("yes", "no")) == "yes"
-        body = json_fields(read_json(request), "", ("peer_address",), ("client_address",))
-        number = _path_id(node_id)
-        peer_address = _address(body["peer_address"], "peer_address")
-        client_address = _address(body.get("client_address", ""), "client_address", may_be_empty=True)
+        body = read_json(request, _NewAddresses)
         membership = await self._node.change_address(
-            number, peer_address, client_address, force=force, timeout=options.timeout, forward=options.forward
+            _path_id(node_id), body.peer_address, body.client_address, force=force, **options.keywords
         )
         return _show_members(request, membership)
 
     @route("POST", "/v1/transfer", ADMINISTER)
     async def transfer(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/transfer``."""
-        keywords = _keywords(request)
-        body = json_fields(read_json(request, optional=True), "", (), ("target",))
-        target = body.get("target")
-        if target is not None:
-            target = integer_field(target, "target", 1)
-        leader_id = await self._node.transfer_leadership(target, **keywords)
+        keywords = Options(request.uri, _OPTIONS).keywords
+        leader_id = await self._node.transfer_leadership(read_json(request, _Transfer).target, **keywords)
         return reply_json(request, {"leader_id": leader_id})
 
     @route("POST", "/v1/snapshot", ADMINISTER)
     async def snapshot(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/snapshot``: this node takes one now."""
         Options(request.uri, ())
-        body = json_fields(read_json(request, optional=True), "", (), ("id",))
-        if "id" in body and integer_field(body["id"], "id", 1) != self._node.node_id:
-            raise TargetMismatch(self._node.node_id, body["id"])
+        wanted = read_json(request, _Snapshot).id
+        if wanted not in (0, self._node.node_id):
+            raise TargetMismatch(self._node.node_id, wanted)
         await self._node.trigger("snapshot")
         return reply_json(request, {"snapshot": _log_id(self._node.metrics().snapshot)})
 
@@ -277,42 +292,22 @@ class AdminApi:
     async def check_writes(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/check``: an entry that changes nothing goes through the log, and back to this node."""
         timeout = Options(request.uri, ("timeout",)).timeout
-        json_fields(read_json(request, optional=True), "", ())
+        read_json(request, _NoFields)
         return reply_json(request, {"index": await self._node.check_writes(timeout=timeout)})
 
     @route("POST", "/v1/sessions", Policy(Right.WRITE, Kind.DATA, "session", MAX_JSON_BYTES, some_keys=True))
     async def open_session(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/sessions``."""
-        keywords = _keywords(request)
-        json_fields(read_json(request, optional=True), "", ())
+        keywords = Options(request.uri, _OPTIONS).keywords
+        read_json(request, _NoFields)
         session = await self._node.register_session(owner=principal_of(request).client.name, **keywords)
         return reply_json(request, {"session": session})
-
-
-def _keywords(request: IRequest) -> dict[str, Any]:
-    options = Options(request.uri, _OPTIONS)
-    return {"timeout": options.timeout, "forward": options.forward}
 
 
 def _path_id(text: str) -> int:
     if not _ID.fullmatch(text) or not 0 < int(text) < 1 << 63:
         raise ApiError(400, "invalid_path", "a member's id is a number from 1 to 2^63 - 1", field="id")
     return int(text)
-
-
-def _address(value: Any, where: str, may_be_empty: bool = False) -> str:
-    if not isinstance(value, str):
-        raise invalid_field(where, "must be an address, host:port")
-    rule = None if may_be_empty and not value else address_rule(value)
-    if rule is not None:
-        raise invalid_field(where, rule)
-    return value
-
-
-def _flag(value: Any, where: str) -> bool:
-    if not isinstance(value, bool):
-        raise invalid_field(where, "must be true or false")
-    return value
 
 
 def _show_members(request: IRequest, membership: Any) -> bytes:

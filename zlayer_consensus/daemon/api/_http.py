@@ -7,15 +7,18 @@ import json
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
+from msgspec import Struct
 from twisted.web.http import parse_qs
 from twisted.web.iweb import IRequest
 
+from ..._encoding._checked import InvalidValue, convert
 from ..._encoding._json import STRICT_NUMBERS
 from ...web import Head
 
 Headers = Mapping[bytes, bytes]
+_Body = TypeVar("_Body", bound=Struct)
 
 ETCD_PREFIXES: Final = (b"v3", b"v3beta", b"v3alpha")
 """The first segments of the paths of etcd's protocol. All three have the same routes."""
@@ -142,6 +145,11 @@ class Options:
         value = self.choice("forward", ("yes", "no"))
         return None if value is None else value == "yes"
 
+    @property
+    def keywords(self) -> dict[str, Any]:
+        """:attr:`timeout` and :attr:`forward`, as keyword arguments for the node."""
+        return {"timeout": self.timeout, "forward": self.forward}
+
 
 def read_options(head: Head) -> dict[str, Any]:
     """Return the options ``timeout`` and ``forward`` as keyword arguments, for a request that has no others.
@@ -150,8 +158,7 @@ def read_options(head: Head) -> dict[str, Any]:
     """
     if b"?" not in head.target:
         return {}
-    options = Options(head.target, ("forward", "timeout"))
-    return {"timeout": options.timeout, "forward": options.forward}
+    return Options(head.target, ("forward", "timeout")).keywords
 
 
 def write_options(head: Head) -> dict[str, Any]:
@@ -208,14 +215,19 @@ def has_broken_escape(raw: bytes) -> bool:
     return b"%" in raw and _BROKEN_ESCAPE.search(raw) is not None
 
 
-def read_json(request: IRequest, *, optional: bool = False) -> dict[str, Any]:
-    """Read the body as one JSON object. With ``optional``, an empty body is an empty object.
+def read_json(request: IRequest, kind: type[_Body]) -> _Body:
+    """Read the body as one JSON object with the fields that ``kind`` declares. An empty body has no fields.
 
     :raises ApiError: 400, 413 or 415.
     """
     body: bytes = request.content.read(MAX_JSON_BYTES + 1)
-    if not body and optional:
-        return {}
+    try:
+        return cast("_Body", convert(_json_object(request, body) if body else {}, kind))
+    except InvalidValue as error:
+        raise invalid_field(error.key[:80], error.rule) from None
+
+
+def _json_object(request: IRequest, body: bytes) -> dict[str, Any]:
     if len(body) > MAX_JSON_BYTES:
         message = f"a JSON body has at most {MAX_JSON_BYTES} bytes"
         raise ApiError(413, "body_too_large", message, limit=MAX_JSON_BYTES)
@@ -240,33 +252,4 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 def invalid_field(field: str, rule: str) -> ApiError:
     """Return the error for a field of a JSON body."""
-    return ApiError(400, "invalid_field", f"{field} {rule}", field=field)
-
-
-def json_fields(value: Any, where: str, required: tuple[str, ...], optional: tuple[str, ...] = ()) -> dict[str, Any]:
-    """Check that ``value`` is an object with all required fields and no unknown ones.
-
-    :param where: the object's name for errors; empty for the body itself.
-    :raises ApiError: 400.
-    """
-    if not isinstance(value, dict):
-        raise invalid_field(where, "must be an object")
-    dot = where + "." if where else ""
-    for name in value:
-        if name not in required and name not in optional:
-            known = ", ".join((*required, *optional)) or "none"
-            raise invalid_field(dot + name[:80], f"is unknown; the fields are: {known}")
-    for name in required:
-        if name not in value:
-            raise invalid_field(dot + name, "is missing")
-    return value
-
-
-def integer_field(value: Any, where: str, low: int = 0) -> int:
-    """Check that ``value`` is an integer from ``low`` to 2^63 - 1.
-
-    :raises ApiError: 400.
-    """
-    if type(value) is not int or not low <= value <= _MAX_INT:
-        raise invalid_field(where, f"must be an integer from {low} to 2^63 - 1")
-    return value
+    return ApiError(400, "invalid_field", f"{field}: {rule}", field=field)

@@ -126,7 +126,7 @@ def _read_keywords(options: Options) -> dict[str, Any]:
     if options.raw("consistency") == b"lease":
         raise bad("consistency", "lease reads are not offered; use linearizable or stale", "lease_reads_refused")
     stale = options.choice("consistency", ("linearizable", "stale")) == "stale"
-    return {"stale": stale, "timeout": options.timeout, "forward": options.forward}
+    return {"stale": stale, **options.keywords}
 
 
 def _bounds(options: Options) -> tuple[bytes, bytes]:
