@@ -754,10 +754,10 @@ class LogCompacted(StorageError):
         self.first_index = first_index
 
 
-class CannotRecover(StorageError):
-    """``zconsensus recover`` cannot make a new cluster of these directories. Nothing was changed."""
+class CannotRestore(StorageError):
+    """``zconsensus restore`` cannot make a new cluster of these backups. Nothing was written."""
 
-    code = "cannot_recover"
+    code = "cannot_restore"
 
 
 class RecoveryInterrupted(StorageError):

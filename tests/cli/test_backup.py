@@ -8,7 +8,6 @@ import os
 import ssl
 import subprocess
 import sys
-import tomllib
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any, ClassVar
@@ -16,8 +15,8 @@ from unittest import mock
 
 from click.testing import Result
 
+from tests.kits.backups import Parts, real_snapshot
 from tests.kits.cli import CliTestCase
-from tests.offline.test_backup import Parts, real_snapshot
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.storage.snapshots.format import frame
 from zlayer_consensus.tls import CertificateAuthority
@@ -108,8 +107,8 @@ class BackupCommandTests(CliTestCase):
         self.assertEqual(["/v1/backup?consistency=stale"], Answer.paths)
         self.assertIn(said, self.run_program("backup", "--verify", self.path).stdout)
         self.assertEqual(2, json.loads(self.run_program("backup", "--verify", self.path, "--json").stdout)["stale_of"])
-        arguments = ("restore", self.path, "--out", self.root / "new", "--member", "1=a:7001,a:8001")
-        self.assertIn(said, self.run_program(*arguments).stderr)
+        arguments = ("restore", self.path, "--out", self.root / "new", "--member", "1=a:7001,a:8001", "--yes")
+        self.assertIn("lost      any writes after entry 70", self.run_program(*arguments).stdout)
 
     def test_a_dash_is_no_file_name(self) -> None:
         """Nowhere: it is refused where a command cannot use standard input or output."""
@@ -117,10 +116,7 @@ class BackupCommandTests(CliTestCase):
         for arguments in (
             ("restore", "-", "--out", "new", "--member", "1=a:7001,a:8001"),
             ("restore", self.path, "--out", "-", "--member", "1=a:7001,a:8001"),
-            ("recover", "plan", "-", "--lost", "1", "--out", "plan"),
-            ("recover", "plan", self.path, "--lost", "1", "--out", "-"),
-            ("recover", "apply", "-", "data"),
-            ("recover", "data", "--lost", "1", "--plan", "-"),
+            ("backup", "--directory", "-", "file"),
             ("log", "dump", "-"),
         ):
             found = self.run_program(*arguments, exit_code=2)
@@ -264,12 +260,10 @@ class RestoreCommandTests(CliTestCase):
         self.out = self.root / "new"
 
     def restore(self, *arguments: str, exit_code: int = 0) -> Result:
-        return self.run_program("restore", self.path, "--out", self.out, *arguments, exit_code=exit_code)
+        return self.run_program("restore", self.path, "--out", self.out, "--yes", *arguments, exit_code=exit_code)
 
-    def test_directories_and_their_configuration(self) -> None:
-        text = self.restore("--member", "1=a:7001,a:8001", "--member", "4=b:7001,b:8001").stdout
-        self.assertIn('{ id = 4, name = "node-4", peer = "b:7001", client = "b:8001" },', text)
-        self.assertIn('cluster_name = "a name"', text)
+    def test_each_member_gets_a_data_directory(self) -> None:
+        self.restore("--member", "1=a:7001,a:8001", "--member", "4=b:7001,b:8001")
         for node_id in (1, 4):
             directory = self.out / f"node-{node_id}"
             self.assertEqual("clean", self.lines("verify", directory)[-1]["verdict"])
@@ -282,7 +276,7 @@ class RestoreCommandTests(CliTestCase):
         with mock.patch("time.time", lambda: 1_800_000_000.5):
             self.assertNotIn("clock", self.restore("--member", "1=a:7001,a:8001").output)
         [entry] = self.of_kind("entry", "dump", self.out / "node-1")
-        self.assertEqual((1_800_000_000_500, "63" * 16), (entry["time_ms"], entry["recovery"]["old_cluster"]))
+        self.assertEqual((1_800_000_000_500, "63" * 16), (entry["time_ms"], entry["restore"]["old_cluster"]))
         self.assertIn("RESTORE from a backup", self.run_program("log", "dump", self.out / "node-1").stdout)
 
     def test_a_clock_that_is_behind_the_backup(self) -> None:
@@ -299,25 +293,9 @@ class RestoreCommandTests(CliTestCase):
             self.restore("--member", "1=a:7001,a:8001", "--cluster-name", name, exit_code=2)
         self.assertFalse(self.out.exists())
 
-    def test_an_old_name_that_a_node_would_refuse(self) -> None:
-        """Who embeds a node may have called the cluster anything."""
-        self.path.write_bytes(real_snapshot().file("a\nb"))
-        self.assertIn("--cluster-name", self.restore("--member", "1=a:7001,a:8001", exit_code=2).output)
-        self.assertFalse(self.out.exists())
-        self.restore("--member", "1=a:7001,a:8001", "--cluster-name", "ab")
-
     def test_a_directory_without_a_name(self) -> None:
         """A shell variable that is not set must not mean the root."""
         self.run_program("restore", self.path, "--out", "", "--member", "1=a:1,a:2", exit_code=2)
-
-    def test_the_configuration_is_toml_whatever_the_name(self) -> None:
-        name = 'k\u00f6ln \U0001f600 "1" \\'
-        text = self.restore("--member", "1=a:7001,a:8001", "--cluster-name", name).stdout
-        shown = tomllib.loads(text[text.index("[node]") :])
-        self.assertEqual(name, shown["node"]["cluster_name"])
-        self.assertEqual(
-            [{"id": 1, "name": "node-1", "peer": "a:7001", "client": "a:8001"}], shown["cluster"]["members"]
-        )
 
     def test_wrong_members(self) -> None:
         for members in (
@@ -343,8 +321,8 @@ class RestoreCommandTests(CliTestCase):
 
     def test_restore_names_the_application_that_the_nodes_must_run(self) -> None:
         self.path.write_bytes(Parts(frame(b"keys")).file(application="shop:Orders"))
-        restored = self.run_program("restore", self.path, "--out", self.root / "shop", "--member", "1=a:7001,a:8001")
-        self.assertIn("application of the backup, shop:Orders", restored.stderr)
+        restored = self.restore("--member", "1=a:7001,a:8001")
+        self.assertIn("application of the old cluster, shop:Orders", restored.stderr)
 
     def test_what_cannot_be_restored_does_not_verify(self) -> None:
         """The digests of these files are right."""

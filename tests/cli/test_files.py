@@ -58,17 +58,12 @@ class OddFilesTests(CliTestCase):
         """To open it would wait for ever."""
         make_log(self.data, 60)
         save_snapshot(self.data, 40)
-        plan = self.root / "plan.json"
-        other = self.root / "node-2"
-        make_log(other, 60, node_id=2)
-        self.run_program("recover", other, "--lost", "1,3", "--plan", plan, "--yes")
-        self.refused(other / "identity", ("recover", "apply", plan, other, "--yes"))
         self.refused(
             self.data / "identity",
             ("log", "stat", self.data),
             ("log", "verify", self.data),
             ("log", "dump", self.data),
-            ("recover", "survey", self.data),
+            ("backup", "--directory", self.data, self.root / "state.backup"),
         )
         self.refused(segments(self.data)[1], ("log", "stat", self.data), ("log", "dump", self.data))
         self.refused(self.data / "snap" / "40-1" / "manifest", ("log", "stat", self.data), ("log", "verify", self.data))

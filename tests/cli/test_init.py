@@ -97,7 +97,7 @@ class InitTests(CliTestCase):
         self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", "--first-id", "7")
         config = self.config("b")
         self.assertEqual((config.node_id, config.join, config.peer_address), (7, ("10.0.0.1:7001",), "10.0.0.2:7001"))
-        self.assertIn("exists already; zconsensus certs renews", self.init("a=10.0.0.1", exit_code=2))
+        self.assertIn("exists already; move it away, or renew", self.init("a=10.0.0.1", exit_code=2))
 
     def test_a_node_that_comes_later_has_the_ports_of_the_others(self) -> None:
         for name, hosts, ports in (

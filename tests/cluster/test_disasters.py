@@ -274,11 +274,8 @@ class ForgottenWritesTests(DisasterTestCase):
 
 
 class LostMajorityTests(DisasterTestCase):
-    async def test_two_of_five(self) -> None:
-        """
-        What the survivors had goes on, what only the lost members had is lost, and one of those that comes back can
-        talk to nobody.
-        """
+    async def test_two_survivors_of_five_continue_as_a_new_cluster(self) -> None:
+        """What only the lost members had is lost, and a lost member that comes back can talk to nobody."""
         cluster = await self.cluster(5)
         known = [f"known-{n}" for n in range(10)]
         await self.put(cluster, 1, known)
@@ -290,25 +287,21 @@ class LostMajorityTests(DisasterTestCase):
             cluster.kill(node_id, signal.SIGSTOP)
         unknown = [f"unknown-{n}" for n in range(5)]
         lost_revision = await self.put(cluster, leader, unknown)
-        for node_id in lost:
+        for node_id in (*lost, *survivors):
             cluster.kill(node_id)
-        for node_id in survivors:
-            cluster.kill(node_id)
-        plan_path = os.path.join(cluster.nodes[1].directory, "plan.json")
-        command = ["recover", *(self.data(cluster, each) for each in survivors), "--plan", plan_path]
-        ids = ",".join(map(str, lost))
-        self.run_cli(*command, "--lost", ",".join(map(str, lost[:2])), "--yes", exit_code=4)
-        shown = self.run_cli(*command, "--lost", ids, "--yes")
-        [plan] = [line for line in shown if line["kind"] == "recovery_plan"]
-        self.assertEqual((survivors, lost), (plan["survivors"], plan["lost"]))
-        self.assertEqual(2, sum(line["kind"] == "recovered" and line["changed"] for line in shown))
-        for node_id in survivors:
-            self.assertEqual("clean", self.run_cli("log", "verify", self.data(cluster, node_id))[-1]["verdict"])
-            again = self.run_cli("recover", "apply", plan_path, self.data(cluster, node_id), "--yes")
-            self.assertEqual([False], [line["changed"] for line in again])
-            identity = self.run_cli("log", "stat", self.data(cluster, node_id))[0]
-            self.assertEqual([status["cluster_id"]], identity["former"])
-            cluster.restart(node_id)
+        files = [Path(cluster.directory) / f"{node_id}.backup" for node_id in survivors]
+        for node_id, file in zip(survivors, files, strict=True):
+            self.run_cli("backup", "--directory", self.data(cluster, node_id), file)
+        nodes = [cluster.nodes[node_id] for node_id in survivors]
+        members = [f"--member={node.node_id}={node.peer_address},{node.client_address}" for node in nodes]
+        shown = self.run_cli("restore", *files, "--out", Path(cluster.directory) / "new", *members, "--yes")
+        restored = [line for line in shown if line["kind"] == "restored"]
+        for line in restored:
+            self.assertEqual("clean", self.run_cli("log", "verify", line["directory"])[-1]["verdict"])
+            data = self.data(cluster, line["node_id"])
+            data.rename(data.with_name("old"))
+            os.rename(line["directory"], data)
+            cluster.restart(line["node_id"])
         await cluster.wait_ready(survivors, timeout=PATIENCE)
         one = survivors[0]
         self.assertEqual([], await self.missing(cluster, one, known))
@@ -318,12 +311,11 @@ class LostMajorityTests(DisasterTestCase):
         self.assertEqual(410, (await cluster.request(one, "GET", f"/v1/kv/after?revision={lost_revision}"))[0])
         after = await self.agree(cluster, survivors)
         self.assertEqual(
-            (plan["new_cluster"], survivors), (after["cluster_id"], [each["id"] for each in after["members"]])
+            (restored[0]["cluster_id"], survivors), (after["cluster_id"], [each["id"] for each in after["members"]])
         )
-        base = self.data(cluster, plan["base"])
-        noops = self.run_cli("log", "dump", base, "--type", "noop")
-        [note] = [line["recovery"] for line in noops if line["kind"] == "entry" and "recovery" in line]
-        self.assertEqual((status["cluster_id"], lost), (note["old_cluster"], note["lost"]))
+        noops = self.run_cli("log", "dump", self.data(cluster, one), "--type", "noop")
+        [note] = [line["restore"] for line in noops if line["kind"] == "entry" and "restore" in line]
+        self.assertEqual({"old_cluster": status["cluster_id"], "new_cluster": after["cluster_id"]}, note)
         await self.shut_out(cluster, lost[-1], one)
 
     async def shut_out(self, cluster: LocalCluster, back: int, survivor: int) -> None:
@@ -342,42 +334,6 @@ class LostMajorityTests(DisasterTestCase):
         code, _, _ = await cluster.request(back, "PUT", "/v1/kv/never?timeout=1", body=b"x")
         self.assertIn(code, (421, 503, 504))
         self.assertEqual(["never"], await self.missing(cluster, survivor, ["never"]))
-
-    async def test_across_machines(self) -> None:
-        """Survey, plan and apply, one of three being left; the others' ids are gone for ever."""
-        cluster = await self.cluster(3)
-        keys = [f"key-{n}" for n in range(10)]
-        await self.put(cluster, 1, keys)
-        await self.agree(cluster, cluster.nodes)
-        for node_id in cluster.nodes:
-            cluster.kill(node_id)
-        directory = Path(cluster.nodes[2].directory)
-        runner = CliRunner()
-        surveyed = runner.invoke(program, ["recover", "survey", str(directory / "data")])
-        self.assertEqual(0, surveyed.exit_code, surveyed.output)
-        (directory / "n2.json").write_text(surveyed.stdout)
-        self.run_cli(
-            "recover", "plan", directory / "n2.json", "--lost", "1,3", "--out", directory / "plan.json", "--yes"
-        )
-        self.run_cli("recover", "apply", directory / "plan.json", directory / "data", "--yes")
-        cluster.restart(2)
-        await cluster.wait_ready([2], timeout=PATIENCE)
-        self.assertEqual([], await self.missing(cluster, 2, keys))
-        await self.put(cluster, 2, ["after"])
-        added = cluster.add_node()
-        await cluster.wait_live([added.node_id], timeout=PATIENCE)
-        body = {"id": 3, "peer_address": added.peer_address, "client_address": added.client_address, "role": "voter"}
-        headers = {"Content-Type": "application/json"}
-        code, _, answer = await cluster.request(
-            2, "POST", "/v1/members", body=json.dumps(body).encode(), headers=headers
-        )
-        self.assertEqual(409, code, answer)
-        body["id"] = added.node_id
-        code, _, answer = await cluster.request(
-            2, "POST", "/v1/members", body=json.dumps(body).encode(), headers=headers
-        )
-        self.assertEqual(200, code, answer)
-        self.assertEqual([], await self.missing(cluster, added.node_id, [*keys, "after"]))
 
 
 class BackupTests(DisasterTestCase):
@@ -413,7 +369,7 @@ class BackupTests(DisasterTestCase):
         new.prepare(3)
         out = os.path.join(os.path.dirname(new.nodes[1].directory), "restored")
         members = [f"--member={n.node_id}={n.peer_address},{n.client_address}" for n in new.nodes.values()]
-        restored = self.run_cli("restore", path, "--out", out, *members)
+        restored = self.run_cli("restore", path, "--out", out, *members, "--yes")[2:]
         for line in restored:
             self.assertEqual("clean", self.run_cli("log", "verify", line["directory"])[-1]["verdict"])
             os.rename(line["directory"], self.data(new, line["node_id"]))

@@ -71,7 +71,7 @@ class ScheduledBackupTests(NodeTestCase):
         with open(os.path.join(self.directory, self.names()[-1]), "rb") as file:
             backup = BackupFile(file)
             backup.verify()
-        self.assertEqual(backup.header.manifest.point.last, self.lead.metrics().last)
+        self.assertEqual(backup.end.last, self.lead.metrics().last)
         self.assertEqual(os.stat(self.directory).st_mode & 0o077, 0)
 
     def test_members_share_a_directory(self) -> None:

@@ -33,11 +33,12 @@ from twisted.web.resource import Resource
 from zope.interface import implementer
 
 from tests.daemon.test_config import BOOTSTRAP, JOIN, parse
+from tests.kits.backups import Directory, real_snapshot
+from tests.kits.disasters import back_up_directory
 from tests.kits.fake_node import FakeNode
 from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
-from tests.offline.test_backup import real_snapshot
 from zlayer_consensus import errors, etcd, kv
 from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus.admission import Turns
@@ -565,7 +566,7 @@ def _configs() -> list[bytes]:
 
 TARGETS = {
     "answer": Target(_answer, _answers, 2),
-    "backup": Target(_backup, lambda: [real_snapshot().file()]),
+    "backup": Target(_backup, lambda: [real_snapshot().file(), back_up_directory(Directory(1, (1, 4)).disk, "/log")]),
     "client-http": Target(_http("client", _serve_clients), _client_requests, runs=2000),
     "command": Target(_command, lambda: [encode(command) for command in _COMMANDS], 0),
     "config": Target(_config, _configs),

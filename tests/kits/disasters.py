@@ -1,4 +1,4 @@
-"""Replaces a simulated cluster by a new one, as ``zconsensus restore`` and ``zconsensus recover`` do."""
+"""Backups of simulated nodes, and new clusters from them, as ``zconsensus backup`` and ``restore`` make them."""
 
 from __future__ import annotations
 
@@ -9,14 +9,21 @@ from tests.kits.log_store import result
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.offline.backup import BackupFile, BackupHeader, encode_backup_head
-from zlayer_consensus.offline.recover import join_new_cluster, plan_recovery
-from zlayer_consensus.offline.restore import NewMember, restore_backup
-from zlayer_consensus.offline.survivors import survey
+from zlayer_consensus.offline.directory_backup import DirectoryBackup
+from zlayer_consensus.offline.inspect_log import ReadOnlyFileSystem
+from zlayer_consensus.offline.restore import NewMember, RestorePlan, restore_backup
 from zlayer_consensus.testing import SimulatedFileSystem
 
 
+def verified(data: bytes) -> BackupFile:
+    """Read and verify a backup."""
+    backup = BackupFile(BytesIO(data))
+    backup.verify()
+    return backup
+
+
 def back_up(cluster: DiskCluster, node: ConsensusNode) -> bytes:
-    """Return a backup of a node's state."""
+    """Return a backup of a running node's state."""
     cluster.result(node.trigger("snapshot"))
     reader = node._store.reader()
     data = encode_backup_head(BackupHeader(node.metrics().cluster_id, "name", "kv", reader.manifest))
@@ -26,25 +33,25 @@ def back_up(cluster: DiskCluster, node: ConsensusNode) -> bytes:
     return data + sha256(data).digest()
 
 
-def restore(cluster: DiskCluster, backup: bytes, *ids: int, time_ms: int) -> None:
+def back_up_directory(disk: SimulatedFileSystem, directory: str = "/data") -> bytes:
+    """Return a backup of a stopped node's directory."""
+    return b"".join(DirectoryBackup(ReadOnlyFileSystem(disk), directory).contents("name"))
+
+
+def restore(cluster: DiskCluster, backup: bytes | list[bytes], *ids: int, time_ms: int) -> None:
     """End all nodes, and give those with these ids the disks of a new cluster. They are not started."""
     cluster.power_failure(*cluster.nodes)
-    file = BackupFile(BytesIO(backup))
-    file.verify()
+    plan = RestorePlan([verified(each) for each in ([backup] if isinstance(backup, bytes) else backup)])
     disk = SimulatedFileSystem()
     members = [NewMember(n, cluster.address(n), f"client{n}:8000", f"node-{n}", f"/node-{n}") for n in ids]
-    restore_backup(disk, file, members, b"", time_ms, cluster.random.randbytes)
+    restore_backup(disk, plan, members, b"", time_ms, cluster.random.randbytes)
     for node_id in ids:
         cluster.disks[node_id] = disk.crash("none")
         cluster.disks[node_id].rename(f"/node-{node_id}", "/data")
         cluster.disks[node_id].sync_dir("/")
 
 
-def recover(cluster: DiskCluster, *ids: int, time_ms: int) -> None:
-    """End all nodes, and move those with these ids to a new cluster. They are not started."""
-    lost = frozenset(cluster.nodes) - set(ids)
+def restore_survivors(cluster: DiskCluster, *ids: int, time_ms: int) -> None:
+    """End all nodes, and make a new cluster with these ids from their directories. They are not started."""
     cluster.power_failure(*cluster.nodes)
-    surveys = [survey(cluster.disks[n], "/data", "/data") for n in ids]
-    plan = plan_recovery(surveys, lost, new_cluster=cluster.random.randbytes(16), time_ms=time_ms, tool="a test")
-    for node_id in ids:
-        join_new_cluster(cluster.disks[node_id], "/data", "/data", plan, cluster.random.randbytes)
+    restore(cluster, [back_up_directory(cluster.disks[n]) for n in ids], *ids, time_ms=time_ms)

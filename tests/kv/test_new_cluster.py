@@ -1,4 +1,4 @@
-"""After a restore or a recovery, no revision is issued twice, and no watch misses an event without knowing it."""
+"""After a restore, no revision is issued twice, and no watch misses an event without knowing it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.disasters import back_up, recover, restore
+from tests.kits.disasters import back_up, restore, restore_survivors
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus import ConsensusNode, DomainError
 from zlayer_consensus.kv import (
@@ -59,15 +59,15 @@ class NewClusterTests(SynchronousTestCase):
         [event] = self.cluster.result(self.watch(nodes[0], NOW_US + 1).read()).events
         self.assertEqual((event.kv.create_revision, event.kv.version), (saved, 2))
 
-    def test_recover_twice_with_a_clock_that_goes_back(self) -> None:
+    def test_survivors_restored_twice_with_a_clock_that_goes_back(self) -> None:
         self.cluster.begin(1, 2, 3, 4, 5)
         self.put()
         self.cluster.settle()
-        recover(self.cluster, 1, 2, time_ms=NOW_MS)
+        restore_survivors(self.cluster, 1, 2, time_ms=NOW_MS)
         self.start(1, 2)
         self.assertEqual(self.put(), NOW_US + 1)
         self.cluster.settle()
-        recover(self.cluster, 2, time_ms=1)
+        restore_survivors(self.cluster, 2, time_ms=1)
         [node] = self.start(2)
         self.assertEqual((self.put(), node.machine.compacted_revision), (NOW_US + 3, NOW_US + 2))
 

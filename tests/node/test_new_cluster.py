@@ -1,4 +1,4 @@
-"""A state machine learns from the log that its cluster was restored or recovered."""
+"""A state machine learns from the log that its cluster was restored."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.disasters import back_up, recover, restore
+from tests.kits.disasters import back_up, restore, restore_survivors
 from tests.kits.node_cluster import DiskCluster, Pieces
 from zlayer_consensus import ApplyContext, ApplyFailed, ConsensusNode, MemStateMachine, SnapshotRestored
 from zlayer_consensus.errors import VersionTooOld
@@ -45,19 +45,25 @@ class NewClusterTests(SynchronousTestCase):
         for node in [self.cluster.make(node_id) for node_id in (1, 2, 3)]:
             self.assertEqual(self.state(node), expected)
 
-    def test_recover_twice(self) -> None:
+    def test_survivors_restored_twice(self) -> None:
         self.begin(1, 2, 3, 4, 5)
-        recover(self.cluster, 1, 2, time_ms=77)
+        restore_survivors(self.cluster, 1, 2, time_ms=77)
         for node in [self.cluster.make(node_id) for node_id in (1, 2)]:
             self.assertEqual(self.state(node), {"a": 1, "starts": [77]})
-        recover(self.cluster, 2, time_ms=55)
+        restore_survivors(self.cluster, 2, time_ms=55)
         self.assertEqual(self.state(self.cluster.make(2)), {"a": 1, "starts": [77, 55]})
 
-    def test_subscribers(self) -> None:
-        index = self.begin(1, 2, 3, 4, 5).metrics().last.index
-        recover(self.cluster, 1, 2, time_ms=77)
+    def test_subscribers_are_notified_that_the_state_was_replaced(self) -> None:
+        index = self.begin(1, 2, 3).metrics().last.index
+        restore_survivors(self.cluster, 1, time_ms=77)
         changes: list[Any] = []
-        self.cluster.make(2).on_state_change(changes.append)  # node 1 is the base
+        start = ConsensusNode.start
+
+        def subscribe_and_start(node: ConsensusNode) -> Any:
+            node.on_state_change(changes.append)
+            return start(node)
+
+        self.patch(ConsensusNode, "start", subscribe_and_start)
         self.cluster.make(1)
         self.cluster.settle()
         self.assertEqual(changes[-1], SnapshotRestored(index + 1))
@@ -71,7 +77,7 @@ class NewClusterTests(SynchronousTestCase):
         """It would ignore the entry, and its state would differ from that of newer members."""
         self.patch(_upgrades, "TOOLKIT_LEVEL", 1)
         backup = back_up(self.cluster, self.begin(1, 2, 3))
-        recover(self.cluster, 1, time_ms=77)
+        restore_survivors(self.cluster, 1, time_ms=77)
         self.assertRaises(VersionTooOld, self.cluster.make, 1)
         restore(self.cluster, backup, 1, time_ms=77)
         self.assertRaises(VersionTooOld, self.cluster.make, 1)

@@ -9,7 +9,7 @@ from hashlib import sha256
 from typing import Any
 
 from treq.testing import StubTreq
-from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IPushProducer
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
@@ -20,12 +20,11 @@ from twisted.web.server import Site
 from zope.interface.verify import verifyObject
 
 from tests.daemon.api.test_api import ApiTestCase
+from tests.kits.backups import POINT, Parts, real_snapshot
 from tests.kits.crashes import power_failures
 from tests.kits.fake_node import FakeNode
-from tests.kits.log_store import DIRECTORY, result
+from tests.kits.log_store import result
 from tests.kits.node_cluster import NodeTestCase
-from tests.kits.repair import damage_of
-from tests.kits.snapshots import save
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.api._streams import Outflow
@@ -33,61 +32,16 @@ from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, Stor
 from zlayer_consensus.node import InitialMember, encode_members
 from zlayer_consensus.node.state._recovery import recover
 from zlayer_consensus.node.state._sessions import SessionLoader, SessionTable
-from zlayer_consensus.offline.backup import _HEAD, BackupDamage, BackupFile, BackupHeader, encode_backup_head
-from zlayer_consensus.offline.restore import NewMember, restore_backup
-from zlayer_consensus.raft import HardState, LogId, Member, Membership, SnapshotPoint
-from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor, Manifest, MemStateMachine
+from zlayer_consensus.offline.backup import _HEAD, BackupDamage, BackupFile
+from zlayer_consensus.offline.restore import NewMember, RestorePlan, restore_backup
+from zlayer_consensus.raft import HardState, LogId
+from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor, MemStateMachine
 from zlayer_consensus.storage.snapshots.format import encode_manifest, frame
 from zlayer_consensus.testing import SimulatedFileSystem, restore_snapshot
 
-MEMBERS = Membership.initial([Member(n, bytes([n]) * 16, f"old-{n}:7001") for n in (1, 2, 3)])
-POINT = SnapshotPoint(LogId(4, 70), MEMBERS, 1_700_000_000_000, 9000)
 NOW_MS = 1_800_000_000_000
-FIRST = LogId(4, 71)
+FIRST = LogId(5, 71)
 """The entry with which the restored cluster starts."""
-
-
-class Parts:
-    """A snapshot in memory, and a reader of it."""
-
-    def __init__(self, *parts: bytes) -> None:
-        self.parts = parts
-        self.manifest = Manifest(POINT, tuple((len(part), sha256(part).digest()) for part in parts))
-        self.closed = 0
-        self.reads: list[tuple[int, int, int]] = []
-        self.held: list[Deferred[bytes]] | None = None
-        self.failure: Exception | None = None
-
-    def read(self, part: int, offset: int, size: int) -> Deferred[bytes]:
-        self.reads.append((part, offset, size))
-        if self.failure is not None and part == len(self.parts) - 1:
-            return fail(self.failure)
-        if self.held is not None:
-            self.held.append(Deferred())
-            return self.held[-1]
-        return succeed(self.parts[part][offset : offset + size])
-
-    def close(self) -> None:
-        self.closed += 1
-
-    def file(self, name: str = "a name", application: str = "kv", stale_of: int | None = None) -> bytes:
-        header = BackupHeader(b"c" * 16, name, application, self.manifest, stale_of)
-        body = encode_backup_head(header) + b"".join(self.parts)
-        return body + sha256(body).digest()
-
-
-def real_snapshot() -> Parts:
-    """The parts of a snapshot that a store has written."""
-    disk = SimulatedFileSystem()
-    disk.mkdir("/old")
-    machine = FileStateMachine(
-        "/old", {}, lambda _state, _command: None, executor=InlineExecutor(), file_system=disk, part_bytes=400
-    )
-    result(machine.open())
-    save(machine, POINT, [bytes([n]) * 300 for n in range(5)])
-    result(machine.close())
-    names = [name for name in disk.list("/old/snap/70-4") if name != "manifest"]
-    return Parts(*(disk.read(f"/old/snap/70-4/{name}", 0, 1 << 20) for name in names))
 
 
 class FileTests(SynchronousTestCase):
@@ -141,7 +95,8 @@ class FileTests(SynchronousTestCase):
 
     def test_intact_headers_that_are_none(self) -> None:
         self.assertIn("format 2", str(self.assertRaises(BackupDamage, self.read, self.sealed(b"", 2))))
-        good = {"cluster_id": b"c" * 16, "cluster_name": "n", "application": "kv", "manifest": b"", "stale_of": None}
+        good: dict[str, Any] = {"cluster_id": b"c" * 16, "cluster_name": "n", "application": "kv", "manifest": b""}
+        good |= {"stale_of": None, "directory": None}
         odd = good | {"manifest": encode_manifest(self.parts.manifest), "stale_of": "1"}
         for body in (b"\xff", _cbor.dumps([]), _cbor.dumps({}), _cbor.dumps(good), _cbor.dumps(odd)):
             self.assertRaises(BackupDamage, self.read, self.sealed(body))
@@ -166,7 +121,7 @@ class RestoreTests(SynchronousTestCase):
         ]
         backup = BackupFile(io.BytesIO(self.parts.file()))
         backup.verify()
-        return restore_backup(disk, backup, places, self.origin, NOW_MS, random.Random(seed).randbytes)
+        return restore_backup(disk, RestorePlan([backup]), places, self.origin, NOW_MS, random.Random(seed).randbytes)
 
     def start(self, disk: SimulatedFileSystem, node_id: int) -> tuple[Any, FileLogStore, FileStateMachine]:
         directory = f"/new/node-{node_id}"
@@ -190,13 +145,11 @@ class RestoreTests(SynchronousTestCase):
             start, log, machine = self.start(self.disk.crash("none"), each.node_id)
             self.assertEqual((FIRST, POINT.last, 70), (start.last, start.purged, start.last_applied))
             self.assertEqual(
-                (HardState(4, 0, 71), 9000), (start.hard_state, start.snapshot and start.snapshot.elapsed_ms)
+                (HardState(5, 0, 71), 9000), (start.hard_state, start.snapshot and start.snapshot.elapsed_ms)
             )
             self.assertEqual([(NOW_MS, 9000)], [(entry.time_ms, entry.elapsed_ms) for entry in start.tail])
             identity = log.identity
-            self.assertEqual(
-                (cluster, self.origin, b"", ()), (identity.cluster_id, identity.origin, b"", identity.former)
-            )
+            self.assertEqual((cluster, self.origin), (identity.cluster_id, identity.origin))
             membership = start.snapshot.membership
             self.assertEqual(identity.incarnation, membership.members[each.node_id].incarnation)
             self.assertEqual(each.client_address, membership.members[each.node_id].client_address)
@@ -209,13 +162,6 @@ class RestoreTests(SynchronousTestCase):
             self.assertEqual([bytes([n]) * 300 for n in range(5)], chunks)
         self.assertEqual([memberships[0]] * 3, memberships)
         self.assertEqual((frozenset({2, 3, 9}), frozenset()), (memberships[0].voters, memberships[0].tombstones))
-
-    def test_what_is_made_is_whole(self) -> None:
-        self.restore(self.disk, out="")
-        for each in self.members:
-            self.disk.rename(f"/node-{each.node_id}", DIRECTORY)
-            self.assertEqual([], damage_of(self.disk))
-            self.disk.rename(DIRECTORY, f"/done-{each.node_id}")
 
     def test_another_time_is_another_cluster(self) -> None:
         other = SimulatedFileSystem()

@@ -1,4 +1,4 @@
-"""``zconsensus backup``: saves the state of a running cluster in a file, or verifies one."""
+"""``zconsensus backup``: saves a running cluster or the data of a stopped node in a file, or verifies one."""
 
 from __future__ import annotations
 
@@ -8,24 +8,30 @@ import os
 import stat
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
 from queue import Full, Queue
 from typing import Any, BinaryIO
 
 import click
+import msgspec
 from twisted.internet.defer import Deferred
 
 from .._sync import sync_file
 from ..client import ConsensusClient
 from ..errors import DeadlineExceeded, ExitCode, NotLeader
-from ..offline.backup import BACKUP_MAGIC, BackupDamage, BackupFile
+from ..node._initial_members import decode_members
+from ..offline.backup import BACKUP_MAGIC, BackupDamage, BackupFile, DirectorySummary
+from ..offline.directory_backup import DirectoryBackup
 from ._exit import CommandFailed
 from ._files import open_regular, standard_input, standard_output, sync_directory_of
-from ._options import STREAM
+from ._options import DIRECTORY, STREAM
 from ._output import Output, at_time, printable
 from .cluster._remote import Remote, cluster_command
+from .log._directory import DataDirectory
 from .log._payload import describe_membership, plain_membership
 
 _CHUNK_BYTES = 1 << 20
@@ -33,31 +39,33 @@ _TICK = 1.0
 """Seconds between two steps of the progress bar while a node takes its snapshot."""
 _WAITING = 16
 """The maximum number of chunks that wait to be verified."""
+_Write = Callable[[bytes], None]
 
 
 # Taking a backup
 
 
-def take(remote: Remote, path: str, out: Output, stale: bool) -> ExitCode:
-    """Save the state of a cluster.
+def take(source: Callable[[_Write], None], path: str, out: Output, timeout: float) -> ExitCode:
+    """Save a backup.
 
     The backup is verified as it arrives. The file gets its final name once it is complete and durable. On standard
     output, an incomplete backup lacks its final digest, so that verifying it fails.
 
+    :param source: passes the bytes of the backup to the function that it is called with.
     :param path: the file, or ``-`` for standard output.
-    :param stale: whether to save the state of a single member, without asking the leader.
-    :raises CommandFailed: if the cluster does not respond or refuses, or the backup is incomplete.
+    :param timeout: how long the source may take to start, in seconds, for the progress bar.
+    :raises CommandFailed: if the source fails, or the backup is incomplete.
     """
     if path == "-":
         stream = standard_output()
-        backup = _received(remote, stream, out, stale)
+        backup = _received(source, stream, out, timeout)
         stream.flush()
     else:
         temporary = f"{path}.tmp"
         with _made(temporary) as file:
             if os.path.exists(path):
                 raise CommandFailed(f"{path} exists already", ExitCode.CONFIGURATION)
-            backup = _received(remote, file, out, stale)
+            backup = _received(source, file, out, timeout)
             file.flush()
             sync_file(file.fileno())
             os.rename(temporary, path)
@@ -66,25 +74,58 @@ def take(remote: Remote, path: str, out: Output, stale: bool) -> ExitCode:
     return ExitCode.OK
 
 
-def _received(remote: Remote, target: BinaryIO, out: Output, stale: bool) -> BackupFile:
+def _from_cluster(remote: Remote, stale: bool, write: _Write) -> None:
+    """Download a backup.
+
+    :param stale: whether to save the state of a single member, without asking the leader.
+    :raises CommandFailed: if the cluster does not respond or refuses.
+    """
+
+    def save(client: ConsensusClient) -> Deferred[int]:
+        return client.backup(write, stale=stale, timeout=remote.long_timeout)
+
+    try:
+        remote.ask(lambda client: save(client.at(remote.addresses[0]) if stale else client))
+    except CommandFailed as error:
+        if not stale and isinstance(error.__cause__, NotLeader | DeadlineExceeded):
+            hint = "without a leader, --stale saves the state of one member"
+            raise CommandFailed(f"{error.message}\n{hint}", error.code) from error
+        raise
+
+
+def _from_directory(path: str, write: _Write) -> None:
+    """Make a backup of a data directory. Its node cannot start meanwhile.
+
+    :raises CommandFailed: if the node is running.
+    :raises ConsensusError: see :class:`DirectoryBackup`.
+    """
+    directory = DataDirectory(path)
+    directory.require()
+    with ExitStack() as stack:
+        with suppress(FileNotFoundError):  # a copy of the directory may lack the file
+            lock = stack.enter_context(open(os.open(directory.layout.lock, os.O_RDONLY | os.O_NONBLOCK), "rb"))
+            try:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                process = lock.read(32).decode("ascii", "replace").strip()
+                text = f"{path}: the node is running, as process {process}; stop it first"
+                raise CommandFailed(text, ExitCode.DATA_DIRECTORY) from None
+        backup = DirectoryBackup(directory.files, directory.path)
+        origin = backup.identity.origin
+        for data in backup.contents(decode_members(origin)[0] if origin else ""):
+            write(data)
+
+
+def _received(source: Callable[[_Write], None], target: BinaryIO, out: Output, timeout: float) -> BackupFile:
     """Write a backup to ``target``, and verify it in another thread."""
     with ThreadPoolExecutor(1) as executor:
         arriving = _Arriving(target)
-        verifying = executor.submit(_follow, arriving, out, remote.long_timeout)
+        verifying = executor.submit(_follow, arriving, out, timeout)
         verifying.add_done_callback(arriving.stop)
-
-        def save(client: ConsensusClient) -> Deferred[int]:
-            return client.backup(arriving.take, stale=stale, timeout=remote.long_timeout)
-
         try:
-            remote.ask(lambda client: save(client.at(remote.addresses[0]) if stale else client))
+            source(arriving.take)
         except _Damaged:
             pass  # verifying.result() raises the detailed error
-        except CommandFailed as error:
-            if not stale and isinstance(error.__cause__, NotLeader | DeadlineExceeded):
-                hint = "without a leader, --stale saves the state of one member"
-                raise CommandFailed(f"{error.message}\n{hint}", error.code) from error
-            raise
         finally:
             arriving.end()
         return verifying.result()
@@ -92,7 +133,7 @@ def _received(remote: Remote, target: BinaryIO, out: Output, stale: bool) -> Bac
 
 def _follow(arriving: _Arriving, out: Output, timeout: float) -> BackupFile:
     """Verify a backup as it arrives, and show the progress of the snapshot and of the download."""
-    with out.progress(round(timeout / _TICK), "waiting for the snapshot") as advance:
+    with out.progress(round(timeout / _TICK), "waiting for the data") as advance:
         while not arriving.started.wait(_TICK):
             advance(1)
     return verified(io.BufferedReader(arriving, _CHUNK_BYTES), "the backup", out, "saving")
@@ -228,7 +269,7 @@ def verified(file: BinaryIO, source: str, out: Output, doing: str = "verifying")
     """
     try:
         backup = BackupFile(file)
-        with out.progress(backup.header.manifest.size, doing) as advance:
+        with out.progress(backup.snapshot_bytes, doing) as advance:
             backup.verify(advance)
     except BackupDamage as error:
         raise CommandFailed(f"{source}: {error}", ExitCode.DATA_DAMAGED) from error
@@ -236,38 +277,56 @@ def verified(file: BinaryIO, source: str, out: Output, doing: str = "verifying")
 
 
 def _show(backup: BackupFile, path: str, out: Output) -> None:
-    header = backup.header
-    manifest, point = header.manifest, header.manifest.point
-    fields = {
+    header, end = backup.header, backup.end
+    lines = [
+        f"{out.heading('backup')}  {path}: {backup.size:,} bytes, {out.good('whole')}",
+        f"  cluster      {header.cluster_id.hex()}" + (f", {header.cluster_name!r}" if header.cluster_name else ""),
+        *([f"  application  {printable(header.application)}"] if header.application else []),
+        f"  state        as of entry {end.last.index} (term {end.last.term}), {at_time(end.time_ms)}",
+        f"  members      {describe_membership(end.membership)}",
+    ]
+    if (directory := header.directory) is not None:
+        snapshot = f"a snapshot at entry {header.snapshot.last.index}" if header.manifest else "no snapshot"
+        lines.append(f"  log          {snapshot}; entries up to {backup.commit_index} are known to be committed")
+        lines += [f"  damage       {out.warning(printable(each))}" for each in directory.damage]
+        lines += [f"  left out     {out.warning(left_out(directory))}"] if directory.damage else []
+    if header.stale_of is not None:
+        alone = f"this is the state of node {header.stale_of} alone, taken without a leader"
+        lines.append("  " + out.warning(f"{alone}: the newest writes may be missing"))
+    out.put("backup", backup_fields(backup, path), "\n".join(lines))
+
+
+def backup_fields(backup: BackupFile, path: str) -> dict[str, Any]:
+    """Describe a verified backup as JSON."""
+    header, end = backup.header, backup.end
+    directory = header.directory and msgspec.structs.asdict(header.directory)
+    return {
         "file": path,
         "verdict": "clean",
         "bytes": backup.size,
-        "parts": len(manifest.parts),
+        "parts": len(header.parts),
         "cluster_id": header.cluster_id.hex(),
         "cluster_name": header.cluster_name,
         "application": header.application,
         "stale_of": header.stale_of,
-        "index": point.last.index,
-        "term": point.last.term,
-        "time_ms": point.time_ms,
-        "elapsed_ms": point.elapsed_ms,
-        "membership": plain_membership(point.membership),
+        "snapshot_index": header.snapshot.last.index,
+        "commit_index": backup.commit_index,
+        "index": end.last.index,
+        "term": end.last.term,
+        "time_ms": end.time_ms,
+        "elapsed_ms": end.elapsed_ms,
+        "membership": plain_membership(end.membership),
+        "directory": directory and {**directory, "incarnation": directory["incarnation"].hex()},
     }
-    lines = [
-        f"{out.heading('backup')}  {path}: {backup.size:,} bytes, {out.good('whole')}",
-        f"  cluster      {header.cluster_id.hex()}, {header.cluster_name!r}",
-        f"  application  {printable(header.application)}",
-        f"  state        as of entry {point.last.index} (term {point.last.term}), {at_time(point.time_ms)}",
-        f"  members      {describe_membership(point.membership)}",
-    ]
-    if header.stale_of is not None:
-        lines.append(f"  {out.warning(stale_warning(header.stale_of))}")
-    out.put("backup", fields, "\n".join(lines))
 
 
-def stale_warning(node_id: int) -> str:
-    """Return the warning for a backup that was taken from a single member, with ``--stale``."""
-    return f"this is the state of node {node_id} alone, taken without a leader: the newest writes may be missing"
+def left_out(directory: DirectorySummary) -> str:
+    """Say which entries the backup of a damaged directory lacks."""
+    last, committed = directory.last_index, directory.found_commit_index
+    if directory.found_index <= last:
+        return f"no entry that the directory still shows; the damage may hide entries after {last}"
+    known = f"those up to {committed} were committed" if committed > last else "none is known to be committed"
+    return f"entries {last + 1} to {directory.found_index}; {known}"
 
 
 # The command line
@@ -280,20 +339,30 @@ def stale_warning(node_id: int) -> str:
     is_flag=True,
     help="Save the state of one member, without asking the leader. The newest writes may be missing.",
 )
+@click.option("--directory", type=DIRECTORY, metavar="DIR", help="Save the data directory of a stopped node.")
 @click.option("--verify", is_flag=True, help="Verify FILE and describe it, instead of taking a backup.")
 @cluster_command
 @click.pass_context
-def backup_command(ctx: click.Context, remote: Remote, out: Output, path: str, stale: bool, verify: bool) -> None:
+def backup_command(
+    ctx: click.Context, remote: Remote, out: Output, path: str, stale: bool, directory: str | None, verify: bool
+) -> None:
     """Save the state of a running cluster in FILE, or write it to standard output if FILE is "-".
 
     The backup contains every write that was acknowledged before the command started, and the cluster keeps running. If
     a majority is lost, there is no leader; --stale then saves the state of one member.
 
-    Exit codes: 0 complete, 5 FILE is damaged, 14 the cluster does not respond or refuses.
+    --directory saves what is intact in the data of a stopped node, and changes nothing there. It reports what it had to
+    leave out.
+
+    Exit codes: 0 complete, 4 the node of DIR is running, 5 FILE is damaged or nothing in DIR is intact, 14 the cluster
+    does not respond or refuses.
     """
-    if verify and stale:
-        raise click.UsageError("--stale cannot be combined with --verify")
+    if verify + stale + (directory is not None) > 1:
+        raise click.UsageError("--stale, --directory and --verify cannot be combined")
     if verify:
         ctx.exit(check(path, out))
+    if directory is not None and path != "-" and Path(path).resolve().is_relative_to(Path(directory).resolve()):
+        raise click.UsageError(f"{path} is in the data directory; choose another place")
+    source = partial(_from_cluster, remote, stale) if directory is None else partial(_from_directory, directory)
     # If the backup goes to standard output, messages go to standard error.
-    ctx.exit(take(remote, path, out.on(sys.stderr) if path == "-" else out, stale))
+    ctx.exit(take(source, path, out.on(sys.stderr) if path == "-" else out, remote.long_timeout))

@@ -87,6 +87,8 @@ def check_name(name: str) -> None:
     :raises click.UsageError: if it is invalid.
     """
     rule = name_rule(name) or ("is the authority's" if name == "authority" else None)
+    if name in (".", ".."):
+        rule = "cannot be that of a folder"
     if rule is not None:
         raise click.UsageError(f"the name {name!r} {rule}")
 

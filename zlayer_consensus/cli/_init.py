@@ -10,8 +10,9 @@ import secrets
 import shlex
 import shutil
 import tomllib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
+from typing import Any
 
 import attrs
 import click
@@ -91,10 +92,12 @@ _START = (
     f"useradd --system zconsensus; mkdir -p {_FILES} && cd {_FILES} && tar -xo && chgrp -R zconsensus . && "
     f"chmod -R g+rX . && {_PROGRAMS}/twistd --help >/dev/null && systemctl enable --now {_FILES}/zconsensus.service"
 )
+# mkdir fails if the data directory of an old node is still there.
+_LOAD = f"mkdir -m 700 {_DATA} && tar -C {_DATA} -xo && sync -f {_DATA}"
 
 
 @attrs.frozen
-class _Client:
+class Client:
     """A client that gets a token.
 
     :param read, write: prefixes of the keys that it may read and write, percent-encoded.
@@ -116,12 +119,12 @@ class _Client:
         return "\n".join([*lines, ""])
 
 
-_OPERATOR = _Client("operator", [""], [""], administer=True)
+_OPERATOR = Client("operator", [""], [""], administer=True)
 
 
-def _clients(_ctx: click.Context, _param: click.Parameter, given: Sequence[str]) -> list[_Client]:
+def _clients(_ctx: click.Context, _param: click.Parameter, given: Sequence[str]) -> list[Client]:
     """Parse the ``--token`` options, ``NAME:RIGHT,…``. A ``NAME`` alone has all rights."""
-    clients: list[_Client] = []
+    clients: list[Client] = []
     for each in given:
         name, colon, rights = each.partition(":")
         check_name(name)
@@ -135,7 +138,7 @@ def _clients(_ctx: click.Context, _param: click.Parameter, given: Sequence[str])
             if equals and not prefix:  # as from a shell variable that is not set
                 raise click.BadParameter(f"{right!r} of {name} has no prefix; for all keys, write {kind} alone")
             prefixes[kind].append(prefix)
-        clients.append(_Client(name, prefixes["read"], prefixes["write"], bool(prefixes["administer"])))
+        clients.append(Client(name, prefixes["read"], prefixes["write"], bool(prefixes["administer"])))
     return clients
 
 
@@ -166,29 +169,41 @@ def members_table(members: Iterable[tuple[int, str, str, str]]) -> str:
     return "\n".join([*lines, "]"])
 
 
+_SETUP_OPTIONS = (
+    click.option(
+        "--token",
+        "clients",
+        multiple=True,
+        callback=_clients,
+        metavar="NAME[:RIGHT,…]",
+        help="Create a token for a client, and require tokens. If no rights are given, the client has all of them.",
+    ),
+    click.option(
+        "--peer-port",
+        type=click.IntRange(1, 65535),
+        show_default="7001",
+        help="Port for traffic between members. On a single machine, node 1 gets it, and the others the next ones.",
+    ),
+    click.option(
+        "--client-port",
+        type=click.IntRange(1, 65535),
+        show_default="8001",
+        help="Port for clients, assigned in the same way.",
+    ),
+)
+
+
+def setup_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options of a :class:`Setup`: ``clients``, ``peer_port`` and ``client_port``."""
+    for option in reversed(_SETUP_OPTIONS):
+        command = option(command)
+    return command
+
+
 @click.command("init")
 @click.argument("directory", type=DIRECTORY)
 @click.argument("nodes", nargs=-1, required=True, metavar="NAME[=HOST]...")
-@click.option(
-    "--token",
-    "clients",
-    multiple=True,
-    callback=_clients,
-    metavar="NAME[:RIGHT,…]",
-    help="Create a token for a client, and require tokens. If no rights are given, the client has all of them.",
-)
-@click.option(
-    "--peer-port",
-    type=click.IntRange(1, 65535),
-    show_default="7001, or with --join as for the nodes in DIRECTORY",
-    help="Port for traffic between members. On a single machine, node 1 gets it, and the others the next ones.",
-)
-@click.option(
-    "--client-port",
-    type=click.IntRange(1, 65535),
-    show_default="8001, or with --join as for the nodes in DIRECTORY",
-    help="Port for clients, assigned in the same way.",
-)
+@setup_options
 @click.option("--compose", is_flag=True, help="The nodes are Docker Compose services with these names.")
 @click.option("--join", multiple=True, metavar="HOST:PORT", help="A running member of the cluster that the nodes join.")
 @click.option(
@@ -197,7 +212,7 @@ def members_table(members: Iterable[tuple[int, str, str, str]]) -> str:
 def init_command(
     directory: str,
     nodes: tuple[str, ...],
-    clients: list[_Client],
+    clients: list[Client],
     peer_port: int | None,
     client_port: int | None,
     compose: bool,
@@ -222,7 +237,8 @@ def init_command(
       --token operator --token shop:read=shop/,read=prices/,write=shop/ --token backups:read --token prometheus:
 
     The certificate authority (CA) is kept in DIRECTORY/authority: anyone who has its key can join the cluster. With
-    --join, use the same DIRECTORY again. No file is overwritten.
+    --join, use the same DIRECTORY again; the ports are then by default those of the nodes in it. No file is
+    overwritten.
     """
     if bool(join) != (first_id is not None):
         raise click.UsageError("--join and --first-id belong together")
@@ -231,38 +247,124 @@ def init_command(
             raise click.UsageError(f"--join {address} {rule}")
     if compose:
         nodes = tuple(node if "=" in node else f"{node}={node}" for node in nodes)
-    existing = min(glob.glob(os.path.join(glob.escape(directory), "*", "node.toml")), default="node.toml")
-    ports = _ports(existing) if join else {}
-    made = _nodes(nodes, first_id or 1, peer_port or ports.get("peer", 7001), client_port or ports.get("client", 8001))
-    config = existing if join else os.path.join(directory, made[0].name, "node.toml")
-    known = _known_clients(directory)
-    for client in clients:
-        if client.name in tomllib.loads(known).get("clients", {}):
-            raise click.UsageError(f"{client.name} has a token already; the nodes get it without --token")
-    if not is_loopback(made[0].peer) and _lacks_operator(clients, known, joins=bool(join)):
-        clients = [*clients, _OPERATOR]
-    for node in made:
-        if os.path.exists(folder := os.path.join(directory, node.name)):
-            raise click.UsageError(f"{folder} exists already; zconsensus certs renews the certificate in it")
-    # A joining node needs the existing directory: members trust only its CA, and only it has the clients' tokens.
-    authority = CertificateAuthority(directory, create=not join)
-    authority.issue({node.name: [node.host] for node in made}, lifetime=timedelta(days=365))
-    for client in clients:
-        _make_token(os.path.join(directory, "tokens"), client.name)
-    # Clients can use any member, so a new node needs the clients of the others.
-    tables = known + "".join(client.table for client in clients)
-    if tables != known:
-        with open(os.path.join(directory, _CLIENTS), "w", encoding="utf-8") as file:
-            file.write(tables)
-    for node in made:
-        files = {"node.toml": _configuration(node, made, tables, join)}
-        if not is_loopback(node.peer) and not compose:
-            files["zconsensus.service"] = SYSTEMD_UNIT
-        _write_files(directory, node, files, with_tokens=bool(tables))
-    click.echo("\n" + _next_steps(directory, made, clients, config, join, compose))
+    setup = Setup(directory, nodes, clients, peer_port, client_port, join, first_id or 1, compose)
+    setup.write()
+    click.echo(setup.instructions())
 
 
-def _lacks_operator(clients: Sequence[_Client], known: str, *, joins: bool) -> bool:
+class Setup:
+    """The files of new nodes: configuration, certificates, tokens and systemd units. Only :meth:`write` writes.
+
+    The parameters are those of ``zconsensus init``.
+
+    :raises click.UsageError: if they are invalid, or the folder of a node exists.
+    """
+
+    def __init__(
+        self,
+        directory: str,
+        nodes: Sequence[str],
+        clients: Sequence[Client],
+        peer_port: int | None,
+        client_port: int | None,
+        join: Sequence[str] = (),
+        first_id: int = 1,
+        compose: bool = False,
+    ) -> None:
+        self._directory, self._join, self._compose = directory, join, compose
+        existing = min(glob.glob(os.path.join(glob.escape(directory), "*", "node.toml")), default="node.toml")
+        ports = _ports(existing) if join else {}
+        self.nodes = _nodes(
+            nodes, first_id, peer_port or ports.get("peer", 7001), client_port or ports.get("client", 8001)
+        )
+        self._config = existing if join else os.path.join(self.folder(self.nodes[0]), "node.toml")
+        """The configuration file of a member of the cluster that the nodes join or bootstrap."""
+        self._known = _known_clients(directory)
+        for client in clients:
+            if client.name in tomllib.loads(self._known).get("clients", {}):
+                raise click.UsageError(f"{client.name} has a token already; the nodes get it without --token")
+        if not is_loopback(self.nodes[0].peer) and _lacks_operator(clients, self._known, joins=bool(join)):
+            clients = [*clients, _OPERATOR]
+        self._clients = clients
+        for folder in map(self.folder, self.nodes):
+            if os.path.lexists(folder):
+                raise click.UsageError(
+                    f"{folder} exists already; move it away, or renew the certificate in it with zconsensus certs"
+                )
+
+    def folder(self, node: _Node) -> str:
+        """Return the folder with a node's files."""
+        return os.path.join(self._directory, node.name)
+
+    def write(self) -> None:
+        """Write the files. The CA and the tokens that the directory has already are used again."""
+        # A joining node needs the existing directory: members trust only its CA, and only it has the clients' tokens.
+        authority = CertificateAuthority(self._directory, create=not self._join)
+        authority.issue({node.name: [node.host] for node in self.nodes}, lifetime=timedelta(days=365))
+        tokens = os.path.join(self._directory, "tokens")
+        for client in self._clients:
+            _make_token(tokens, client.name)
+        # Clients can use any member, so a new node needs the clients of the others.
+        tables = self._known + "".join(client.table for client in self._clients)
+        if tables != self._known:
+            with open(os.path.join(self._directory, _CLIENTS), "w", encoding="utf-8") as file:
+                file.write(tables)
+        for node in self.nodes:
+            if tables:
+                shutil.copytree(tokens, os.path.join(self.folder(node), "tokens"))
+            files = {"node.toml": _configuration(node, self.nodes, tables, self._join)}
+            if not is_loopback(node.peer) and not self._compose:
+                files["zconsensus.service"] = SYSTEMD_UNIT
+            for name, text in files.items():
+                write_new_file(os.path.join(self.folder(node), name), text.encode(), 0o644)
+
+    def instructions(self, *, with_data: bool = False) -> str:
+        """Return what to print after the files are written: the nodes, and the commands that start them.
+
+        :param with_data: whether each folder has a data directory, ``data``, that has to be copied to the machine.
+        """
+        nodes, join = self.nodes, self._join
+        lines = [*(f"{self.folder(node)}: members at {node.peer}, clients at {node.client}" for node in nodes), ""]
+        folders = {node.name: shlex.quote(self.folder(node)) for node in nodes}
+        tool, config = "zconsensus", shlex.quote(self._config)
+        if self._compose:
+            member = join[0].rpartition(":")[0] if join else nodes[0].name
+            tool, config = f"docker compose exec {member} zconsensus", f"{_FILES}/node.toml"
+            lines += [
+                f"Let the containers' user read the files, and start the nodes, with each folder mounted at {_FILES}:",
+                f"  sudo chown -R {_CONTAINER_USER} {' '.join(folders.values())}",
+                "  docker compose up --detach",
+            ]
+        elif is_loopback(nodes[0].peer):
+            lines += ["Start each node in a terminal of its own:"]
+            lines += [f"  twistd -n --pidfile= zconsensus --config {folder}/node.toml" for folder in folders.values()]
+        else:
+            lines += [
+                "On each machine, install zlayer-consensus in /srv/zconsensus, from its checkout or a wheel built from "
+                "it.",
+                "Then copy the files, and start the nodes:",
+                f"  start='{_START}'",
+            ]
+            lines += [f"  load='{_LOAD}'"] if with_data else []
+            for node in nodes:
+                folder, ssh = folders[node.name], f"ssh root@{node.host}"
+                if with_data:
+                    lines.append(f'  tar -C {folder}/data -c . | {ssh} "$load" &&')
+                    lines.append(f'    tar -C {folder} --exclude=./data -c . | {ssh} "$start"')
+                else:
+                    lines.append(f'  tar -C {folder} -c . | {ssh} "$start"')
+        if unrestricted := [each.name for each in self._clients if each.read == each.write == [""] and each.administer]:
+            tokens = ", ".join(os.path.join(self._directory, "tokens", name) for name in unrestricted)
+            lines.append(f"With these tokens, a client may do anything (--help shows how to limit it): {tokens}")
+        if join:
+            lines.append("Then add them to the cluster, with the configuration file of a member:")
+            lines += [f"  {tool} member add {node.node_id} {node.peer} --config {config}" for node in nodes]
+        else:
+            lines += ["Then check their status:", f"  {tool} status --wait --config {config}"]
+        return "\n".join(lines)
+
+
+def _lacks_operator(clients: Sequence[Client], known: str, *, joins: bool) -> bool:
     """Return whether to add the default client, ``operator``, to nodes that other machines can reach.
 
     :param known: the tables of the clients that have a token already.
@@ -271,16 +373,6 @@ def _lacks_operator(clients: Sequence[_Client], known: str, *, joins: bool) -> b
     if known or joins:
         return not (known or clients)
     return not any(client.administer or client.name == _OPERATOR.name for client in clients)
-
-
-def _write_files(directory: str, node: _Node, files: Mapping[str, str], *, with_tokens: bool) -> None:
-    """Write a node's files beside its certificate."""
-    folder = os.path.join(directory, node.name)
-    if with_tokens:
-        shutil.copytree(os.path.join(directory, "tokens"), os.path.join(folder, "tokens"))
-    for file, text in files.items():
-        write_new_file(os.path.join(folder, file), text.encode(), 0o644)
-    click.echo(f"{folder}: members at {node.peer}, clients at {node.client}")
 
 
 def _nodes(arguments: Sequence[str], first_id: int, peer_port: int, client_port: int) -> list[_Node]:
@@ -388,41 +480,3 @@ def _configuration(node: _Node, nodes: Sequence[_Node], tables: str, join: Seque
     else:
         lines += ["", "[cluster]", members_table((each.node_id, each.name, each.peer, each.client) for each in nodes)]
     return "\n".join([*lines, ""])
-
-
-def _next_steps(
-    directory: str, nodes: Sequence[_Node], clients: Sequence[_Client], config: str, join: Sequence[str], compose: bool
-) -> str:
-    """Return the instructions that are printed after the files are written.
-
-    :param config: the configuration file of a member of the cluster that the nodes join or bootstrap.
-    """
-    folders = {node.name: shlex.quote(os.path.join(directory, node.name)) for node in nodes}
-    tool, config = "zconsensus", shlex.quote(config)
-    if compose:
-        member = join[0].rpartition(":")[0] if join else nodes[0].name
-        tool, config = f"docker compose exec {member} zconsensus", f"{_FILES}/node.toml"
-        lines = [
-            f"Let the containers' user read the files, and start the nodes, with each folder mounted at {_FILES}:",
-            f"  sudo chown -R {_CONTAINER_USER} {' '.join(folders.values())}",
-            "  docker compose up --detach",
-        ]
-    elif is_loopback(nodes[0].peer):
-        lines = ["Start each node in a terminal of its own:"]
-        lines += [f"  twistd -n --pidfile= zconsensus --config {folder}/node.toml" for folder in folders.values()]
-    else:
-        lines = [
-            "On each machine, install zlayer-consensus in /srv/zconsensus, from its checkout or a wheel built from it.",
-            "Then copy the files, and start the nodes:",
-            f"  start='{_START}'",
-        ]
-        lines += [f'  tar -C {folders[node.name]} -c . | ssh root@{node.host} "$start"' for node in nodes]
-    if unrestricted := [client.name for client in clients if client.read == client.write == [""] and client.administer]:
-        tokens = ", ".join(os.path.join(directory, "tokens", name) for name in unrestricted)
-        lines.append(f"With these tokens, a client may do anything (--help shows how to limit it): {tokens}")
-    if join:
-        lines.append("Then add them to the cluster, with the configuration file of a member:")
-        lines += [f"  {tool} member add {node.node_id} {node.peer} --config {config}" for node in nodes]
-    else:
-        lines += ["Then check their status:", f"  {tool} status --wait --config {config}"]
-    return "\n".join(lines)

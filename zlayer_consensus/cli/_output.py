@@ -195,11 +195,6 @@ class Output:
                 self._bar = False
 
 
-def _require_terminal() -> None:
-    if sys.stdin is None or not sys.stdin.isatty():
-        raise click.UsageError("there is no terminal to ask for confirmation; use --yes to continue without it")
-
-
 def confirmed(question: str, yes: bool) -> bool:
     """Ask for confirmation, unless ``--yes`` was given; return whether to continue.
 
@@ -207,17 +202,6 @@ def confirmed(question: str, yes: bool) -> bool:
     """
     if yes:
         return True
-    _require_terminal()
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise click.UsageError("there is no terminal to ask for confirmation; use --yes to continue without it")
     return click.confirm(question, err=True)
-
-
-def typed(question: str, expected: str, yes: bool) -> bool:
-    """Ask the user to type the expected text, unless ``--yes`` was given; return whether to continue.
-
-    :raises click.UsageError: if there is no terminal.
-    """
-    if yes:
-        return True
-    _require_terminal()
-    answer: str = click.prompt(question, err=True, default="", show_default=False)
-    return answer.replace(" ", "") == expected

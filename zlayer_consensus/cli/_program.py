@@ -26,9 +26,8 @@ _COMMANDS: Final = {
     "watch": ("cluster._keys", "Print the changes of keys as they happen."),
     "lease": ("cluster._lease", "Grant, renew, show and revoke leases."),
     "lock": ("cluster._lock", "Run a command while holding a lock."),
-    "backup": ("_backup", "Save the state of a running cluster in a file."),
-    "restore": ("_restore", "Create a new cluster from a backup."),
-    "recover": ("_recover", "Create a new cluster from the survivors when a majority is lost."),
+    "backup": ("_backup", "Save a running cluster, or the data of a stopped node, in a file."),
+    "restore": ("_restore", "Create a new cluster from backups."),
     "log": ("log._group", "Inspect the log and the snapshots of a node."),
 }
 """For each command: the module that defines it as ``NAME_command``, and its summary in the help."""

@@ -1,102 +1,143 @@
-"""``zconsensus restore``: creates a new cluster from a backup."""
+"""``zconsensus restore``: creates a new cluster from a backup, or from the backups of the survivors of a disaster."""
 
 from __future__ import annotations
 
-import json
 import os
 import re
+import shutil
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import click
 
 from .._addresses import address_rule
-from ..daemon.config._tables import text_rule
+from ..config import ConsensusConfig
 from ..errors import ExitCode
 from ..node import InitialMember, encode_members
-from ..offline.backup import BackupDamage
-from ..offline.restore import NewMember, restore_backup
+from ..offline.backup import BackupDamage, BackupFile
+from ..offline.restore import NewMember, RestorePlan, restore_backup
 from ..raft import name_rule
 from ..storage import RealFileSystem
-from ._backup import stale_warning, verified
+from ._backup import backup_fields, left_out, verified
 from ._exit import CommandFailed
 from ._files import open_regular, sync_directory_of
-from ._options import DIRECTORY, FILE, common_options
-from ._output import Output, amount, printable
+from ._init import Client, Setup, setup_options
+from ._options import DIRECTORY, FILE, YES, common_options
+from ._output import Output, amount, at_time, confirmed, printable
+
+_MOVE_AWAY = (
+    "stop every node of the old cluster and move its data directory away before a new node starts. Otherwise, two "
+    "clusters could grant the same lock"
+)
 
 
-def restore(
-    path: str, directory: str, members: Sequence[InitialMember], cluster_name: str | None, out: Output
-) -> ExitCode:
-    """Create the data directories of a new cluster.
+# What is kept and what is lost
 
-    :param members: the new cluster's members; all of them are voters.
-    :param cluster_name: the new cluster's name; by default the old one's.
-    :raises CommandFailed: if the backup is damaged, or a directory exists.
-    """
-    files = RealFileSystem()
-    with open_regular(path) as file:
-        backup = verified(file, path, out)
-        name = backup.header.cluster_name if cluster_name is None else cluster_name
-        if text_rule(name) is not None:
-            raise CommandFailed(
-                f"the old cluster's name, {name!r}, is not valid in a configuration file; give --cluster-name",
-                ExitCode.CONFIGURATION,
-            )
-        places = [
-            NewMember(
-                each.node_id, each.peer_address, each.client_address, each.name, f"{directory}/node-{each.node_id}"
-            )
-            for each in members
-        ]
-        os.makedirs(directory, mode=0o700, exist_ok=True)
-        sync_directory_of(directory)
-        origin, time_ms = encode_members(name, members), int(time.time() * 1000)
-        with out.progress(backup.header.manifest.size * len(places), "restoring") as advance:
-            try:
-                cluster_id = restore_backup(files, backup, places, origin, time_ms, os.urandom, advance)
-            except BackupDamage as error:
-                raise CommandFailed(f"{path}: {error}", ExitCode.DATA_DAMAGED) from error
-    for place in places:
-        fields = {
-            "directory": place.directory,
-            "node_id": place.node_id,
-            "name": place.name,
-            "cluster_id": cluster_id.hex(),
-            "cluster_name": name,
-        }
-        out.put("restored", fields, f"{place.directory} {out.good('is node')} {place.node_id}")
-    _explain(members, name, cluster_id, out)
-    if backup.header.application != "kv":
-        out.note(f"each node has to run the application of the backup, {printable(backup.header.application)}")
-    if time_ms < backup.header.manifest.point.time_ms:
-        out.note(
-            "this machine's clock is behind the time of the backup, so the new cluster may reissue revisions of the "
-            "old one. If the clock is wrong, set it, delete the directories, and restore again"
+
+def _show(plan: RestorePlan, paths: Mapping[BackupFile, str], out: Output) -> None:
+    out.text(f"{out.heading('cluster')}   {plan.chosen.header.cluster_id.hex()}")
+    out.text(f"  {'node':>6} {'log ends':>12} {'in term':>8} {'committed':>12}  backup")
+    for backup, path in paths.items():
+        header, last = backup.header, backup.end.last
+        marks = [out.good("chosen")] if backup is plan.chosen else []
+        marks += [out.warning("from a damaged directory")] if header.directory and header.directory.damage else []
+        row = f"  {header.stale_of or '-':>6} {last.index:>12} {last.term:>8} {backup.commit_index:>12}"
+        out.put("backup", backup_fields(backup, path), f"{row}  {', '.join([printable(path), *marks])}")
+    for heading, text in _consequences(plan, paths):
+        style = str if heading == "kept" else out.warning
+        out.text(f"{out.heading(heading.ljust(9))} {style(printable(text))}")
+    fields = {
+        "chosen": paths[plan.chosen],
+        "commit_index": plan.commit_index,
+        "last_index": plan.chosen.end.last.index,
+        "dropped": [
+            {"file": path, "first": dropped[0], "last": dropped[-1]}
+            for backup, path in paths.items()
+            if (dropped := plan.dropped(backup))
+        ],
+        "intact_majority": plan.intact_majority,
+        "terms_used_up": plan.terms_used_up,
+    }
+    out.put("restore_plan", fields)
+
+
+def _consequences(plan: RestorePlan, paths: Mapping[BackupFile, str]) -> Iterator[tuple[str, str]]:
+    """Yield the lines that say what a restore keeps and loses, each with its heading."""
+    end, committed = plan.chosen.end, plan.commit_index
+    last = end.last.index
+    yield "kept", f"entries up to {committed}, which are known to be committed"
+    if last > committed:
+        yield "kept", f"entries {committed + 1} to {last}, which may not have been committed: from now on they are"
+    for backup, path in paths.items():
+        if dropped := plan.dropped(backup):
+            yield "dropped", f"entries {dropped[0]} to {dropped[-1]} of {path}, which conflict with the chosen backup"
+        if (directory := backup.header.directory) and directory.found_index > last:
+            yield "damaged", f"{path} lacks {left_out(directory)}"
+    yield "lost", f"any writes after entry {last} ({at_time(end.time_ms)}); clients may have had them acknowledged"
+    if plan.terms_used_up:
+        yield "terms", "the old cluster has used up its terms; the new one starts in a low term"
+
+
+def _warnings(plan: RestorePlan) -> Iterator[str]:
+    """Yield what to consider before the restore is confirmed."""
+    if plan.intact_majority:
+        yield (
+            f"the intact survivors ({', '.join(map(str, plan.intact_majority))}) are a majority of the voters. If "
+            "their directories still exist, you need no restore: simply start them, and replace the other members"
         )
-    if backup.header.stale_of is not None:
-        out.note(stale_warning(backup.header.stale_of))
-    return ExitCode.OK
+    if time.time() * 1000 < max(each.end.time_ms for each in plan.backups):
+        yield (
+            "this machine's clock is behind the time of the backup, so the new cluster may reissue revisions of the "
+            "old one. If the clock is wrong, set it first"
+        )
 
 
-def _explain(members: Sequence[InitialMember], name: str, cluster_id: bytes, out: Output) -> None:
-    rows = [
-        f'    {{ id = {each.node_id}, name = "{each.name}", peer = "{each.peer_address}", '
-        f'client = "{each.client_address}" }},'
-        for each in sorted(members)
-    ]
-    text = [
-        f"cluster {cluster_id.hex()} has {amount(len(members), 'member')}. zconsensus init writes their files; "
-        "by hand, each needs:",
-        "[node]",
-        f"cluster_name = {json.dumps(name, ensure_ascii=False)}",
-        "[cluster]",
-        "members = [",
-        *rows,
-        "]",
-    ]
-    out.text("\n".join(text))
+# Writing the directories
+
+
+def _write_data(plan: RestorePlan, members: Sequence[NewMember], cluster_name: str, out: Output) -> bytes:
+    """Create the data directories; return the id of the new cluster."""
+    for each in members:
+        parent = os.path.dirname(each.directory)
+        os.makedirs(parent, mode=0o700, exist_ok=True)
+        sync_directory_of(parent)
+    listed = [InitialMember(each.node_id, each.peer_address, each.client_address, each.name) for each in members]
+    origin, time_ms = encode_members(cluster_name, listed), int(time.time() * 1000)
+    with out.progress(plan.chosen.size * len(members), "restoring") as advance:
+        return restore_backup(RealFileSystem(), plan, members, origin, time_ms, os.urandom, advance)
+
+
+def _restore(
+    plan: RestorePlan, members: Sequence[NewMember], setup: Setup | None, cluster_name: str | None, out: Output
+) -> None:
+    """Create the data directories, and with a ``setup`` the other files of the nodes, and say how to continue."""
+    names = [cluster_name, *(each.header.cluster_name for each in plan.backups), ConsensusConfig().cluster_name]
+    name = next(filter(None, names))
+    with ExitStack() as cleanup:
+        for folder in map(setup.folder, setup.nodes) if setup else ():
+            os.makedirs(folder)
+            cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
+        # The data comes first: with a configuration but no data, the nodes would bootstrap an empty cluster.
+        cluster_id = _write_data(plan, members, name, out)
+        if setup is not None:
+            setup.write()
+        cleanup.pop_all()
+    for each in members:
+        fields = {"directory": each.directory, "node_id": each.node_id, "name": each.name}
+        text = f"{each.directory} {out.good('is node')} {each.node_id} of the new cluster {cluster_id.hex()}"
+        out.put("restored", {**fields, "cluster_id": cluster_id.hex(), "cluster_name": name}, text)
+    application = plan.chosen.header.application
+    if application != "kv":
+        known = f", {application}" if application else ""
+        out.note(f"each node has to run the application of the old cluster{known}, with its settings")
+    out.note(_MOVE_AWAY)
+    if setup is not None:
+        out.text(setup.instructions(with_data=True))
+
+
+# The command line
 
 
 _MEMBER = re.compile(r"([1-9][0-9]{0,18})=([^,=]+),([^,=]+)(?:,([^,=]+))?")
@@ -126,49 +167,82 @@ def _members(_ctx: click.Context, _param: click.Parameter, values: tuple[str, ..
 
 
 def _name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:
-    rule = None if value is None else text_rule(value)
-    if rule is not None:
-        raise click.BadParameter(f"{value!r} {rule}")
+    if value is not None and not (value and value.isprintable()):
+        raise click.BadParameter(f"{value!r} must be printable text, and not empty")
     return value
 
 
 @click.command("restore")
-@click.argument("path", metavar="FILE", type=FILE)
+@click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FILE)
+@click.option("--out", "directory", required=True, type=DIRECTORY, metavar="DIRECTORY", help="Where to write.")
 @click.option(
-    "--out",
-    "directory",
-    required=True,
-    type=DIRECTORY,
-    metavar="DIRECTORY",
-    help="Directory in which the data directories are created.",
+    "--node",
+    "nodes",
+    multiple=True,
+    metavar="NAME[=HOST]",
+    help="A node, as for zconsensus init. It gets a folder with data, configuration and certificate.",
 )
+@setup_options
 @click.option(
     "--member",
     "members",
     multiple=True,
-    required=True,
     callback=_members,
     metavar="ID=PEER,CLIENT[,NAME]",
-    help="A member's id, its peer and client address, host:port each, and its name; once for every member.",
+    help="Instead of --node: a member's id, its two addresses as host:port, and its name. It gets only its data.",
 )
 @click.option(
     "--cluster-name", callback=_name, metavar="NAME", help="The new cluster's name; by default the old one's."
 )
+@YES
 @common_options
 @click.pass_context
 def restore_command(
     ctx: click.Context,
-    path: str,
+    files: tuple[str, ...],
     directory: str,
+    nodes: tuple[str, ...],
+    clients: list[Client],
+    peer_port: int | None,
+    client_port: int | None,
     members: list[InitialMember],
     cluster_name: str | None,
+    yes: bool,
     out: Output,
 ) -> None:
-    """Create a new cluster from a backup.
+    """Create a new cluster from a backup, or from one backup of each survivor of a disaster.
 
-    This creates a data directory node-ID in DIRECTORY for each member. Copy each to its machine, and start the nodes.
-    State and sessions are those of the backup. The store's revision jumps to the current time in microseconds. Nodes
-    of the old cluster cannot connect to the new one.
+    The command chooses the backup with the most data, shows what is kept and what may be lost, and asks. Name every
+    node of the new cluster:
+
+    \b
+      zconsensus restore state.backup --out new --node node-1=10.0.0.1 --node node-2=10.0.0.2
+
+    If DIRECTORY is from zconsensus init, its CA and tokens are used again. The store's revision jumps to the current
+    time in microseconds. Nodes of the old cluster cannot connect to the new one.
     """
-
-    ctx.exit(restore(path, directory.rstrip("/") or "/", members, cluster_name, out))
+    if bool(nodes) == bool(members):
+        raise click.UsageError("name the nodes of the new cluster, either with --node or with --member")
+    if members and (clients or peer_port or client_port):
+        raise click.UsageError("--token, --peer-port and --client-port need --node")
+    setup = Setup(directory, nodes, clients, peer_port, client_port) if nodes else None
+    places = [
+        NewMember(m.node_id, m.peer_address, m.client_address, m.name, os.path.join(directory, f"node-{m.node_id}"))
+        for m in members
+    ]
+    if setup is not None:
+        places = [NewMember(n.node_id, n.peer, n.client, n.name, f"{setup.folder(n)}/data") for n in setup.nodes]
+    with ExitStack() as stack:
+        paths = {verified(stack.enter_context(open_regular(path)), path, out): path for path in files}
+        plan = RestorePlan(list(paths))
+        _show(plan, paths, out)
+        out.flush()
+        for warning in _warnings(plan):
+            out.note(warning)
+        if not confirmed(f"Create a new cluster with {amount(len(places), 'member')}?", yes):
+            out.note("nothing was written")
+            ctx.exit(ExitCode.CANCELLED)
+        try:
+            _restore(plan, places, setup, cluster_name, out)
+        except BackupDamage as error:
+            raise CommandFailed(f"{paths[plan.chosen]}: {error}", ExitCode.DATA_DAMAGED) from error

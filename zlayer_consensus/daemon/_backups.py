@@ -64,7 +64,7 @@ async def copy_backup(
     head = encode_backup_head(header)
     digest = sha256(head)
     await write(head)
-    for part, (size, _) in enumerate(header.manifest.parts):
+    for part, (size, _) in enumerate(header.parts):
         for offset in range(0, size, _CHUNK_BYTES):
             data = await read(part, offset, min(_CHUNK_BYTES, size - offset))
             digest.update(data)

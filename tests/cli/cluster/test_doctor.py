@@ -193,7 +193,7 @@ class ClusterTests(NodeTestCase):
         answers = self.answers(silent=others)
         for finding in examine_cluster([*answers.values()]):
             self.assertNotIn("majority", finding.problem)
-            self.assertNotIn("recover", finding.remedy)
+            self.assertNotIn("restore", finding.remedy)
         answers = self.with_view_of(self.lead, answers)
         self.assertTrue(works([*answers.values()]))
         self.assertEqual(
@@ -244,7 +244,7 @@ class ClusterTests(NodeTestCase):
         self.assertEqual(self.findings(answers), [found.format(2, 1), found.format(3, 0)])
 
     def test_an_address_that_no_member_has_any_more(self) -> None:
-        """The node's configuration still names it, for example after a recovery without this member."""
+        """The node's configuration still names it, for example after a restore without this member."""
         self.cluster.run(5)
         former = Response("client9:8000", error=ClusterUnreachable({"": "refused"}))
         self.assertEqual(self.findings({**self.answers(), 9: former}), [])
@@ -283,7 +283,7 @@ class ClusterTests(NodeTestCase):
         self.cluster.run(20)
         answers = self.answers()
         first, *others = examine_cluster([*answers.values()])
-        self.assertIn("zconsensus recover", first.remedy)
+        self.assertIn("zconsensus restore", first.remedy)
         self.assertEqual([each.problem[:11] for each in others], ["has no data"] * 2)
         for each in (*others, *examine_cluster([answers[victims[0]]])):
             self.assertIn("mount its volume", each.remedy)

@@ -188,8 +188,7 @@ def _unavailable(cluster: _Cluster) -> Iterator[Finding]:
     elif cluster.spare < 0:
         missing = sorted(cluster.voters - cluster.alive)
         problem = f"has no majority: {voters - len(missing)} of {voters} voters respond"
-        recover = f"zconsensus recover DIRECTORY... --lost {','.join(map(str, missing))}"
-        remedy = f"start the others; only if their data is lost permanently: {recover}"
+        remedy = "start the others; only if their data is lost permanently: zconsensus restore (docs/disaster.rst)"
     else:
         problem = "has no leader, although a majority responds"
         remedy = (

@@ -228,7 +228,7 @@ def is_distrusted(error: MembershipRefused) -> bool:
 def advice_on(error: ConsensusError | None) -> str:
     """Return what to do about a node's refusal, or an empty string."""
     if isinstance(error, WrongCluster):
-        return "check --endpoints and --cluster-id; restore and recover give a cluster a new id"
+        return "check --endpoints and --cluster-id; a restore gives a cluster a new id"
     if isinstance(error, MembershipRefused) and is_distrusted(error):
         return (
             "its certificate must come from the cluster's CA: write its files with zconsensus init --join, in "

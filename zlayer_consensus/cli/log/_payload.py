@@ -91,7 +91,7 @@ class Payloads:
         if not payload or (entry.kind == EntryKind.NOOP and not any(payload)):  # `doctor` writes such entries
             return {}, ""
         if entry.kind == EntryKind.NOOP and self._reads_own:
-            return _shown(payload, _recovery, dict, _describe_recovery, "recovery")
+            return _shown(payload, _restore_note, dict, _describe_restore, "restore")
         if self._mode == "masked":
             return _masked(payload)
         if self._mode == "hex":
@@ -159,31 +159,14 @@ def _describe_session(settings: Mapping[str, int | str]) -> str:
     return ", ".join(f"{name} {value!r}" for name, value in settings.items())
 
 
-def _recovery(payload: bytes) -> dict[str, Any]:
-    """Decode the entry that ``zconsensus recover`` or ``restore`` appends to the log."""
-    values = _cbor.loads(payload.removeprefix(NEW_CLUSTER), max_items=_cbor.MANY_ITEMS)
-    if not isinstance(values, dict) or not values.keys() & {"recovery", "restore"}:
-        raise ValueError("it is not the entry of a recovery or a restore")
-    return {key: _without_bytes(value) for key, value in values.items()}
+def _restore_note(payload: bytes) -> dict[str, str]:
+    """Decode the entry that ``zconsensus restore`` appends to the log."""
+    values = _cbor.loads(payload.removeprefix(NEW_CLUSTER), max_items=_cbor.FEW_ITEMS)
+    return {key: values[key].hex() for key in ("old_cluster", "new_cluster")}
 
 
-def _without_bytes(value: Any) -> Any:
-    if isinstance(value, bytes):
-        return value.hex()
-    if isinstance(value, list):
-        return [_without_bytes(item) for item in value]
-    return {key: _without_bytes(item) for key, item in value.items()} if isinstance(value, dict) else value
-
-
-def _describe_recovery(values: Mapping[str, Any]) -> str:
-    if "restore" in values:
-        return f"RESTORE from a backup of cluster {values['old_cluster']}"
-    survivors = ",".join(str(each["id"]) for each in values["survivors"])
-    lost = ",".join(map(str, values["lost"]))
-    return (
-        f"RECOVERY of cluster {values['old_cluster']}: survivors {survivors}, base {values['base']}, lost {lost}; "
-        f"by {values['tool']}"
-    )
+def _describe_restore(note: Mapping[str, str]) -> str:
+    return f"RESTORE from a backup of cluster {note['old_cluster']}"
 
 
 def _decoder(application: str) -> Callable[[bytes], Any]:
