@@ -81,7 +81,6 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
         {"zconsensus_backup_timestamp_seconds": "600x500", "zconsensus_backup_interval_seconds": "1200x500"}, 104, 107,
     ),
     "ZconsensusStatesDiffer": ({"zconsensus_state_alarms_total": "0x8 1x80"}, 2, 3),
-    "ZconsensusDamagedFiles": ({"zconsensus_scrub_damaged_files": "0x8 1x80"}, 2, 3),
 }  # fmt: skip
 """By alert: series with a value every 15 seconds, a minute at which it is silent, and one at which it fires."""
 

@@ -59,8 +59,6 @@ class ConsensusConfig:
         and the next log segment. Set it to at least twice ``max_pending_bytes``: proposals that were accepted before
         are still written. It is capped at an eighth of the file system, as ``snapshot_bytes_since_last`` is;
         ``max_pending_bytes`` is capped at a sixteenth.
-    :param scrub_bytes_per_second: how fast log and snapshots are verified in the background; 0 turns it off.
-    :param scrub_interval: seconds between two passes of this verification.
     :param digest_interval: seconds after which the leader compares the members' states again; 0 turns it off.
     """
 
@@ -88,8 +86,6 @@ class ConsensusConfig:
     session_ttl_ms: Annotated[int, Meta(ge=1, le=1 << 50)] = 3_600_000
     max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
     low_space_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] = 128 << 20
-    scrub_bytes_per_second: Annotated[int, Meta(ge=0, le=1 << 40)] = 4 << 20
-    scrub_interval: Annotated[float, Meta(ge=0.001, le=31_536_000)] = 86_400.0
     digest_interval: Annotated[float, Meta(ge=0, le=86_400)] = 10.0
 
     # The remaining settings are internal, and may change or go at any time. Tests set them by their name with a leading

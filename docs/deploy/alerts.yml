@@ -180,10 +180,3 @@ groups:
         annotations:
           summary: "The members of {{ $labels.job }} have different states"
           runbook: "Members whose states differ (docs/troubleshooting.rst)"
-
-      - alert: ZconsensusDamagedFiles
-        expr: zconsensus_scrub_damaged_files > 0
-        labels: { severity: warning }
-        annotations:
-          summary: "{{ $labels.instance }} has damaged files; its disk may be failing"
-          runbook: "A node whose log is damaged (docs/troubleshooting.rst)"

@@ -22,7 +22,7 @@ from zlayer_consensus.errors import (
 )
 from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.network import StatusReply
-from zlayer_consensus.node import Applied, DigestMetrics, LoopMetrics, Metrics, PeerMetrics, ScrubMetrics
+from zlayer_consensus.node import Applied, DigestMetrics, LoopMetrics, Metrics, PeerMetrics
 from zlayer_consensus.raft import (
     AddLearner,
     ChangeAddress,
@@ -67,7 +67,6 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
         self.snapshot: LogId | None = None
         self.loop: LoopMetrics | None = None
         self.digest: DigestMetrics | None = None
-        self.scrub: ScrubMetrics | None = None
         self.sessions: dict[int, dict[int, tuple[bytes, Any]]] = {}
         self.calls: list[tuple[Any, ...]] = []
         self._held: list[tuple[Deferred[Any], Callable[[], Any]]] = []
@@ -144,7 +143,6 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
             stopped=self.stopped_by is not None,
             loop=self.loop,
             digest=self.digest,
-            scrub=self.scrub,
         )
 
     def ask_status(self, node_id: int, since_ms: int = 0) -> Deferred[Any]:

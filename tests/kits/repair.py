@@ -260,14 +260,12 @@ class RepairTestCase(SynchronousTestCase):
         return plan
 
     def goes_on(self, disk: SimulatedFileSystem, start: RecoveredState) -> None:
-        """The repaired log takes what a leader sends, over several segments, and keeps it; a scrub finds it whole."""
+        """The repaired log takes what a leader sends, over several segments, and keeps it."""
         with log_on(disk) as (log, _):
             term, first = start.last.term + 7, start.last.index + 1
             result(log.write(LogWrite(hard_state=HardState(term, 0, start.last.index))))
             for index in range(first, first + 200, 10):
                 append(log, index, index + 9, term)
-            while not result(log.scrub(1 << 16)).done:
-                pass
         self.assertEqual(first + 199, opened(disk.crash("none"))[1].last.index)
 
 

@@ -16,7 +16,7 @@ from tests.kits.core_disk import recovered_state
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.errors import LogCompacted
 from zlayer_consensus.raft import NO_LOG, NO_RUN_ID, Entry, HardState, LogId, LogWrite, RecoveredState, RunId
-from zlayer_consensus.storage import DiskSpace, Identity, IExecutor, IFileSystem, ILogStore, ScrubStep
+from zlayer_consensus.storage import DiskSpace, Identity, IExecutor, IFileSystem, ILogStore
 
 __all__ = ["RewritingLogStore"]
 
@@ -161,10 +161,6 @@ class RewritingLogStore:
             return [self._entries[index] for index in range(first, last + 1)]
 
         return self._executor.run(entries)
-
-    def scrub(self, max_bytes: int) -> Deferred[ScrubStep]:
-        """See ILogStore. There is nothing that is not written to any more."""
-        return self._executor.run(lambda: ScrubStep(done=True))
 
     def close(self) -> Deferred[None]:
         """See ILogStore."""

@@ -110,13 +110,11 @@ class VacuousTests(SynchronousTestCase):
 
 @pytest.mark.slow
 class RotTests(SynchronousTestCase):
-    def test_what_rots_under_a_running_node_is_found_by_its_scrub(self) -> None:
-        """S-02, S-13."""
+    def test_node_with_a_damaged_last_record_refuses_to_start(self) -> None:
+        """The cluster goes on without it, and loses nothing (S-02)."""
         plan = Plan.draw(8)
-        config = attrs.evolve(plan.knobs.config, scrub_bytes_per_second=10_000_000, scrub_interval=0.1)
-        knobs = attrs.evolve(plan.knobs, config=config)
-        faults = tuple(Fault(plan.knobs.duration * (0.5 + at / 50), "bit rot while running", at) for at in range(4))
-        outcome = run_plan(plan.evolve(faults=faults, knobs=knobs))
+        faults = tuple(Fault(plan.knobs.duration * (0.5 + at / 50), "lost tail", at) for at in range(4))
+        outcome = run_plan(plan.evolve(faults=faults))
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertGreaterEqual(outcome.counts.get("bit rot refused", 0), 1, outcome.counts)
 
@@ -163,7 +161,7 @@ class OperatorsWorldTests(SynchronousTestCase):
 
     def test_each_trial_takes_place_and_passes(self) -> None:
         plan = Plan.draw(7)
-        config = ConsensusConfig(_loop_probe_interval_ms=0, scrub_bytes_per_second=0)
+        config = ConsensusConfig(_loop_probe_interval_ms=0)
         for trial in TRIALS:
             knobs = attrs.evolve(
                 plan.knobs, config=config, voters=3, clients=0, duration=0.1, streams=True, trial=trial

@@ -13,7 +13,6 @@ from ._metrics import DigestMetrics as DigestMetrics
 from ._metrics import LoopMetrics as LoopMetrics
 from ._metrics import Metrics as Metrics
 from ._metrics import PeerMetrics as PeerMetrics
-from ._metrics import ScrubMetrics as ScrubMetrics
 from ._node import ConsensusNode as ConsensusNode
 from .commands._proposal import Applied as Applied
 from ._wait import Wait as Wait

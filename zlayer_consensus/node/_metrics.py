@@ -89,25 +89,6 @@ class DigestMetrics:
 
 
 @dataclass(frozen=True, slots=True)
-class ScrubMetrics:
-    """The progress and the findings of the scrub of log and snapshots.
-
-    :param passes: complete passes since the start.
-    :param bytes: bytes read since the start.
-    :param path: the file that was read last; empty between two passes.
-    :param finished_ms: when the last complete pass ended, in milliseconds since 1970; 0 before the first.
-    :param damaged: the damage in older snapshots that the last pass found, one line each. Damage elsewhere stops the
-        node.
-    """
-
-    passes: int
-    bytes: int
-    path: str
-    finished_ms: int
-    damaged: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class Metrics:
     """The state of a node at one moment. Log positions are indexes; 0 is before the first entry.
 
@@ -145,7 +126,6 @@ class Metrics:
     :param replacing: whether the application has no state, because a leader's snapshot is being installed.
     :param loop: the event loop's delays; None if they are not measured.
     :param digest: how the state compares with the other members'; None if the application has no digest.
-    :param scrub: the scrub of log and snapshots; None if it is off.
     :param leader_changes: how often this node has learned of a new leader.
     :param elections: the number of terms in which this node was a candidate.
     :param failed_proposals: proposals that were made at this node, and failed or timed out. Commands that the
@@ -189,7 +169,6 @@ class Metrics:
     replacing: bool = False
     loop: LoopMetrics | None = None
     digest: DigestMetrics | None = None
-    scrub: ScrubMetrics | None = None
     name: str = ""
     snapshot_problem: str = ""
     failing_tasks: Mapping[str, str] = field(default_factory=dict)

@@ -48,7 +48,6 @@ from .members._self_check import SelfCheck
 from .state._applied import AppliedState
 from .state._digests import Digests
 from .state._pauses import Pauses
-from .state._scrub import Scrubber
 from .state._snapshots import SnapshotBuilder
 from .state._space import Space
 
@@ -174,7 +173,6 @@ class Parts:
             node, core, self.driver, applied, self.snapshot_receiver, self.book, self.announcements
         )
         self.self_check = SelfCheck(node, self.book)
-        self.scrubber = Scrubber(node, log_store, store)
 
         # Subscriptions.
         applied_entries = self.snapshots.consider, self.space.entries_applied, self.digests.entries_applied
@@ -243,7 +241,6 @@ class Parts:
             return
         self.space.check()
         self.digests.start()
-        self.scrubber.start()
         self.self_check.start()
         self.peers.greet()
         self.readiness.start()
@@ -306,7 +303,6 @@ class Parts:
             self.timers.stop()
         self.readiness.stop()
         self.space.stop()
-        self.scrubber.stop()
         self.snapshots.stop()
         self.snapshot_senders.stop()
         self.snapshot_receiver.stop()
@@ -373,7 +369,6 @@ class Parts:
             write_seconds=self.appended.seconds,
             replacing=applied.replacing,
             digest=self.digests.metrics(),
-            scrub=self.scrubber.metrics(),
             snapshot_problem=self.snapshots.problem,
             leader_changes=self.observers.leader_changes,
             elections=self.observers.elections,

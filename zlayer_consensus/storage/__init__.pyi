@@ -22,7 +22,6 @@ from .interfaces import IStateMachineStore as IStateMachineStore
 from .interfaces import IStateTimers as IStateTimers
 from .interfaces import IWorkingDirectory as IWorkingDirectory
 from .interfaces import Manifest as Manifest
-from .interfaces import ScrubStep as ScrubStep
 from .log._memory import MemLogStore as MemLogStore
 from .log._store import FileLogStore as FileLogStore
 from .snapshots._file_store import FileStateMachine as FileStateMachine

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 from zope.interface import Attribute, Interface
 
-from ..errors import StorageCorrupt
 from ..raft import Entry, LogId, LogWrite, RecoveredState, RunId, SnapshotPoint
 from .files import DiskSpace
 
@@ -30,7 +29,6 @@ __all__ = [
     "IWorkingDirectory",
     "Identity",
     "Manifest",
-    "ScrubStep",
 ]
 
 
@@ -74,22 +72,6 @@ class Manifest:
     def size(self) -> int:
         """Size of all parts, in bytes."""
         return sum(size for size, _ in self.parts)
-
-
-@dataclass(frozen=True, slots=True)
-class ScrubStep:
-    """The result of one step of a scrub.
-
-    :param size: bytes that were read.
-    :param path: the file that was read; empty if there was none.
-    :param done: whether this step completed the pass. The next step starts a new one.
-    :param damage: damage that does not stop the node, for example in an old snapshot.
-    """
-
-    size: int = 0
-    path: str = ""
-    done: bool = False
-    damage: StorageCorrupt | None = None
 
 
 class ApplyContext(NamedTuple):
@@ -179,15 +161,6 @@ class ILogStore(Interface):
         """Allow the store to delete entries up to and including ``upto``. From now on, reading them fails.
 
         Space is freed later. The purge position is durable before the first file is deleted.
-        """
-
-    def scrub(max_bytes: int) -> Deferred[ScrubStep]:
-        """Verify the next chunk of the part of the log that no longer changes. Only one step may run at a time.
-
-        A pass goes from the oldest to the newest data, and skips what is purged meanwhile. A step queues with the
-        writes, and reads about ``max_bytes``, or one record if that is larger.
-
-        :raises StorageCorrupt: if data is damaged; the error names file, offset and entries.
         """
 
     def close() -> Deferred[None]:
@@ -431,16 +404,6 @@ class IStateMachineStore(Interface):
         and its receiver refuses further writes.
 
         :raises ValueError: if there is a newer snapshot, or one of the same index and another term.
-        """
-
-    def scrub(max_bytes: int) -> Deferred[ScrubStep]:
-        """Verify about ``max_bytes`` more of the published snapshots. Only one step may run at a time.
-
-        A pass goes from the oldest to the newest snapshot, and skips those that are deleted meanwhile. Damage in an
-        older snapshot is reported in the step, and the pass continues with the next one, because the node never loads
-        an older snapshot by itself. Damage that several snapshots share is reported for each.
-
-        :raises StorageCorrupt: if the newest snapshot is damaged; the error names file and offset.
         """
 
     def close() -> Deferred[None]:

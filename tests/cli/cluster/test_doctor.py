@@ -343,7 +343,6 @@ class ClusterTests(NodeTestCase):
                 lambda status: status.update(backup={"file": None, "time_ms": None, "problem": "disk full"}),
             ),
             ("HARMLESS The members have different versions: ", lambda status: status.update(version="0.0.1")),
-            (f"DATA_DAMAGED {who} has damaged data: x", lambda status: status.update(scrub={"damaged": ["x"]})),
             (
                 f"HARMLESS {who} has 470 of 480 possible client connections",
                 lambda status: status.update(clients={"connections": 470, "limit": 480, "refused": 0}),

@@ -36,7 +36,7 @@ from zlayer_consensus.errors import (
     PeerUnreachable,
 )
 from zlayer_consensus.kv import MAX_KEY_BYTES, Client, KeyValueMachine, Right
-from zlayer_consensus.node import DigestMetrics, LoopMetrics, ScrubMetrics
+from zlayer_consensus.node import DigestMetrics, LoopMetrics
 from zlayer_consensus.raft import Membership
 from zlayer_consensus.storage import MemStateMachine
 from zlayer_consensus.web import Route
@@ -481,14 +481,6 @@ class StatusTests(ApiTestCase):
             self.clock.advance(1)  # the text is reused for a second
             self.node.digest = DigestMetrics("kind", 128, 64, alarm, 1)
             self.assertIn(b"\nzconsensus_state_alarm " + value, self.ask("GET", "/metrics").body)
-
-    def test_status_of_the_scrub(self) -> None:
-        self.assertEqual(self.ask("GET", "/v1/status").json["scrub"], None)
-        self.node.scrub = ScrubMetrics(2, 3000, "", 1_700_000_000_000, ("a is damaged",))
-        expected = {
-            "passes": 2, "bytes": 3000, "path": None, "finished_ms": 1_700_000_000_000, "damaged": ["a is damaged"],
-        }  # fmt: skip
-        self.assertEqual(self.ask("GET", "/v1/status").json["scrub"], expected)
 
     def test_status_of_the_loop(self) -> None:
         """The probe's figures in milliseconds, and the collector's of a process that watches it."""

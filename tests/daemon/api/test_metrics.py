@@ -35,7 +35,7 @@ from zlayer_consensus.daemon.process._gc import CollectorStats
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import ANYBODY, Compact, Grant, KeyValueMachine, KeyValueService, Put, Watch
 from zlayer_consensus.network import Traffic
-from zlayer_consensus.node import DigestMetrics, LoopMetrics, ScrubMetrics
+from zlayer_consensus.node import DigestMetrics, LoopMetrics
 from zlayer_consensus.node._metrics import CallMetrics
 
 PAGE = DOCS / "metrics.rst"
@@ -202,7 +202,6 @@ def families() -> list[Metric]:
         calls={2: calls},
         loop=LoopMetrics(0.02, 0.0, 0.0, 0),
         digest=DigestMetrics("kind", 0, 0, "", 0),
-        scrub=ScrubMetrics(0, 0, "", 0, ()),
     )
     machine: Any = KeyValueMachine()
     machine.syncs = times

@@ -536,17 +536,6 @@ def _backups(member: _Member) -> Iterator[Finding]:
         )
 
 
-def _damage(member: _Member) -> Iterator[Finding]:
-    for path in (member.status["scrub"] or {}).get("damaged", ()):
-        yield Finding(
-            ExitCode.DATA_DAMAGED,
-            member.name,
-            f"has damaged data: {path}",
-            "It will not start again.",
-            "check its disk; when all others are ready, stop it, and run zconsensus log repair",
-        )
-
-
 def _certificates(member: _Member) -> Iterator[Finding]:
     name = member.status["name"]
     places: dict[int, list[str]] = {}  # both listeners usually have the same certificate
@@ -618,7 +607,6 @@ _OF_MEMBER: Final[Sequence[Callable[[_Member], Iterator[Finding]]]] = (
     _snapshots,
     _failing_tasks,
     _backups,
-    _damage,
     _certificates,
     _clock,
     _connections,

@@ -173,7 +173,6 @@ class AdminApi:
             "replication": [_peer(peer, each) for peer, each in sorted(metrics.replication.items())],
             "digest": None if digest is None else {"index": metrics.last_applied, "value": digest},
             "agreement": _agreement(metrics.digest),
-            "scrub": _scrub(metrics.scrub),
             "loop": _loop(metrics.loop),
             "collector": _collector(self._components.collector_stats),
             "clients": _clients(self._components.site),
@@ -359,18 +358,6 @@ def _agreement(digest: Any) -> dict[str, Any] | None:
         "agreed": digest.agreed,
         "alarm": digest.alarm or None,
         "alarms": digest.alarms,
-    }
-
-
-def _scrub(scrub: Any) -> dict[str, Any] | None:
-    if scrub is None:
-        return None
-    return {
-        "passes": scrub.passes,
-        "bytes": scrub.bytes,
-        "path": scrub.path or None,
-        "finished_ms": scrub.finished_ms or None,
-        "damaged": list(scrub.damaged),
     }
 
 

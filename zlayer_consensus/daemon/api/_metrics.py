@@ -382,13 +382,6 @@ def _agreement(m: Metrics) -> Iterator[Metric]:
             "After this entry, the node is known to have had the same state as a majority.",
             m.digest.agreed,
         )
-    if m.scrub is not None:
-        yield _counter("zconsensus_scrub_passes_total", "Complete checks of all files.", m.scrub.passes)
-        yield _gauge(
-            "zconsensus_scrub_damaged_files",
-            "Damaged files of older snapshots that the last complete check has found.",
-            len(m.scrub.damaged),
-        )
 
 
 def _scheduled(backups: ScheduledBackups) -> Iterator[Metric]:

@@ -12,7 +12,7 @@ from zope.interface import implementer
 from ...errors import ConsensusError, InvariantBroken, LogCompacted, StorageFailed, WrongIdentity
 from ...raft import NO_LOG, NO_RUN_ID, NONCE_BYTES, Entry, HardState, LogId, LogWrite, RecoveredState, RunId
 from ..files import DiskSpace
-from ..interfaces import Identity, ILogStore, ScrubStep
+from ..interfaces import Identity, ILogStore
 from ._packing import pack_writes
 from .index import LogIndex, Summary
 from .record import Purge, Reset, Truncate
@@ -148,11 +148,6 @@ class MemLogStore:
         """See :meth:`ILogStore.space`. Memory counts as unlimited."""
         refusal = self._refusal("space")
         return fail(refusal) if refusal is not None else succeed(DiskSpace(1 << 60))
-
-    def scrub(self, max_bytes: int) -> Deferred[ScrubStep]:
-        """See :meth:`ILogStore.scrub`. There is nothing to verify in memory."""
-        refusal = self._refusal("scrub")
-        return fail(refusal) if refusal is not None else succeed(ScrubStep(done=True))
 
     def close(self) -> Deferred[None]:
         """See :meth:`ILogStore.close`."""

@@ -16,7 +16,7 @@ from ...errors import ConfigError, LogCompacted, StorageFailed
 from ...raft import Entry, LogId, LogWrite, RecoveredState, RunId
 from .._executor import IExecutor, ThreadExecutor
 from ..files import DiskSpace, IFileSystem, RealFileSystem
-from ..interfaces import Identity, ILogStore, ScrubStep
+from ..interfaces import Identity, ILogStore
 from ._writer import LogWriter
 from .record import SECTOR, Purge
 from .recovery import Layout
@@ -203,13 +203,6 @@ class FileLogStore:
         if refusal is not None:
             return fail(refusal)
         return self._run(self._writer.space, keep)
-
-    def scrub(self, max_bytes: int) -> Deferred[ScrubStep]:
-        """See :meth:`ILogStore.scrub`. Verifies header, records and seal of each sealed segment."""
-        refusal = self._refusal("scrub")
-        if refusal is not None:
-            return fail(refusal)
-        return self._run(self._writer.scrub, max_bytes)
 
     def close(self) -> Deferred[None]:
         """See :meth:`ILogStore.close`."""

@@ -10,9 +10,8 @@ from typing import Concatenate, ParamSpec, TypeVar
 from ...errors import InvariantBroken, LogCompacted, RecoveryInterrupted, WrongIdentity
 from ...raft import NO_LOG, Entry, HardState, LogWrite, RecoveredState, RunId
 from ..files import DiskSpace, IFile, IFileLock, IFileSystem
-from ..interfaces import Identity, ScrubStep
+from ..interfaces import Identity
 from ._packing import RecordBuilder, pack_writes
-from ._scrub import LogScrub
 from ._segment_files import SegmentFiles
 from .identity import IDENTITY_NAME, read_identity, write_identity
 from .index import LogIndex, Summary
@@ -76,7 +75,6 @@ class LogWriter:
         self._file_system = file_system
         self._layout = layout
         self._files = SegmentFiles(file_system, self._layout.wal, self._layout.reserve, segment_bytes, reserve_bytes)
-        self._scrub = LogScrub(file_system)
         self._node_id = node_id
         self._random_bytes = random_bytes
         self._record_bytes = record_bytes
@@ -359,10 +357,6 @@ class LogWriter:
         if not first <= end or last < first:
             raise ValueError(f"entries {first} to {last} are not in the log, which ends at {end}")
         return read_entries(self._file_system, self._index, first, min(last, end), max_bytes)
-
-    def scrub(self, max_bytes: int) -> ScrubStep:
-        """Verify the next chunk of the sealed segments; see ``ILogStore.scrub``."""
-        return self._scrub.step(self._index.segments, max_bytes)
 
     def drop_purged(self) -> None:
         """Delete the files of segments whose entries are all purged, oldest first."""

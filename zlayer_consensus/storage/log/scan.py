@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from ...errors import StorageCorrupt
@@ -25,7 +25,7 @@ from .record import (
 )
 from .segment import SEGMENT_HEADER, Segment
 
-__all__ = ["Tail", "Window", "is_blank", "read_entries", "replay", "replay_steps", "walk_entries"]
+__all__ = ["Tail", "Window", "is_blank", "read_entries", "replay", "walk_entries"]
 
 _WINDOW = 1 << 20
 _READ_WINDOW = 256 << 10
@@ -101,24 +101,8 @@ def replay(file_system: IFileSystem, segment: Segment, index: LogIndex, *, grows
     :param grows: whether a running node may write to the segment meanwhile.
     :raises StorageCorrupt: if the segment is damaged.
     """
-    steps = replay_steps(file_system, segment, index, _WINDOW, grows=grows)
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            tail: Tail = end.value
-            return tail
-
-
-def replay_steps(
-    file_system: IFileSystem, segment: Segment, index: LogIndex, chunk_bytes: int, *, grows: bool = False
-) -> Generator[int, None, Tail]:
-    """Run :func:`replay` record by record; yield the size of each record.
-
-    :param chunk_bytes: number of bytes to read at a time.
-    """
     size = segment.header.size
-    window = Window(file_system, segment.path, size, chunk_bytes)
+    window = Window(file_system, segment.path, size, _WINDOW)
     last_record: tuple[int, int] | None = None
     closed = True
     while segment.end < size:
@@ -143,7 +127,6 @@ def replay_steps(
             segment.sealed = True
             break
         segment.end, segment.chain = at + header.size, header.chain
-        yield header.size
     return Tail(last_record, closed, 0)
 
 

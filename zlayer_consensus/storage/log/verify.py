@@ -1,6 +1,6 @@
 """Verifies complete segments against their seals and each other.
 
-The code that opens a log trusts the seals. A scrub and the offline tools read everything.
+The code that opens a log trusts the seals. ``zconsensus log verify`` reads everything.
 """
 
 from __future__ import annotations

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from functools import partial
 from typing import Any, TypeVar, overload
 
 from twisted.internet.defer import Deferred, succeed
@@ -16,7 +15,6 @@ from .._executor import IExecutor, ThreadExecutor
 from .._function_machine import as_state_machine
 from ..files import IFileSystem, RealFileSystem
 from ..interfaces import ApplyContext, IStateMachine, IStateMachineStore, Manifest
-from ._scrub import ScrubProgress, SnapshotScrub
 from ._store import SnapshotStore
 from ._streams import BUFFER_BYTES, ReaderParts, ReceiverParts, WriterParts
 from .files import PartsReceiver, PartsWriter, SnapshotDirectory
@@ -129,7 +127,6 @@ class FileStateMachine(SnapshotStore):
         self.syncs = files.syncs
         """How long the syncs of the real file system take."""
         self._directory = SnapshotDirectory(file_system or files, path, buffer_bytes)
-        self._scrubbing = SnapshotScrub(self._directory)
         self._part_bytes = part_bytes
         self._reserve = reserve
 
@@ -148,10 +145,6 @@ class FileStateMachine(SnapshotStore):
 
     def _remove(self, position: LogId) -> None:
         self._directory.remove(position)
-
-    def _scrub_step(self, position: LogId, known: Manifest | None) -> Callable[[int], ScrubProgress]:
-        # Resolve the path now: when the step runs, the snapshot may have been taken again.
-        return partial(self._scrubbing.step, position, self._directory.path_of(position), known)
 
     @property
     def reserved_bytes(self) -> int:

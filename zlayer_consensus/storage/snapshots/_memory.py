@@ -14,7 +14,6 @@ from ...raft import LogId, SnapshotPoint
 from .._executor import InlineExecutor
 from .._function_machine import FunctionStateMachine, as_state_machine
 from ..interfaces import ApplyContext, IStateMachine, IStateMachineStore, Manifest
-from ._scrub import ScrubProgress
 from ._store import SnapshotStore
 from ._streams import ReaderParts, ReceiverParts, WriterParts
 from .format import PART_BYTES, FrameReader
@@ -93,9 +92,6 @@ class MemStateMachine(SnapshotStore):
 
     def _remove(self, position: LogId) -> None:
         del self._snapshots[position]
-
-    def _scrub_step(self, position: LogId, known: Manifest | None) -> Callable[[int], ScrubProgress]:
-        return lambda max_bytes: ScrubProgress(last=True)  # nothing to verify in memory
 
     def _reserve_space(self, size: int, keep: int) -> None:
         """Do nothing: there is no disk."""

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred, succee
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ...errors import ConfigError, StorageCorrupt, StorageError
+from ...errors import ConfigError, StorageError
 from ...raft import LogId, SnapshotPoint
 from .._executor import IExecutor
 from ..interfaces import (
@@ -20,9 +20,7 @@ from ..interfaces import (
     IStateMachine,
     IWorkingDirectory,
     Manifest,
-    ScrubStep,
 )
-from ._scrub import ScrubProgress
 from ._streams import BUFFER_BYTES, Reader, ReaderParts, Receiver, ReceiverParts, Writer, WriterParts, uncancelled
 from ._working_directory import WorkingDirectory
 from .format import check_point
@@ -68,12 +66,10 @@ class SnapshotStore:
         self._readers: Counter[LogId] = Counter()
         self._writer: Writer | None = None
         self._receiver: Receiver | None = None
-        self._to_scrub: list[LogId] = []
-        """The snapshots that the current scrub has yet to verify, oldest first."""
         self._reservation_failure_logged = False
         """The warning that no space can be reserved is logged only once."""
 
-    # Implemented by subclasses. All except `_..._parts` and `_scrub_step` block.
+    # Implemented by subclasses. All except `_..._parts` block.
 
     def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...]]:
         """Return the newest snapshot, and all positions, oldest first."""
@@ -89,10 +85,6 @@ class SnapshotStore:
         raise NotImplementedError
 
     def _remove(self, position: LogId) -> None:
-        raise NotImplementedError
-
-    def _scrub_step(self, position: LogId, known: Manifest | None) -> Callable[[int], ScrubProgress]:
-        """Return a function that verifies the next chunk of a snapshot, given the maximum number of bytes."""
         raise NotImplementedError
 
     def _reserve_space(self, size: int, keep: int) -> None:
@@ -194,40 +186,6 @@ class SnapshotStore:
         receiver = Receiver(self._executor, self._receiver_parts(manifest), manifest, self._publish, ended)
         self._receiver = receiver
         return receiver
-
-    def scrub(self, max_bytes: int) -> Deferred[ScrubStep]:
-        """See :meth:`IStateMachineStore.scrub`."""
-        return uncancelled(self._scrub(max_bytes))
-
-    async def _scrub(self, max_bytes: int) -> ScrubStep:
-        self._check_open()
-        if not self._to_scrub:
-            self._to_scrub = list(self._positions)
-        # Skip snapshots that were deleted meanwhile.
-        self._to_scrub = [position for position in self._to_scrub if position in self._positions]
-        if not self._to_scrub:
-            return ScrubStep(done=True)
-        progress, damage = await self._scrub_one(self._to_scrub[0], max_bytes)
-        if progress.last:
-            del self._to_scrub[0]
-        return ScrubStep(progress.size, progress.path, done=not self._to_scrub, damage=damage)
-
-    async def _scrub_one(self, position: LogId, max_bytes: int) -> tuple[ScrubProgress, StorageCorrupt | None]:
-        newest = self._newest
-        known = newest if newest is not None and newest.point.last == position else None
-        try:
-            progress = await self._executor.run(self._scrub_step(position, known), max_bytes)
-        except StorageCorrupt as damage:
-            if self._is_newest(position):
-                raise
-            return ScrubProgress(path=damage.path, last=True), damage
-        if progress.missing and self._is_newest(position):
-            reason = f"the newest snapshot, at {position}, is missing"
-            raise StorageCorrupt(progress.path, 0, reason, 1, position.index)
-        return progress, None
-
-    def _is_newest(self, position: LogId) -> bool:
-        return self._newest is not None and self._newest.point.last == position
 
     def close(self) -> Deferred[None]:
         """See :meth:`IStateMachineStore.close`. Deletes unpublished snapshots."""

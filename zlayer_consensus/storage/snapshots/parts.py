@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import posixpath
-from collections.abc import Iterator
 
 from ...errors import StorageCorrupt
 from ..files import IFileSystem
 from ..interfaces import Manifest
 from .format import FrameReader
 
-__all__ = ["BLOCK_BYTES", "PartsReader", "check_size", "corrupt", "verify_part", "verify_steps"]
+__all__ = ["BLOCK_BYTES", "PartsReader", "check_size", "corrupt", "verify_part"]
 
 BLOCK_BYTES = 256 << 10
 """Default number of bytes to read at a time."""
@@ -40,22 +39,15 @@ def verify_part(files: IFileSystem, path: str, manifest: Manifest, part: int, bl
 
     :raises StorageCorrupt: if the part does not match the manifest.
     """
-    for _ in verify_steps(files, path, manifest, part, block_bytes):
-        pass
-
-
-def verify_steps(files: IFileSystem, path: str, manifest: Manifest, part: int, chunk_bytes: int) -> Iterator[int]:
-    """Verify a part in blocks of ``chunk_bytes`` bytes; yield the size of each."""
     (size, digest), last = manifest.parts[part], manifest.point.last.index
     check_size(files, path, size, last)
     sha = hashlib.sha256()
     frames = FrameReader(size)
     try:
-        for offset in range(0, size, chunk_bytes):
-            block = files.read(path, offset, min(chunk_bytes, size - offset))
+        for offset in range(0, size, block_bytes):
+            block = files.read(path, offset, min(block_bytes, size - offset))
             sha.update(block)
             frames.feed(block)
-            yield len(block)
         frames.finish()
     except ValueError as error:
         raise corrupt(path, frames.offset, str(error), last) from error

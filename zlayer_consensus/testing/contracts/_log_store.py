@@ -12,7 +12,7 @@ from zope.interface.verify import verifyObject
 
 from ...errors import LogCompacted
 from ...raft import NO_LOG, Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, RecoveredState, RunId
-from ...storage import ILogStore, IStateMachineStore
+from ...storage import ILogStore
 
 if TYPE_CHECKING:
     from twisted.trial.unittest import SynchronousTestCase
@@ -24,8 +24,6 @@ else:
 
 _C = TypeVar("_C", bound=Base)
 
-_MANY = 1000
-"""More steps than any scrub pass needs here, so that a broken store cannot hang the suite."""
 ROOMY = 1 << 30
 """More bytes than any test here writes."""
 
@@ -76,16 +74,6 @@ def entries(first: int, *terms: int, size: int = 10, elapsed_ms: int = 0) -> tup
         Entry.make(first + i, term, EntryKind.COMMAND, bytes([term, i % 256]) * (size // 2), elapsed_ms=elapsed_ms + i)
         for i, term in enumerate(terms)
     )
-
-
-async def scrub(case: Base, store: ILogStore | IStateMachineStore, max_bytes: int) -> None:
-    """Scrub an intact store to the end of a pass."""
-    for _ in range(_MANY):
-        step = await store.scrub(max_bytes)
-        case.assertIsNone(step.damage)
-        if step.done:
-            return
-    case.fail("the pass has no end")
 
 
 class LogStoreContract(Base):
@@ -459,20 +447,6 @@ class LogStoreContract(Base):
         store = await self.holding(log[:10], log[10:])
         _, start = await self.reopened(store)
         self.assertEqual(list(start.tail), list(log[len(log) - len(start.tail) :]))
-
-    # Scrubbing
-
-    @contract_test
-    async def test_scrub(self) -> None:
-        """A scrub pass over an intact log ends without findings, also with writes and purges in between."""
-        store = await self.holding(entries(1, *[1] * 20))
-        await scrub(self, store, 1000)
-        await store.scrub(1000)
-        more = entries(21, *[1] * 20)
-        await store.write(LogWrite(entries=more))
-        await store.purge(LogId(1, 30))
-        await scrub(self, store, 1000)
-        await self.assert_log(store, more[10:])
 
     # Crashes
 

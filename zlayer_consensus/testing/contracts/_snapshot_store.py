@@ -10,7 +10,7 @@ from zope.interface.verify import verifyObject
 
 from ...raft import LogId, SnapshotPoint
 from ...storage import ISnapshotReader, IStateMachineStore, Manifest
-from ._log_store import Base, contract_test, membership, refused, scrub
+from ._log_store import Base, contract_test, membership, refused
 
 _MANY = 100
 """More chunks and messages than any test needs here, so that a broken store cannot hang the suite."""
@@ -249,20 +249,6 @@ class StateMachineStoreContract(Base):
         self.assertEqual(hashlib.sha256(data).digest(), digest)
         reader.close()
         reader.close()
-        await self.assert_newest(store, point(9), [b"newer"])
-
-    @contract_test
-    async def test_scrub(self) -> None:
-        """A scrub pass over intact snapshots ends without findings, also if snapshots come and go in between."""
-        store = await self.opened()
-        await scrub(self, store, 100_003)
-        for index in (5, 6):
-            await save(store, point(index))
-        await scrub(self, store, 100_003)
-        await store.scrub(1000)
-        for index in (7, 8, 9):
-            await save(store, point(index), [b"newer"])
-        await scrub(self, store, 100_003)
         await self.assert_newest(store, point(9), [b"newer"])
 
     @contract_test

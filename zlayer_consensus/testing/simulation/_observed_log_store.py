@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from ...raft import Entry, LogId, LogWrite, RecoveredState, RunId
-from ...storage import DiskSpace, FileLogStore, Identity, ILogStore, ScrubStep
+from ...storage import DiskSpace, FileLogStore, Identity, ILogStore
 from ._checker import Checker
 
 
@@ -96,10 +96,6 @@ class ObservedLogStore:
     def space(self, keep: int) -> Deferred[DiskSpace]:
         """See :meth:`~zlayer_consensus.storage.ILogStore.space`."""
         return self._inner.space(keep)
-
-    def scrub(self, max_bytes: int) -> Deferred[ScrubStep]:
-        """See :meth:`~zlayer_consensus.storage.ILogStore.scrub`."""
-        return self._inner.scrub(max_bytes)
 
     def close(self) -> Deferred[None]:
         """See :meth:`~zlayer_consensus.storage.ILogStore.close`."""

@@ -89,17 +89,10 @@ class Knobs:
         return 1.0 + random.uniform(-self.drift, self.drift)
 
     def watched(self, random: Random) -> Knobs:
-        """Draw whether the nodes compare digests and scrub their disks. In most runs they do not."""
+        """Draw whether the nodes compare digests. In most runs they do not."""
         often = random.choices((0.0, 0.5, 3.0), (6, 1, 1))[0]
         unit = self.config.election_timeout_min
-        rate = random.choices((0, 1, 10_000, 10_000_000), (6, 0.3, 1, 1.5))[0]
-        config = attrs.evolve(
-            self.config,
-            digest_interval=often * unit,
-            _barrier_interval_ms=1000 if often else 0,
-            scrub_bytes_per_second=rate,
-            scrub_interval=max(0.001, unit * random.choice((0.5, 3.0))),
-        )
+        config = attrs.evolve(self.config, digest_interval=often * unit, _barrier_interval_ms=1000 if often else 0)
         return attrs.evolve(self, config=config)
 
     def buffered(self, random: Random) -> Knobs:
@@ -291,7 +284,6 @@ def _config(random: Random, shortest: int, profile: Literal["lan", "wan"], quick
         # These are drawn in `watched`.
         _barrier_interval_ms=0,
         digest_interval=0.0,
-        scrub_bytes_per_second=0,
     )
 
 

@@ -137,7 +137,7 @@ class DiskFaults:
         self._cluster.shut_down(host)
 
     def rot_while_running(self, random: Random) -> None:
-        """Flip a bit on the disk of a running node: a read or the scrub must detect it (S-02, S-13)."""
+        """Flip a bit on the disk of a running node: whatever reads it must detect it (S-02, S-13)."""
         host = self.expendable_host(random)
         if host is not None and host.when_down is None:
             self._quorums.lose(host.node_id, "damaged")
