@@ -8,6 +8,8 @@ from base64 import b64encode
 from collections.abc import Iterator
 from random import Random
 
+from msgspec import Struct, structs
+
 from zlayer_consensus.network import Envelope, RpcRequest, encode_request
 from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, HeartbeatRequest, LogId, RunId, VoteRequest
 
@@ -46,6 +48,8 @@ def _plain(value: object) -> object:
         return {name: _plain(getattr(value, name)) for name in names}
     if dataclasses.is_dataclass(value):
         return {field.name: _plain(getattr(value, field.name)) for field in dataclasses.fields(value) if field.compare}
+    if isinstance(value, Struct):
+        return {name: _plain(each) for name, each in structs.asdict(value).items()}
     if isinstance(value, LogId | RunId):
         return {name: _plain(each) for name, each in value._asdict().items()}
     return [_plain(each) for each in value] if isinstance(value, tuple) else value

@@ -23,6 +23,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import cbor2
 import pytest
+from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.fuzz.targets import TARGETS
@@ -34,7 +35,7 @@ from zlayer_consensus.network import (
     RpcRequest,
     SnapshotChunk,
 )
-from zlayer_consensus.network._codec import encode_request
+from zlayer_consensus.network._codec import decode_reply, encode_request
 from zlayer_consensus.network.http._headers import identity_headers
 from zlayer_consensus.raft import (
     MAX_TERM,
@@ -331,10 +332,10 @@ class AbuseTests(SynchronousTestCase):
         self.refused(400, self.message(VoteRequest(MAX_TERM, last, 1, transfer=True)))
         self.refused(400, self.message(HeartbeatRequest(MAX_TERM, 0, 1)))
         [answer] = self.send("peer", self.message(VoteRequest(self.term + 1, NO_LOG, 1, transfer=True)))
-        self.assertFalse(cbor2.loads(answer.body)["body"]["granted"])
-        command = ForwardedProposal(b"no command", int(EntryKind.COMMAND), 0, 0, 5000)
+        self.assertFalse(decode_reply("vote", answer.body).message.granted)
+        command = ForwardedProposal(b"no command", int(EntryKind.COMMAND), 0, 0, 5000, False)
         [answer] = self.send("peer", self.message(ProposeRequest(self.term, 1, 1, (command,))))
-        self.assertEqual(cbor2.loads(answer.body)["body"]["outcomes"][0][0], "invalid_message")
+        self.assertEqual(decode_reply("propose", answer.body).message.outcomes[0].error, "invalid_message")
 
     # The table of abuse
 
@@ -449,7 +450,7 @@ class AbuseTests(SynchronousTestCase):
         """A-18, A-19, A-20, A-21, A-27: one of each kind."""
         vote = REQUESTS["vote"]
         good = encode_request(self.envelope, vote, 1)[1]
-        plain = cbor2.loads(good)
+        *head, fields = cbor2.loads(good)
         bomb = b"\xd8\x1c\x80"
         for _ in range(26):
             bomb = b"\xd8\x1c\x82" + bomb + b"\xd8\x1d\x00"
@@ -462,8 +463,9 @@ class AbuseTests(SynchronousTestCase):
             b"\x62\xff\xfe",
             b"\xa1\x00\x00",
         ]
-        for change in ({"term": True}, {"term": -1}, {"term": 1 << 63}, {"last": "text"}, {"path": "../../etc/passwd"}):
-            bodies.append(cbor2.dumps(plain | {"body": plain["body"] | change}))
+        wrong = [[term, *fields[1:]] for term in (True, -1, 1 << 63)]
+        wrong += [[fields[0], "text", *fields[2:]], [*fields, "../../etc/passwd"]]
+        bodies += [cbor2.dumps([*head, each]) for each in wrong]
         self.refused(400, *(self.message(vote, body) for body in bodies))
 
     def test_a22_appends_that_no_leader_sends(self) -> None:
@@ -486,11 +488,12 @@ class AbuseTests(SynchronousTestCase):
     def test_a25_old_messages(self) -> None:
         """A-25: the answer has the current term, and nothing changes."""
         old = self.term - 1
-        chunk = dataclasses.replace(REQUESTS["snapshot"], term=old, last=LogId(old, 1 << 30))
+        chunk = structs.replace(REQUESTS["snapshot"], term=old, last=LogId(old, 1 << 30))
         assert isinstance(chunk, SnapshotChunk)
-        for message in (VoteRequest(old, LogId(old, 1 << 30), 1), HeartbeatRequest(old, 0, 1), chunk):
+        vote, heartbeat = VoteRequest(old, LogId(old, 1 << 30), 1), HeartbeatRequest(old, 0, 1)
+        for name, message in (("vote", vote), ("heartbeat", heartbeat), ("snapshot", chunk)):
             [answer] = self.send("peer", self.message(message))
-            self.assertEqual((answer.status, cbor2.loads(answer.body)["body"]["term"]), (200, self.term))
+            self.assertEqual((answer.status, decode_reply(name, answer.body).message.term), (200, self.term))
         self.assertEqual(self.send("peer", self.message(TimeoutNowRequest(old)))[0].status, 200)
 
     def test_a26_snapshots(self) -> None:
@@ -527,7 +530,10 @@ class AbuseTests(SynchronousTestCase):
             chunk(huge),
         ]
         replies = self.send("peer", b"".join(chunks))
-        return [cbor2.loads(each.body)["body"]["status"] if each.status == 200 else each.status for each in replies]
+        return [
+            decode_reply("snapshot", each.body).message.status if each.status == 200 else each.status
+            for each in replies
+        ]
 
     def test_a28_too_much(self) -> None:
         """A-28: a value that is too large; and more proposals at once than may wait."""

@@ -68,8 +68,8 @@ from zlayer_consensus.kv import (
 )
 from zlayer_consensus.network import Envelope, IRaftService, RpcReply, RpcRequest, raft_service_resource, request_limits
 from zlayer_consensus.network._codec import decode_request, decode_response, encode_reply, encode_request
+from zlayer_consensus.network._endpoints import ENDPOINT_OF
 from zlayer_consensus.network._errors import decode_forwarded_error, encode_error, encode_forwarded_error
-from zlayer_consensus.network._schema import ENDPOINT_OF
 from zlayer_consensus.network.http._headers import CBOR, PROTOCOL_HEADER, identity_headers
 from zlayer_consensus.network.stream import _frames as stream
 from zlayer_consensus.network.stream._client import ClientStream
@@ -396,8 +396,8 @@ def _manifest(data: bytes) -> None:
 
 
 def _manifests() -> list[bytes]:
-    parts = ((400, b"d" * 32), (1, b"e" * 32))
-    return [encode_manifest(Manifest(snapshot_point(7), parts, False, files)) for files in (0, 1)]
+    parts = ((400, b"d" * 32), (8, b"e" * 32))
+    return [encode_manifest(Manifest(snapshot_point(7), parts, installed)) for installed in (False, True)]
 
 
 def _part(data: bytes) -> None:

@@ -3,17 +3,20 @@ The wire codec: what goes in comes out, and nothing but what the schema allows c
 """
 
 import dataclasses
+import re
 import struct
 import tracemalloc
 from collections.abc import Callable
-from typing import Any
+from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 import cbor2
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec import Meta, structs
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus._encoding import _cbor
+from zlayer_consensus._encoding._validation import U64, Rule, Since
 from zlayer_consensus.config import ConsensusConfig
 from zlayer_consensus.errors import (
     ClusterMismatch,
@@ -35,6 +38,7 @@ from zlayer_consensus.network import (
     MAX_TIMEOUT_MS,
     PROTOCOL_VERSION,
     Envelope,
+    Event,
     ForwardedOutcome,
     ForwardedProposal,
     IdentifyRequest,
@@ -42,9 +46,11 @@ from zlayer_consensus.network import (
     ProposeReply,
     ProposeRequest,
     SnapshotChunk,
+    _codec,
     request_limits,
 )
 from zlayer_consensus.network._codec import decode_reply, decode_request, decode_response, encode_reply, encode_request
+from zlayer_consensus.network._endpoints import ENDPOINTS
 from zlayer_consensus.network._errors import (
     decode_error,
     decode_forwarded_error,
@@ -52,7 +58,6 @@ from zlayer_consensus.network._errors import (
     encode_forwarded_error,
     error_body,
 )
-from zlayer_consensus.network._schema import ENDPOINTS
 from zlayer_consensus.network.http._headers import identity_headers
 from zlayer_consensus.network.stream._frames import RPCS
 from zlayer_consensus.raft import (
@@ -63,9 +68,11 @@ from zlayer_consensus.raft import (
     AppendRequest,
     Entry,
     EntryKind,
+    FeatureLevels,
     HeartbeatReply,
     HeartbeatRequest,
     LogId,
+    Message,
     ReadIndexRequest,
     RunId,
     TimeoutNowRequest,
@@ -122,7 +129,13 @@ messages = st.one_of(
         u64,
         st.lists(
             st.builds(
-                ForwardedProposal, st.binary(max_size=99), st.integers(0, 3), i63, i63, st.integers(1, 86_400_000)
+                ForwardedProposal,
+                st.binary(max_size=99),
+                st.integers(0, 3),
+                i63,
+                i63,
+                st.integers(1, 86_400_000),
+                st.booleans(),
             ),
             min_size=1,
             max_size=9,
@@ -140,36 +153,46 @@ messages = st.one_of(
     st.builds(IdentifyRequest, st.binary(max_size=99)),
 )
 messages = messages.map(
-    lambda each: dataclasses.replace(each, oldest=min(each.oldest, each.number)) if hasattr(each, "oldest") else each
+    lambda each: structs.replace(each, oldest=min(each.oldest, each.number)) if hasattr(each, "oldest") else each
 )
 quick = settings(max_examples=150)
 
 
-def plain_request(name: str) -> dict[str, Any]:
-    """Return a legal request as plain values."""
-    plain = cbor2.loads(encode_request(ENVELOPE, REQUESTS[name], 1)[1])
-    assert isinstance(plain, dict)
+BODY = ("protocol", "envelope", "rpc", "type", "fields")
+ENDS = ("cluster_id", "sender_id", "sender_incarnation", "target_id", "target_incarnation")
+RUN_IDS = ("sender_run_id", "target_run_id")
+EXAMPLES = [(name, False) for name in REQUESTS] + [(name, True) for name in REPLIES]
+"""The name of each RPC, and whether its reply is meant."""
+
+
+def plain_body(name: str, reply: bool = False) -> dict[str, Any]:
+    """Return the example of a message as plain values, with the body, the envelope and the fields as maps."""
+    message = REPLIES[name] if reply else REQUESTS[name]
+    _, body = encode_reply(ENVELOPE, REPLIES[name], 1) if reply else encode_request(ENVELOPE, REQUESTS[name], 1)
+    plain = dict(zip(BODY, cbor2.loads(body), strict=True))
+    plain["envelope"] = dict(zip(ENDS + RUN_IDS, cbor2.loads(plain["envelope"]), strict=True))
+    plain["fields"] = dict(zip(message.__struct_fields__, plain["fields"], strict=True))
     return plain
 
 
-def put(key: str, value: Any) -> Callable[[dict[str, Any]], object]:
-    """Return a change of a plain request's body."""
-    return lambda plain: plain["body"].update({key: value})
+def encode_plain(plain: dict[str, Any]) -> bytes:
+    """Encode what :func:`plain_body` has returned, without any check."""
+    values = dict(plain)
+    if isinstance(plain.get("envelope"), dict):
+        values["envelope"] = cbor2.dumps(list(plain["envelope"].values()))
+    if isinstance(plain.get("fields"), dict):
+        values["fields"] = list(plain["fields"].values())
+    return cbor2.dumps(list(values.values()))
+
+
+def put(key: str, value: Any, part: str = "fields") -> Callable[[dict[str, Any]], object]:
+    """Return a change of a message's fields, or of its envelope."""
+    return lambda plain: plain[part].update({key: value})
 
 
 def put_outside(key: str, value: Any) -> Callable[[dict[str, Any]], object]:
-    """Return a change of the frame around a body."""
+    """Return a change of the body around the fields."""
     return lambda plain: plain.update({key: value})
-
-
-def remove(key: str) -> Callable[[dict[str, Any]], object]:
-    """Return a change that takes a key out of the frame."""
-    return lambda plain: plain.pop(key)
-
-
-def remove_inside(key: str) -> Callable[[dict[str, Any]], object]:
-    """Return a change that takes a key out of the body."""
-    return lambda plain: plain["body"].pop(key)
 
 
 class RoundTripTests(SynchronousTestCase):
@@ -217,8 +240,8 @@ class RoundTripTests(SynchronousTestCase):
                       SnapshotChunk(*huge, b"", MAX_INDEX, MAX_INDEX, b"x" * (1 << 20), True)):  # fmt: skip
             self.assertLess(len(encode_request(ENVELOPE, chunk, MAX_U64)[1]), limits["snapshot"])
         payload = b"x" * (config.max_payload_bytes // MAX_FORWARDED)
-        many = (ForwardedProposal(payload, 3, (1 << 63) - 1, (1 << 63) - 1, MAX_TIMEOUT_MS),) * MAX_FORWARDED
-        one = (ForwardedProposal(b"x" * config.max_proposal_bytes, 3, 0, 0, 1),)
+        many = (ForwardedProposal(payload, 3, (1 << 63) - 1, (1 << 63) - 1, MAX_TIMEOUT_MS, False),) * MAX_FORWARDED
+        one = (ForwardedProposal(b"x" * config.max_proposal_bytes, 3, 0, 0, 1, False),)
         for proposals in (many, one):
             body = encode_request(ENVELOPE, ProposeRequest(MAX_TERM, MAX_U64, MAX_U64, proposals), MAX_U64)[1]
             self.assertLess(len(body), limits["propose"])
@@ -245,10 +268,12 @@ class StrictTests(SynchronousTestCase):
         self.assertIn(said, error.detail)
         self.assertTrue(error.detail.isprintable() and len(error.detail) < 300, error.detail)
 
-    def assert_refuses(self, name: str, said: str, change: Callable[[dict[str, Any]], object]) -> None:
-        plain = plain_request(name)
+    def assert_refuses(
+        self, name: str, said: str, change: Callable[[dict[str, Any]], object], reply: bool = False
+    ) -> None:
+        plain = plain_body(name, reply)
         change(plain)
-        self.assert_invalid(name, cbor2.dumps(plain), said)
+        self.assert_invalid(name, encode_plain(plain), said, reply)
 
     def test_not_one_item(self) -> None:
         """A-18: empty, cut off at every byte, followed by a byte, followed by an item."""
@@ -289,19 +314,19 @@ class StrictTests(SynchronousTestCase):
     def test_dangerous_values_inside_of_a_good_frame(self) -> None:
         """A-19 where a field is: the body's decoder sees them before the schema does."""
         good = encode_request(ENVELOPE, TimeoutNowRequest(5), 1)[1]
-        at = good.index(b"\x64term\x05") + 5
+        self.assertEqual(good[-2:], b"\x81\x05")
         for bad in (b"\xf9\x7e\x00", b"\xf7", b"\xe0", b"\xc1\x05", b"\xc2\x41\x05", b"\xfa\x40\xa0\x00\x00", b"\xf5"):
-            self.assert_invalid("timeout-now", good[:at] + bad + good[at + 1 :], "timeout_now_request")
+            self.assert_invalid("timeout-now", good[:-1] + bad, "timeout_now_request")
 
     def test_damage_between_the_fields_of_a_good_frame(self) -> None:
         good = encode_request(ENVELOPE, TimeoutNowRequest(5), 1)[1]
         for old, new in (
-            (b"crpc\x01", b"crpc\xf5"),
-            (b"crpc\x01", b"crpc\xf9\x3c\x00"),
-            (b"dbody", b"dbodx"),
-            (b"dbody", b"\x00dbody"),
-            (b"dterm\x05", b"dterm\x05\x00\x00"),
-            (b"dterm\x05", b"dterm\x05drest"),
+            (b"\x01stimeout", b"\xf5stimeout"),
+            (b"\x01stimeout", b"\xf9\x3c\x00stimeout"),
+            (b"request\x81", b"requesx\x81"),
+            (b"request\x81", b"request\x00\x81"),
+            (b"\x81\x05", b"\x81\x05\x00\x00"),
+            (b"\x81\x05", b"\x81\x05drest"),
         ):
             self.assertIn(old, good)
             self.assert_invalid("timeout-now", good.replace(old, new), "timeout_now_request")
@@ -328,37 +353,43 @@ class StrictTests(SynchronousTestCase):
         finally:
             tracemalloc.stop()
 
-    def test_keys_are_exact(self) -> None:
-        """A-21, A-27: a missing key, an unknown one, another type of map."""
-        for name in REQUESTS:
-            for key in plain_request(name):
-                self.assert_refuses(name, f".{key}", remove(key))
-            for key in plain_request(name)["body"]:
-                self.assert_refuses(name, f".{key}", remove_inside(key))
-            self.assert_refuses(name, "unknown", put_outside("path", "../../etc/passwd"))
-            self.assert_refuses(name, "unknown", put("name\n", 1))
-            self.assert_refuses(name, "map", put_outside("body", [1]))
-        self.assert_invalid("vote", cbor2.dumps([1]), "map")
+    def test_missing_and_additional_values_are_refused(self) -> None:
+        """A field that has a default must be sent, too."""
+        for name, reply in EXAMPLES:
+            for part in ("body", "envelope", "fields"):
+                plain = plain_body(name, reply)
+                values = plain.get(part, plain)
+                said = f".{part}: must be a list of {len(values)} values"
+                values["path"] = "../../etc/passwd"
+                self.assert_invalid(name, encode_plain(plain), said, reply)
+                del values["path"]
+                if values:
+                    values.popitem()
+                    self.assert_invalid(name, encode_plain(plain), said, reply)
+
+    def test_maps_are_refused_in_place_of_lists(self) -> None:
+        plain = plain_body("timeout-now")
+        self.assert_invalid("timeout-now", cbor2.dumps(plain), ".body")
+        self.assert_refuses("timeout-now", ".envelope", put_outside("envelope", cbor2.dumps(plain["envelope"])))
+        *head, _ = cbor2.loads(encode_plain(plain))
+        self.assert_invalid("timeout-now", cbor2.dumps([*head, plain["fields"]]), ".fields")
 
     def test_types_are_exact(self) -> None:
-        """A-21: for every field of every message a value of each other type, True for an integer among them."""
+        """No field accepts a value of another type: neither True as an integer, nor base64 text as bytes."""
         samples: list[Any] = [True, False, None, -1, 1.0, "text", b"bytes", [], [1], [True, True], {}, MAX_U64, 1 << 63]
-        for name, request in REQUESTS.items():
-            for field in dataclasses.fields(request):
-                legal = plain_request(name)["body"][field.name]
+        for name, reply in EXAMPLES:
+            for field, legal in plain_body(name, reply)["fields"].items():
                 for sample in samples:
-                    plain = plain_request(name)
-                    plain["body"][field.name] = sample
-                    body = cbor2.dumps(plain)
+                    plain = plain_body(name, reply)
+                    plain["fields"][field] = sample
                     try:
-                        decoded = decode_request(name, body).message
+                        decoded = (decode_reply if reply else decode_request)(name, encode_plain(plain)).message
                     except InvalidMessage as error:
-                        self.assertIn(f".{field.name}", error.detail)
+                        if type(sample) is not type(legal):
+                            self.assertIn(f".{field}", error.detail)
                     else:
-                        self.assertIs(type(sample), type(legal), f"{name}.{field.name} = {sample!r}")
-                        self.assertEqual(
-                            cbor2.loads(encode_request(ENVELOPE, decoded, 1)[1])["body"][field.name], sample
-                        )
+                        self.assertIs(type(sample), type(legal), f"{name}.{field} = {sample!r}")
+                        self.assertEqual(cbor2.dumps(getattr(decoded, field)), cbor2.dumps(sample))
 
     def test_ranges(self) -> None:
         """A-21, A-24: terms and indexes end at 2^62-1, and a term of a request is not 0."""
@@ -373,15 +404,46 @@ class StrictTests(SynchronousTestCase):
             self.assert_refuses("snapshot", ".digest", put("digest", b"d" * size))
         self.assert_refuses("operate", ".operation", put("operation", "rm -rf"))
         self.assert_refuses("operate", ".timeout_ms", put("timeout_ms", 0))
-        good = [b"", 1, 1, 1, 1]
-        for at, value in ((1, 4), (2, 1 << 63), (3, 1 << 63), (4, 0), (4, MAX_TIMEOUT_MS + 1), (0, ""), (2, True)):
-            row = [*good]
-            row[at] = value
-            self.assert_refuses("propose", ".proposals", put("proposals", [good, row]))
-        for rows in ([], [good] * (MAX_FORWARDED + 1), [good[:-1]], [[*good, 1]], [None]):
+        good = [b"", 1, 1, 1, 1, False]
+        plain = plain_body("propose")
+        plain["fields"]["proposals"] = [good] * MAX_FORWARDED
+        decode_request("propose", encode_plain(plain))
+        unknown = max(EntryKind) + 1
+        for at, value in enumerate(("", unknown, 1 << 63, 1 << 63, 0, 0)):
+            row = [*good[:at], value, *good[at + 1 :]]
+            self.assert_refuses("propose", f".proposals[1][{at}]", put("proposals", [good, row]))
+        late, boolean = [b"", 1, 1, 1, MAX_TIMEOUT_MS + 1, False], [b"", 1, True, 1, 1, False]
+        for rows in ([], [good] * (MAX_FORWARDED + 1), [good[:-1]], [[*good, 1]], [None], [late], [boolean]):
             self.assert_refuses("propose", ".proposals", put("proposals", rows))
-        for node_id in (1 << 63, MAX_U64):
-            self.assert_refuses("vote", "id", put_outside("from", [node_id, b"1" * 16]))
+
+    def test_ranges_in_replies(self) -> None:
+        for name, field, value in (
+            ("append", "conflict", [1, 0]),
+            ("heartbeat", "levels", [0, 1]),
+            ("heartbeat", "levels", [1, 1 << 31]),
+            ("heartbeat", "schema_id", b"s" * 7),
+            ("identify", "cluster_id", b"c" * 15),
+            ("identify", "run_id", [1, b"r" * 9]),
+            ("identify", "name", "n" * 81),
+            ("identify", "peer_address", "a" * 256),
+        ):
+            self.assert_refuses(name, f"_reply.{field}", put(field, value), reply=True)
+
+    def test_text_that_could_forge_a_log_line_is_refused_and_not_quoted(self) -> None:
+        for text in ("busy\n", "busy\u2028", "busy\x1b[31m"):
+            for name, field, value in (
+                ("snapshot", "status", text),
+                ("operate", "error", text),
+                ("identify", "name", text),
+                ("identify", "client_address", text),
+                ("digest", "kind", text),
+                ("status", "events", [Event(1, "info", "fine"), Event(2, "info", text)]),
+            ):
+                plain = plain_body(name, reply=True)
+                plain["fields"][field] = value
+                error = self.assertRaises(InvalidMessage, decode_reply, name, encode_plain(plain))
+                self.assertIn(f"_reply.{field}", error.detail)
+                self.assertNotIn(ascii(text)[1:-1], ascii(error.detail))
 
     def test_rules_between_fields(self) -> None:
         self.assert_refuses("vote", ".last", put("last", [6, 10]))
@@ -389,7 +451,11 @@ class StrictTests(SynchronousTestCase):
         self.assert_invalid("append", encode_request(ENVELOPE, probe, 1)[1], ".prev")
         self.assert_refuses("snapshot", ".manifest", put("manifest", b"m"))
         self.assert_refuses("snapshot", ".last", put("last", [0, 0]))
-        success = dataclasses.replace(REPLIES["append"], match=9)
+        self.assert_refuses("snapshot", ".last", put("last", [MAX_TERM, 1]))
+        for name in ("propose", "operate"):
+            self.assert_refuses(name, ".oldest", put("oldest", MAX_U64))
+        self.assert_refuses("digest", ".digests", put("kind", ""), reply=True)
+        success = structs.replace(REPLIES["append"], match=9)
         self.assert_invalid("append", encode_reply(ENVELOPE, success, 1)[1], ".match", reply=True)
 
     def test_frame(self) -> None:
@@ -398,15 +464,29 @@ class StrictTests(SynchronousTestCase):
         self.assert_refuses("vote", ".protocol", put_outside("protocol", True))
         self.assert_refuses("vote", ".type", put_outside("type", "heartbeat_request"))
         self.assert_refuses("vote", ".rpc", put_outside("rpc", -1))
-        self.assert_refuses("vote", ".cluster", put_outside("cluster", b"c" * 15))
-        self.assert_refuses("vote", ".cluster", put_outside("cluster", b""))
-        for end in ("from", "to"):
-            bad: Any
-            for bad in ([1], [1, b"1" * 15], [1, b""], [0, b"1" * 16], [-1, b"1" * 16], [True, b"1" * 16], 1, {}):
-                self.assert_refuses("vote", f".{end}", put_outside(end, bad))
-        self.assert_refuses("vote", ".from", put_outside("from", [2, b"2" * 16]))
-        self.assert_refuses("identify", ".from", put_outside("from", [0, b"1" * 16]))
-        self.assert_refuses("identify", ".from", put_outside("from", [1, b""]))
+        self.assert_refuses("vote", ".envelope", put_outside("envelope", b"\x80" * 513))
+
+    def test_envelope_needs_valid_identities(self) -> None:
+        ids: list[Any] = [0, -1, 1 << 63, MAX_U64, True, {}]
+        tokens: list[Any] = [b"", b"1" * 15, b"1" * 17, "MTExMTExMTExMTExMTExMQ==", 1]
+        run_ids: list[Any] = [[1], [-1, b"r" * 8], [True, b"r" * 8], [1, b"r" * 7], [1, b"r" * 72], 1]
+        for field in ENDS + RUN_IDS:
+            for bad in run_ids if field in RUN_IDS else ids if field in ("sender_id", "target_id") else tokens:
+                self.assert_refuses("vote", f"vote_request.envelope.{field}", put(field, bad, "envelope"))
+        self.assert_refuses("vote", "must not be the id of the target", put("sender_id", 2, "envelope"))
+
+    def test_identify_may_omit_only_the_cluster_and_the_target(self) -> None:
+        plain = plain_body("identify")
+        plain["envelope"].update(cluster_id=b"", target_id=0, target_incarnation=b"")
+        self.assertEqual(decode_request("identify", encode_plain(plain)).envelope.target_id, 0)
+        for field, value in (("sender_id", 0), ("sender_incarnation", b""), ("sender_run_id", [1, b""])):
+            self.assert_refuses("identify", f".envelope.{field}", put(field, value, "envelope"))
+
+    def test_envelope_of_an_accepted_identify_is_still_refused_for_a_vote(self) -> None:
+        """Decoded envelopes are cached."""
+        envelope = dataclasses.replace(ENVELOPE, cluster_id=b"")
+        decode_request(*encode_request(envelope, REQUESTS["identify"]))
+        self.assert_invalid(*encode_request(envelope, REQUESTS["vote"]), ".envelope.cluster_id")
 
     def test_request_is_no_reply_and_of_one_rpc(self) -> None:
         for name, request in REQUESTS.items():
@@ -414,6 +494,44 @@ class StrictTests(SynchronousTestCase):
             self.assert_invalid(
                 "vote" if name != "vote" else "append", encode_request(ENVELOPE, request, 1)[1], ".type"
             )
+
+
+class LaterVersionTests(SynchronousTestCase):
+    """The steps by which, according to the documentation, a later release extends the protocol."""
+
+    def upgrade(self) -> type[Any]:
+        """Act as a release whose version 2 adds a field to a message; return the class of that message."""
+
+        class TimeoutNowRequest(Message, frozen=True):
+            term: int
+            hint: Annotated[U64, Since(2)] = 0
+
+        endpoint = ENDPOINTS["timeout-now"]._replace(request=TimeoutNowRequest)  # type: ignore[arg-type]
+        self.patch(_codec, "ENDPOINTS", {endpoint.name: endpoint})
+        self.patch(_codec, "ENDPOINT_OF", {endpoint.request: endpoint})
+        return TimeoutNowRequest
+
+    def test_added_field_is_left_out_in_the_earlier_version(self) -> None:
+        today = encode_request(ENVELOPE, TimeoutNowRequest(5))
+        later = self.upgrade()
+        self.assertEqual(encode_request(ENVELOPE, later(5, 9), version=1), today)
+        self.assertEqual(decode_request(*today, version=1).message, later(5, 0))
+
+    def test_added_field_is_sent_and_required_in_its_version(self) -> None:
+        without = encode_request(ENVELOPE, TimeoutNowRequest(5), version=2)
+        later = self.upgrade()
+        sent = encode_request(ENVELOPE, later(5, 9), version=2)
+        self.assertEqual(decode_request(*sent, version=2).message, later(5, 9))
+        self.assertRaises(InvalidMessage, decode_request, *without, version=2)
+
+    def test_message_of_a_later_version_is_refused(self) -> None:
+        name, body = encode_request(ENVELOPE, TimeoutNowRequest(5), version=2)
+        self.assertIn(".protocol", self.assertRaises(InvalidMessage, decode_request, name, body).detail)
+        self.assertIn("no such RPC", self.assertRaises(InvalidMessage, decode_request, "later", body).detail)
+
+    def test_added_rpc_does_not_renumber_the_others(self) -> None:
+        first = "vote heartbeat append snapshot timeout-now read-index propose operate identify digest status probe"
+        self.assertEqual(" ".join(RPCS[1:13]), first)
 
 
 class ItemTests(SynchronousTestCase):
@@ -442,9 +560,9 @@ class EntriesTests(SynchronousTestCase):
     """A-22: the entries of an append message."""
 
     def assert_invalid(self, entries: bytes, said: str, prev: LogId = AFTER_10, term: int = 5) -> None:
-        plain = plain_request("append")
-        plain["body"].update(entries=entries, prev=list(prev), term=term)
-        error = self.assertRaises(InvalidMessage, decode_request, "append", cbor2.dumps(plain))
+        plain = plain_body("append")
+        plain["fields"].update(entries=entries, prev=list(prev), term=term)
+        error = self.assertRaises(InvalidMessage, decode_request, "append", encode_plain(plain))
         self.assertIn("append_request.entries", error.detail)
         self.assertIn(said, error.detail)
 
@@ -494,7 +612,7 @@ class EntriesTests(SynchronousTestCase):
 
     def test_commit_may_be_ahead_of_the_entries(self) -> None:
         """The leader's commit index is beyond what a follower that catches up gets in one message."""
-        request = dataclasses.replace(REQUESTS["append"], commit=MAX_INDEX)
+        request = structs.replace(REQUESTS["append"], commit=MAX_INDEX)
         self.assertEqual(decode_request(*encode_request(ENVELOPE, request, 1)).message, request)
 
 
@@ -608,6 +726,49 @@ class ForwardedErrorTests(SynchronousTestCase):
             self.assertIsInstance(decode_forwarded_error(code, payload), OutcomeUnknown)
 
 
+def form(hint: Any) -> str:
+    """Describe the valid values of a field, in the words of the documentation."""
+    kind, *marks = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+    meta = next((each for each in marks if isinstance(each, Meta)), Meta())
+    for rule in marks:
+        if isinstance(rule, Rule):
+            return rule.form
+    if kind is int:
+        high = int(meta.le or MAX_U64)
+        is_power = high > 1000 and (high + 1).bit_count() == 1
+        return f"an integer from {meta.ge} to {f'2^{high.bit_length()}-1' if is_power else high}"
+    if kind is bytes:
+        return f"{'' if meta.min_length == meta.max_length else 'at most '}{meta.max_length} bytes"
+    if kind is str:
+        return f"text that matches ``{str(meta.pattern)[5:-3]}``"
+    if kind in FORMS:
+        return FORMS[kind]
+    return f"a list of {meta.min_length or 0} to {meta.max_length} of ``{wire_name(get_args(kind)[0])}``"
+
+
+FORMS: dict[object, str] = {
+    bool: "true or false",
+    tuple[Entry, ...]: "a byte string of packed entries",
+    FeatureLevels: "a list of two integers from 1 to 2^31-1",
+    RunId: "a list of a count and at most 8 ids of 8 bytes each",
+}
+
+
+def wire_name(kind: type) -> str:
+    return "_".join(re.findall("[A-Z][a-z]*", kind.__name__)).lower()
+
+
+def field_tables(kind: type) -> str:
+    """Return the table of a message's fields, followed by those of the rows in its lists."""
+    hints = get_type_hints(kind, include_extras=True)
+    if not hints:
+        return ""
+    head = ".. list-table::\n   :header-rows: 1\n   :widths: 20 80\n\n   * - Field\n     - Must be\n"
+    rows = "".join(f"   * - ``{name}``\n     - {form(hint)}\n" for name, hint in hints.items())
+    lists = [hint for hint in get_type_hints(kind).values() if get_origin(hint) is tuple and hint not in FORMS]
+    return f"``{wire_name(kind)}``\n\n{head}{rows}\n" + "".join(field_tables(get_args(each)[0]) for each in lists)
+
+
 class DocumentationTests(SynchronousTestCase):
     """The page on the wire protocol describes what is here, not what was."""
 
@@ -623,11 +784,8 @@ class DocumentationTests(SynchronousTestCase):
      - {endpoint.reply_limit:,} bytes
 """
             self.assertIn(row.replace(",", " "), self.page)
-            for schema in (endpoint.request, endpoint.reply):
-                rows = "".join(f"   * - ``{name}``\n     - {field.form}\n" for name, field in schema.fields)
-                head = "   :header-rows: 1\n   :widths: 20 80\n\n   * - Field\n     - Must be\n"
-                if rows:
-                    self.assertIn(f"``{schema.name}``\n\n.. list-table::\n{head}{rows}", self.page)
+            self.assertIn(field_tables(endpoint.request), self.page)
+            self.assertIn(field_tables(endpoint.reply), self.page)
 
     def test_rpcs_have_their_numbers_in_a_stream(self) -> None:
         rows = [self.page.index(f"``/raft/{name}``") for name in RPCS[1:]]

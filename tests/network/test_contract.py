@@ -23,7 +23,7 @@ from zlayer_consensus.network import (
     StreamNetwork,
     raft_site,
 )
-from zlayer_consensus.network._schema import ENDPOINT_OF, ENDPOINTS
+from zlayer_consensus.network._endpoints import ENDPOINT_OF, ENDPOINTS
 from zlayer_consensus.network.stream._pool import _Link
 from zlayer_consensus.testing import MemoryNetwork, NetworkContract
 from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
@@ -141,11 +141,8 @@ class MemoryStreamTests(MemoryNetworkTests):
 
 class ExampleTests(SynchronousTestCase):
     def test_there_is_an_example_of_every_message(self) -> None:
-        for examples, schemas in (
+        for examples, kinds in (
             (REQUESTS, {name: endpoint.request for name, endpoint in ENDPOINTS.items()}),
             (REPLIES, {name: endpoint.reply for name, endpoint in ENDPOINTS.items()}),
         ):
-            self.assertEqual(
-                {name: type(example) for name, example in examples.items()},
-                {name: schema.message for name, schema in schemas.items()},
-            )
+            self.assertEqual({name: type(example) for name, example in examples.items()}, kinds)

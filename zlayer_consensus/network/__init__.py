@@ -2,7 +2,7 @@
 
 ``interfaces``
     the contract: :class:`INetwork` calls peers, :class:`IRaftService` is called by them.
-``_messages``, ``_schema``, ``_codec``, ``_entries``, ``_errors``
+``_messages``, ``_endpoints``, ``_codec``, ``_entries``, ``_errors``
     the messages, and their form on the wire, which is the same for every transport.
 ``stream``
     both ends of a connection that carries many calls at once, for any transport that delivers bytes in order.

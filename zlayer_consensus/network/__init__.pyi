@@ -42,7 +42,7 @@ from ._messages import (
     StatusReply as StatusReply,
     StatusRequest as StatusRequest,
 )
-from ._schema import (
+from ._endpoints import (
     MAX_BODY_BYTES as MAX_BODY_BYTES,
     request_limits as request_limits,
 )

@@ -1,32 +1,27 @@
 """The wire codec: encodes envelopes and messages as CBOR, and decodes them strictly.
 
-A body is one map with the keys ``protocol``, ``cluster``, ``from``, ``to``, ``rpc``, ``type`` and ``body``. A reply
-repeats ``rpc`` and swaps ``from`` and ``to``, so the caller can detect a reply that belongs to another request.
+A body is a list of the protocol version, the encoded envelope, the number of the call, the name of the message, and the
+list of its fields. A reply repeats the envelope and the number, so the caller can detect a reply that belongs to
+another request.
 """
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+import re
+from collections.abc import Sequence
+from dataclasses import fields
+from functools import cache, lru_cache
+from typing import Annotated, Any, NamedTuple, get_args, get_type_hints
+
+from msgspec import Meta, Struct, structs
 
 from .._encoding import _cbor
+from .._encoding._validation import U64, Since, validate
 from ..errors import InvalidMessage, PeerUnreachable
-from ..raft import AppendRequest, RunId
-from ._entries import unpack_entries
+from ..raft import AppendRequest, Message
+from ._endpoints import ENDPOINT_OF, ENDPOINTS, IDENTIFY
+from ._entries import pack_entries, unpack_entries
 from ._errors import decode_error
-from ._schema import (
-    CLUSTER_ID,
-    ENDPOINT_OF,
-    ENDPOINTS,
-    ID,
-    IDENTIFY,
-    INCARNATION,
-    NONCES,
-    OPTIONAL_ID,
-    U64,
-    Endpoint,
-    Field,
-    MessageSchema,
-)
 from .interfaces import Envelope, RpcReply, RpcRequest
 
 PROTOCOL_VERSION = 1
@@ -36,9 +31,7 @@ SUPPORTED_VERSIONS = range(1, 2)
 """The versions that this node supports. Rolling upgrades need the previous release's version to be included."""
 
 _MAX_ITEMS = 2048
-"""Maximum number of values in a body. A full batch of forwarded proposals has 1829."""
-
-_KEYS = frozenset({"protocol", "cluster", "from", "to", "rpc", "type", "body"})
+"""Maximum number of values in a body. A full batch of forwarded proposals has about 1800."""
 
 
 class Frame(NamedTuple):
@@ -63,7 +56,7 @@ def encode_request(
     :param rpc: a number that the reply repeats. It matches replies to requests when several calls share a connection.
     """
     endpoint = ENDPOINT_OF[type(request)]
-    return endpoint.name, _encode(endpoint.request, envelope, request, rpc, version)
+    return endpoint.name, _encode(envelope, request, rpc, version)
 
 
 def encode_reply(
@@ -74,7 +67,7 @@ def encode_reply(
     :param envelope, rpc, version: those of the request.
     """
     endpoint = _ENDPOINT_OF_REPLY[type(reply)]
-    return endpoint.name, _encode(endpoint.reply, envelope, reply, rpc, version)
+    return endpoint.name, _encode(envelope, reply, rpc, version)
 
 
 def decode_request(name: str, body: bytes, version: int = PROTOCOL_VERSION) -> Frame:
@@ -87,14 +80,10 @@ def decode_request(name: str, body: bytes, version: int = PROTOCOL_VERSION) -> F
     endpoint = ENDPOINTS.get(name)
     if endpoint is None:
         raise InvalidMessage("there is no such RPC")
-    schema = endpoint.request
-    plain = _frame(schema, body, version)
-    sender, target = _end(schema, plain, "from"), _end(schema, plain, "to")
-    cluster_id = _read(schema.name, "cluster", CLUSTER_ID, plain["cluster"])
-    envelope = Envelope(cluster_id, *sender[:2], *target[:2], sender[2], target[2])
-    _check_envelope(endpoint, envelope)
-    message = _message(schema, plain["body"])
-    return Frame(version, envelope, plain["rpc"], message)
+    frame = _decode(endpoint.request, body, version)
+    if endpoint is not IDENTIFY:
+        _check_target(frame.envelope, _layout(endpoint.request, version)[0])
+    return frame
 
 
 def decode_reply(
@@ -110,16 +99,14 @@ def decode_reply(
     :param envelope, rpc: those of the request, to check that the reply belongs to it; None skips the check.
     :raises InvalidMessage: if the body is not the reply to that request; names the field.
     """
-    schema = ENDPOINTS[name].reply
-    plain = _frame(schema, body, version)
-    sender, target = _end(schema, plain, "to"), _end(schema, plain, "from")
-    cluster_id = _read(schema.name, "cluster", CLUSTER_ID, plain["cluster"])
-    found = Envelope(cluster_id, *sender[:2], *target[:2], sender[2], target[2])
-    if envelope is not None and found != envelope:
-        raise InvalidMessage(f"{schema.name}: it belongs to a request of other nodes or another cluster")
-    if rpc is not None and plain["rpc"] != rpc:
-        raise InvalidMessage(f"{schema.name}.rpc: it belongs to request {plain['rpc']} instead of {rpc}")
-    return Frame(version, found, plain["rpc"], _message(schema, plain["body"]))
+    kind = ENDPOINTS[name].reply
+    frame = _decode(kind, body, version)
+    reply, _ = _layout(kind, version)
+    if envelope is not None and frame.envelope != envelope:
+        raise InvalidMessage(f"{reply}: it belongs to a request of other nodes or another cluster")
+    if rpc is not None and frame.rpc != rpc:
+        raise InvalidMessage(f"{reply}.rpc: it belongs to request {frame.rpc} instead of {rpc}")
+    return frame
 
 
 def decode_response(
@@ -148,107 +135,98 @@ def decode_response(
     return reply
 
 
-_ENDPOINT_OF_REPLY = {endpoint.reply.message: endpoint for endpoint in ENDPOINTS.values()}
-_REPLIES = frozenset(endpoint.reply.name for endpoint in ENDPOINTS.values())
+_ENDPOINT_OF_REPLY = {endpoint.reply: endpoint for endpoint in ENDPOINTS.values()}
 
 
-def _encode(schema: MessageSchema, envelope: Envelope, message: Any, rpc: int, version: int) -> bytes:
-    sender = [envelope.sender_id, envelope.sender_incarnation, *envelope.sender_run_id]
-    target = [envelope.target_id, envelope.target_incarnation, *envelope.target_run_id]
-    if schema.name in _REPLIES:
-        sender, target = target, sender
-    fields = {
-        key: getattr(message, key) if field.write is None else field.write(getattr(message, key))
-        for key, field in schema.fields
-    }
-    plain = {
-        "protocol": version,
-        "cluster": envelope.cluster_id,
-        "from": sender,
-        "to": target,
-        "rpc": rpc,
-        "type": schema.name,
-        "body": fields,
-    }
-    return _cbor.dumps(plain, canonical=False)
+class _Body(Struct):
+    protocol: int
+    envelope: Annotated[bytes, Meta(max_length=512)]
+    rpc: U64
+    type: str
+    fields: list[Any]
 
 
-def _frame(schema: MessageSchema, body: bytes, version: int) -> dict[str, Any]:
-    """Decode the outer map and check the fields that requests and replies have in common."""
-    try:
-        plain = _cbor.loads(body, max_items=_MAX_ITEMS, schema=True)
-    except _cbor.CborError as error:
-        raise InvalidMessage(f"{schema.name}: {error}") from error
-    _check_keys(schema.name, plain, _KEYS)
-    if type(plain["protocol"]) is not int or plain["protocol"] != version:
-        raise InvalidMessage(f"{schema.name}.protocol: must be {version}")
-    if plain["type"] != schema.name:
-        raise InvalidMessage(f"{schema.name}.type: must be {schema.name!r}")
-    _read(schema.name, "rpc", U64, plain["rpc"])
-    return plain  # type: ignore[no-any-return]
-
-
-def _check_keys(name: str, plain: Any, keys: frozenset[str] | set[str]) -> None:
-    if type(plain) is not dict:
-        raise InvalidMessage(f"{name}: must be a map")
-    if plain.keys() != keys:
-        missing = sorted(keys - plain.keys())
-        if missing:
-            raise InvalidMessage(f"{name}.{missing[0]}: is missing")
-        # Leave out the key names, so that a peer cannot write arbitrary text to our log.
-        raise InvalidMessage(f"{name}: has {len(plain.keys() - keys)} unknown keys")
-
-
-def _end(schema: MessageSchema, plain: dict[str, Any], key: str) -> tuple[int, bytes, RunId]:
-    end = plain[key]
-    if type(end) is not list or len(end) != 4:
-        raise InvalidMessage(f"{schema.name}.{key}: must be a list of id, incarnation, start count and run ids")
-    return (
-        _read(schema.name, f"{key} id", OPTIONAL_ID, end[0]),
-        _read(schema.name, f"{key} incarnation", CLUSTER_ID, end[1]),
-        RunId(
-            _read(schema.name, f"{key} start count", U64, end[2]), _read(schema.name, f"{key} run ids", NONCES, end[3])
-        ),
+@cache
+def _layout(kind: type, version: int) -> tuple[str, tuple[str, ...]]:
+    """Return the name of a message on the wire, and the fields that it has in a version of the protocol."""
+    names = (
+        name
+        for name, hint in get_type_hints(kind, include_extras=True).items()
+        if all(mark.version <= version for mark in get_args(hint) if isinstance(mark, Since))
     )
+    return re.sub("(?<=.)(?=[A-Z])", "_", kind.__name__).lower(), tuple(names)
 
 
-def _check_envelope(endpoint: Endpoint, envelope: Envelope) -> None:
-    """Refuse an envelope that lacks an identity, and a node that calls itself (A-08)."""
-    name = endpoint.request.name
-    _read(name, "from id", ID, envelope.sender_id)
-    _read(name, "from incarnation", INCARNATION, envelope.sender_incarnation)
-    if not envelope.sender_run_id.ids:
-        raise InvalidMessage(f"{name}.from run ids: must not be empty")
-    if endpoint is IDENTIFY:
-        return
-    if not envelope.cluster_id:
-        raise InvalidMessage(f"{name}.cluster: must be 16 bytes")
-    _read(name, "to id", ID, envelope.target_id)
-    _read(name, "to incarnation", INCARNATION, envelope.target_incarnation)
-    if envelope.sender_id == envelope.target_id:
-        raise InvalidMessage(f"{name}.from id: must not be the id of the target")
+def _encode(envelope: Envelope, message: Message, rpc: int, version: int) -> bytes:
+    name, names = _layout(type(message), version)
+    values = [getattr(message, each) for each in names]
+    if isinstance(message, AppendRequest):
+        values[names.index("entries")] = pack_entries(message.entries)
+    return _cbor.dumps([version, _encode_envelope(envelope), rpc, name, values], canonical=False)
 
 
-def _read(name: str, key: str, field: Field, value: Any) -> Any:
+def _decode(kind: type[Message], data: bytes, version: int) -> Frame:
+    name, names = _layout(kind, version)
     try:
-        return field.read(value)
+        body = validate(_by_name(_loads(data, "body"), _Body.__struct_fields__, "body"), _Body)
+        if body.protocol != version:
+            raise ValueError(f"protocol: must be {version}")
+        if body.type != name:
+            raise ValueError(f"type: must be {name!r}")
+        envelope = _decode_envelope(body.envelope)
+        values = _by_name(body.fields, names, "fields")
+        message = _validate_append(values) if kind is AppendRequest else validate(values, kind)
+        message.check()
     except ValueError as error:
-        raise InvalidMessage(f"{name}.{key}: must be {field.form}") from error
+        raise InvalidMessage(f"{name}.{error}") from None
+    return Frame(version, envelope, body.rpc, message)
 
 
-def _message(schema: MessageSchema, plain: Any) -> Any:
-    """Build the message from the inner map."""
-    name = schema.name
-    _check_keys(name, plain, {key for key, _ in schema.fields})
-    values = [_read(name, key, field, plain[key]) for key, field in schema.fields]
-    if schema.message is AppendRequest:
-        term, _stream, _seq, prev, packed, *_ = values
-        try:
-            values[4] = unpack_entries(packed, prev, term)
-        except ValueError as error:
-            raise InvalidMessage(f"{name}.entries: {error}") from error
-    message = schema.message(*values)
-    broken = schema.rule(message)
-    if broken is not None:
-        raise InvalidMessage(f"{name}.{broken[0]}: {broken[1]}")
-    return message
+def _validate_append(values: dict[str, Any]) -> AppendRequest:
+    request = validate(values | {"entries": ()}, AppendRequest)
+    try:
+        entries = unpack_entries(validate(values["entries"], bytes), request.prev, request.term)
+    except ValueError as error:
+        raise ValueError(f"entries: {error}") from None
+    return structs.replace(request, entries=entries)
+
+
+# All messages between two runs of two nodes have the same envelope, so it is encoded and checked only once.
+
+_ENVELOPE_FIELDS = [field.name for field in fields(Envelope) if field.compare]
+
+
+@lru_cache(maxsize=256)
+def _encode_envelope(envelope: Envelope) -> bytes:
+    return _cbor.dumps([getattr(envelope, name) for name in _ENVELOPE_FIELDS])
+
+
+@lru_cache(maxsize=256)
+def _decode_envelope(data: bytes) -> Envelope:
+    envelope = validate(_by_name(_loads(data, "envelope"), _ENVELOPE_FIELDS, "envelope"), Envelope, "envelope")
+    if not envelope.sender_run_id.ids:
+        raise ValueError("envelope.sender_run_id.ids: must not be empty")
+    return envelope
+
+
+def _check_target(envelope: Envelope, name: str) -> None:
+    """Refuse a request that does not say whom it is for, and a node that calls itself."""
+    for field in ("cluster_id", "target_id", "target_incarnation"):
+        if not getattr(envelope, field):
+            raise InvalidMessage(f"{name}.envelope.{field}: must be given")
+    if envelope.sender_id == envelope.target_id:
+        raise InvalidMessage(f"{name}.envelope.sender_id: must not be the id of the target")
+
+
+def _loads(data: bytes, part: str) -> Any:
+    try:
+        return _cbor.loads(data, max_items=_MAX_ITEMS, schema=True)
+    except _cbor.CborError as error:
+        raise ValueError(f"{part}: {error}") from None
+
+
+def _by_name(values: object, names: Sequence[str], part: str) -> dict[str, Any]:
+    """Pair values that were sent by position with their names, so that an error can name the field."""
+    if not isinstance(values, list) or len(values) != len(names):
+        raise ValueError(f"{part}: must be a list of {len(names)} values")
+    return dict(zip(names, values, strict=True))

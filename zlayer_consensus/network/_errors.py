@@ -7,10 +7,13 @@ error of a forwarded operation is sent inside a normal reply, as its code and it
 from __future__ import annotations
 
 import inspect
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Struct
 
 from .._encoding import _cbor
 from .._encoding._plain import PlainCodec
+from .._encoding._validation import U64, matching, validate
 from ..errors import (
     ConsensusError,
     InvalidMessage,
@@ -20,7 +23,8 @@ from ..errors import (
     PeerUnreachable,
     error_classes,
 )
-from ._schema import NONCE, OPTIONAL_ID, TEXT, U64, WORD, Field
+from ..raft import NONCE_BYTES, OptionalId
+from ._messages import Text, Word
 from .interfaces import Envelope
 
 MAX_ERROR_BYTES = 16 << 10
@@ -37,20 +41,23 @@ _PARAMETERS = {
 # The refusal of a request
 
 
-def _cause(value: Any) -> Exception | None:
-    return None if value is None else Exception(TEXT.read(value))
+class _ErrorBody(Struct, forbid_unknown_fields=True):
+    code: Word
+    message: Text
+    attributes: dict[str, Any]
 
 
-_FIELDS_BY_NAME = {
-    "cause": Field("text or null", _cause),
-    "known_id": NONCE,
-    "nonce": NONCE,
-    "node_id": OPTIONAL_ID,
-    "refusal": WORD,
+_Nonce = Annotated[str, matching(f"[0-9a-f]{{{2 * NONCE_BYTES}}}")]
+_TYPES_BY_NAME: dict[str, Any] = {
+    "cause": Text,
+    "known_id": _Nonce,
+    "nonce": _Nonce,
+    "node_id": OptionalId,
+    "refusal": Word,
 }
-_FIELDS_BY_TYPE = {"int": U64, "str": TEXT}
-_REFUSALS: dict[type[ConsensusError], dict[str, Field]] = {
-    kind: {name: _FIELDS_BY_NAME.get(name) or _FIELDS_BY_TYPE[each.annotation] for name, each in parameters.items()}
+_TYPES: dict[str, Any] = {"int": U64, "str": Text}
+_REFUSALS: dict[type[ConsensusError], dict[str, Any]] = {
+    kind: {name: _TYPES_BY_NAME.get(name) or _TYPES[each.annotation] for name, each in parameters.items()}
     for kind, parameters in _PARAMETERS.items()
     if kind.peer_status is not None
 }
@@ -76,7 +83,7 @@ def error_body(code: str, message: str, attributes: dict[str, Any] | None = None
 
 
 def _clean(value: Any) -> Any:
-    """Truncate text and replace unprintable characters, as :data:`TEXT` requires."""
+    """Truncate text and replace unprintable characters, as :data:`Text` requires."""
     if not isinstance(value, str):
         return value
     text = value[:_MAX_TEXT]
@@ -95,7 +102,7 @@ def decode_error(status: int, body: bytes, address: str, envelope: Envelope) -> 
     kind = _REFUSAL_OF.get(code)
     if kind is not None and kind.peer_status == status and _REFUSALS[kind].keys() == attributes.keys():
         try:
-            error = kind(**{name: field.read(attributes[name]) for name, field in _REFUSALS[kind].items()})
+            error = kind(**{name: _attribute(name, attributes[name], hint) for name, hint in _REFUSALS[kind].items()})
         except ValueError:
             error = None
         if error is not None and not (isinstance(error, NodeRemoved) and error.node_id != envelope.sender_id):
@@ -110,19 +117,17 @@ def decode_error(status: int, body: bytes, address: str, envelope: Envelope) -> 
 
 def _parse(body: bytes) -> tuple[str, str, dict[str, Any]]:
     """Return the code, message and attributes in an error's body. The code is empty if the body is malformed."""
-    nothing = "", _NO_TEXT, {}  # type: tuple[str, str, dict[str, Any]]
     try:
-        plain = _cbor.loads(body, max_items=_cbor.FEW_ITEMS)
-    except _cbor.CborError:
-        return nothing
-    if type(plain) is not dict or plain.keys() != {"code", "message", "attributes"}:
-        return nothing
-    try:
-        code, message = WORD.read(plain["code"]), TEXT.read(plain["message"])
+        error = validate(_cbor.loads(body, max_items=_cbor.FEW_ITEMS), _ErrorBody)
     except ValueError:
-        return nothing
-    attributes = plain["attributes"]
-    return (code, message, attributes) if type(attributes) is dict else nothing
+        return "", _NO_TEXT, {}
+    return error.code, error.message, error.attributes
+
+
+def _attribute(name: str, value: object, hint: Any) -> object:
+    if name == "cause":
+        return None if value is None else Exception(validate(value, hint))
+    return validate(value, hint)
 
 
 # The error of a forwarded operation

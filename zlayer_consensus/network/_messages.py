@@ -2,10 +2,30 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
-from ..raft import FIRST_LEVELS, NO_RUN_ID, FeatureLevels, LogId, RunId
+from msgspec import Meta
+
+from .._encoding._validation import U64, Rule, Sha256, matching, printable
+from ..raft import (
+    FIRST_LEVELS,
+    NO_LOG,
+    NO_RUN_ID,
+    ClusterId,
+    ElectedTerm,
+    EntryKind,
+    FeatureLevels,
+    Incarnation,
+    Index,
+    Message,
+    NodeId,
+    OptionalId,
+    Position,
+    RunId,
+    SchemaId,
+    Term,
+    name_rule,
+)
 
 MAX_DIGEST_KIND = 64
 """Maximum length of a digest's kind, in characters."""
@@ -23,10 +43,23 @@ MAX_OUTCOME_BYTES = 32 << 20
 """Maximum total size of the payloads of all outcomes in one message."""
 MAX_TIMEOUT_MS = 86_400_000
 """Maximum timeout in a message: one day."""
+MAX_CHUNK_BYTES = 1 << 20
+"""Maximum size of a snapshot's manifest, and of its data in one message."""
+MAX_MEMBERS_BYTES = 128 << 10
+"""Maximum size of a list of members, a configuration, or the arguments of an operation."""
+MAX_PROPOSAL_BYTES = 16 << 20
+"""Maximum size of a proposal: the largest valid ``max_proposal_bytes``."""
+MAX_RESULT_BYTES = 1 << 20
+"""Maximum size of the result of an operation."""
+
+Word = Annotated[str, matching("[a-z_]{0,64}")]
+Text = Annotated[str, printable(1024)]
+_Name = Annotated[str, Rule(lambda name: name_rule(name) is None, "1 to 80 letters, digits and . _ -")]
+_Members = Annotated[bytes, Meta(max_length=MAX_MEMBERS_BYTES)]
+_Timeout = Annotated[int, Meta(ge=1, le=MAX_TIMEOUT_MS)]
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotChunk:
+class SnapshotChunk(Message, frozen=True):
     """One step of a snapshot transfer, the InstallSnapshot RPC of the paper (§7).
 
     The first message of a transfer carries ``manifest`` and no data. The reply says where to continue. Term, ``last``
@@ -41,19 +74,26 @@ class SnapshotChunk:
         no longer has the entries.
     """
 
-    term: int
-    last: LogId
-    digest: bytes
-    manifest: bytes
-    part: int
-    offset: int
-    data: bytes
+    term: ElectedTerm
+    last: Position
+    digest: Sha256
+    manifest: Annotated[bytes, Meta(max_length=MAX_CHUNK_BYTES)]
+    part: Index
+    offset: Index
+    data: Annotated[bytes, Meta(max_length=MAX_CHUNK_BYTES)]
     done: bool
     needed: bool = False
 
+    def check(self) -> None:
+        if self.last == NO_LOG:
+            raise ValueError("last: must not be the start of the log")
+        if self.last.term > self.term:
+            raise ValueError("last: must not be of a later term than the message")
+        if self.manifest and (self.data or self.part or self.offset):
+            raise ValueError("manifest: must come alone, before the data")
 
-@dataclass(frozen=True, slots=True)
-class SnapshotChunkReply:
+
+class SnapshotChunkReply(Message, frozen=True):
     """The progress of a snapshot transfer.
 
     :param term: the receiver's term.
@@ -63,10 +103,10 @@ class SnapshotChunkReply:
         receiver's disk has no room for the snapshot; retry.
     """
 
-    term: int
-    status: str
-    part: int = 0
-    offset: int = 0
+    term: Term
+    status: Annotated[str, matching("continue|busy|installed|restart|stale|full")]
+    part: Index = 0
+    offset: Index = 0
 
 
 class ForwardedProposal(NamedTuple):
@@ -78,12 +118,12 @@ class ForwardedProposal(NamedTuple):
     :param frees: whether the command frees space.
     """
 
-    payload: bytes
-    kind: int
-    session: int
-    sequence: int
-    timeout_ms: int
-    frees: bool = False
+    payload: Annotated[bytes, Meta(max_length=MAX_PROPOSAL_BYTES)]
+    kind: Annotated[int, Meta(ge=0, le=int(max(EntryKind)))]
+    session: OptionalId
+    sequence: OptionalId
+    timeout_ms: _Timeout
+    frees: bool
 
 
 class ForwardedOutcome(NamedTuple):
@@ -94,13 +134,12 @@ class ForwardedOutcome(NamedTuple):
     :param index: the log index of the entry, or 0 if there is none.
     """
 
-    error: str
-    payload: bytes
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    error: Word
+    payload: Annotated[bytes, Meta(max_length=MAX_OUTCOME_BYTES)]
+    index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
 
 
-@dataclass(frozen=True, slots=True)
-class ProposeRequest:
+class ProposeRequest(Message, frozen=True):
     """Proposals that a follower forwards to the leader, to be appended in this order. They are never forwarded again.
 
     :param term: the term in which the sender believes the receiver to be leader. In any other term the receiver refuses
@@ -112,21 +151,27 @@ class ProposeRequest:
     :param proposals: 1 to :data:`MAX_FORWARDED` proposals.
     """
 
-    term: int
-    oldest: int
-    number: int
-    proposals: tuple[ForwardedProposal, ...]
+    term: ElectedTerm
+    oldest: U64
+    number: U64
+    proposals: Annotated[tuple[ForwardedProposal, ...], Meta(min_length=1, max_length=MAX_FORWARDED)]
+
+    def check(self) -> None:
+        if self.oldest > self.number:
+            raise ValueError("oldest: must not be after the message's own number")
 
 
-@dataclass(frozen=True, slots=True)
-class ProposeReply:
+class ProposeReply(Message, frozen=True):
     """The outcome of each proposal, in the order of the request."""
 
-    outcomes: tuple[ForwardedOutcome, ...]
+    outcomes: Annotated[tuple[ForwardedOutcome, ...], Meta(min_length=1, max_length=MAX_FORWARDED)]
+
+    def check(self) -> None:
+        if sum(len(outcome.payload) for outcome in self.outcomes) > MAX_OUTCOME_BYTES:
+            raise ValueError(f"outcomes: must have at most {MAX_OUTCOME_BYTES} bytes of payload together")
 
 
-@dataclass(frozen=True, slots=True)
-class OperateRequest:
+class OperateRequest(Message, frozen=True):
     """An administrative operation that a follower forwards to the leader. It is never forwarded again.
 
     :param term, oldest, number: as in :class:`ProposeRequest`.
@@ -135,38 +180,39 @@ class OperateRequest:
     :param timeout_ms: how long the client will still wait.
     """
 
-    term: int
-    oldest: int
-    number: int
-    operation: str
-    arguments: bytes
-    timeout_ms: int
+    term: ElectedTerm
+    oldest: U64
+    number: U64
+    operation: Word
+    arguments: _Members
+    timeout_ms: _Timeout
+
+    def check(self) -> None:
+        if self.oldest > self.number:
+            raise ValueError("oldest: must not be after the message's own number")
 
 
-@dataclass(frozen=True, slots=True)
-class OperateReply:
+class OperateReply(Message, frozen=True):
     """The result or the error of an administrative operation.
 
     :param error: the code of the error, or empty.
     :param payload: the result, or the attributes of the error, as CBOR.
     """
 
-    error: str
-    payload: bytes
+    error: Word
+    payload: Annotated[bytes, Meta(max_length=MAX_RESULT_BYTES)]
 
 
-@dataclass(frozen=True, slots=True)
-class IdentifyRequest:
+class IdentifyRequest(Message, frozen=True):
     """Asks a node for its identity and its cluster, before there is a cluster or to join one.
 
     :param members: the sender's list of initial members in its canonical encoding, or empty.
     """
 
-    members: bytes
+    members: _Members
 
 
-@dataclass(frozen=True, slots=True)
-class IdentifyReply:
+class IdentifyReply(Message, frozen=True):
     """The identity of a node.
 
     :param node_id, incarnation: the id of the node and of its data directory.
@@ -182,19 +228,19 @@ class IdentifyReply:
     :param schema_id: identifies the types of its application.
     """
 
-    node_id: int
-    incarnation: bytes
-    cluster_id: bytes
-    members: bytes
-    membership: bytes
-    leader_id: int
-    name: str
-    peer_address: str
-    client_address: str
+    node_id: NodeId
+    incarnation: Incarnation
+    cluster_id: ClusterId
+    members: _Members
+    membership: _Members
+    leader_id: OptionalId
+    name: _Name
+    peer_address: Annotated[str, printable(255)]
+    client_address: Annotated[str, printable(255)]
     levels: FeatureLevels = FIRST_LEVELS
     run_id: RunId = NO_RUN_ID
-    cluster_name_digest: bytes = bytes(32)
-    schema_id: bytes = b""
+    cluster_name_digest: Sha256 = bytes(32)
+    schema_id: SchemaId = b""
 
 
 class DigestAt(NamedTuple):
@@ -204,17 +250,15 @@ class DigestAt(NamedTuple):
     :param digest: empty if it could not be taken.
     """
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
-    digest: bytes
+    index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    digest: Annotated[bytes, Meta(max_length=MAX_DIGEST_BYTES)]
 
 
-@dataclass(frozen=True, slots=True)
-class DigestRequest:
+class DigestRequest(Message, frozen=True):
     """Requests the latest digests of a node's state."""
 
 
-@dataclass(frozen=True, slots=True)
-class DigestReply:
+class DigestReply(Message, frozen=True):
     """The latest digests of a node's state.
 
     :param kind: their kind, or empty if the application has no digest.
@@ -222,19 +266,22 @@ class DigestReply:
     :param applied: the index of the last applied entry for which no digest is still being computed.
     """
 
-    kind: str
-    digests: tuple[DigestAt, ...]
-    applied: int = 0
+    kind: Annotated[str, printable(MAX_DIGEST_KIND)]
+    digests: Annotated[tuple[DigestAt, ...], Meta(max_length=MAX_DIGESTS)]
+    applied: Index = 0
+
+    def check(self) -> None:
+        if self.digests and not self.kind:
+            raise ValueError("digests: must be empty without a kind")
 
 
-@dataclass(frozen=True, slots=True)
-class StatusRequest:
+class StatusRequest(Message, frozen=True):
     """Requests a member's status, for monitoring.
 
     :param since_ms: the time of the last event that the sender has from this member, or 0.
     """
 
-    since_ms: int
+    since_ms: U64
 
 
 class Event(NamedTuple):
@@ -245,9 +292,9 @@ class Event(NamedTuple):
     :param level: ``info``, ``warn``, ``error`` or ``critical``.
     """
 
-    at_ms: int
-    level: str
-    text: str
+    at_ms: U64
+    level: Annotated[str, matching("info|warn|error|critical")]
+    text: Text
 
 
 class FollowerStatus(NamedTuple):
@@ -257,13 +304,12 @@ class FollowerStatus(NamedTuple):
     :param state: ``probe``, ``replicate`` or ``snapshot``.
     """
 
-    node_id: int
-    match_index: int
-    state: str
+    node_id: NodeId
+    match_index: Index
+    state: Annotated[str, matching("probe|replicate|snapshot")]
 
 
-@dataclass(frozen=True, slots=True)
-class StatusReply:
+class StatusReply(Message, frozen=True):
     """A member's status. Fields not described here are the same as in :class:`~zlayer_consensus.node.Metrics`.
 
     :param leader_id: the leader that it knows, or 0.
@@ -280,33 +326,31 @@ class StatusReply:
     :param application_version: the version of the application that it runs.
     """
 
-    role: str
-    term: int
-    leader_id: int
-    purged: int
-    snapshot: int
-    last_applied: int
-    commit_index: int
-    last: int
-    problem: str
+    role: Annotated[str, matching("learner|follower|pre-candidate|candidate|leader")]
+    term: Term
+    leader_id: OptionalId
+    purged: Index
+    snapshot: Index
+    last_applied: Index
+    commit_index: Index
+    last: Index
+    problem: Text
     full: bool
-    free_bytes: int
-    needed_bytes: int
-    writes: int
-    write_us: int
-    stall_ms: int
-    followers: tuple[FollowerStatus, ...]
-    events: tuple[Event, ...]
-    application_version: int = 1
+    free_bytes: U64
+    needed_bytes: U64
+    writes: U64
+    write_us: U64
+    stall_ms: U64
+    followers: Annotated[tuple[FollowerStatus, ...], Meta(max_length=MAX_FOLLOWERS)]
+    events: Annotated[tuple[Event, ...], Meta(max_length=MAX_EVENTS)]
+    application_version: U64 = 1
 
 
-@dataclass(frozen=True, slots=True)
-class ProbeRequest:
+class ProbeRequest(Message, frozen=True):
     """Asks a member whether it leads. A transport that has connections sends it over a new one."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProbeReply:
+class ProbeReply(Message, frozen=True):
     """The reply to a :class:`ProbeRequest`."""
 
     leads: bool

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Annotated
 
 from twisted.internet.defer import Deferred
 from zope.interface import Interface
 
-from ..raft import NO_RUN_ID, Reply, Request, RunId
+from .._encoding._validation import size_or_empty
+from ..raft import NO_RUN_ID, ClusterId, Incarnation, NodeId, OptionalId, Reply, Request, RunId
 from ._messages import (
     DigestReply,
     DigestRequest,
@@ -70,11 +72,11 @@ class Envelope:
         not check certificates. See :func:`zlayer_consensus.tls.speaks_for`.
     """
 
-    cluster_id: bytes
-    sender_id: int
-    sender_incarnation: bytes
-    target_id: int
-    target_incarnation: bytes
+    cluster_id: ClusterId
+    sender_id: NodeId
+    sender_incarnation: Incarnation
+    target_id: OptionalId
+    target_incarnation: Annotated[bytes, size_or_empty(16)]
     sender_run_id: RunId
     target_run_id: RunId = NO_RUN_ID
     target_name: str = field(default="", compare=False)

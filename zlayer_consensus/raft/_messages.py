@@ -6,13 +6,27 @@ the requester's term, campaign or stream has changed.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
-from ._types import FIRST_LEVELS, Entry, FeatureLevels, LogId
+from .._encoding._validation import U64
+from ._types import FIRST_LEVELS, ElectedTerm, Entry, FeatureLevels, Index, Position, SchemaId, Term
 
 
-@dataclass(frozen=True, slots=True)
-class VoteRequest:
+class Message(Struct, frozen=True):
+    """A request or a reply. Its fields are sent in the order of their declaration.
+
+    The receiver checks each field against its annotation, and then calls :meth:`check`. Creating a message checks
+    nothing.
+    """
+
+    def check(self) -> None:
+        """Check that the fields are consistent with each other.
+
+        :raises ValueError: if they are not. The error's text begins with the name of a field.
+        """
+
+
+class VoteRequest(Message, frozen=True):
     """RequestVote (§5.2), or its dry run (dissertation §9.6) with ``pre_vote``.
 
     :param term: the term of the election; with ``pre_vote``, the term that the candidate would use.
@@ -22,25 +36,27 @@ class VoteRequest:
         leader is alive.
     """
 
-    term: int
-    last: LogId
-    campaign: int
+    term: ElectedTerm
+    last: Position
+    campaign: U64
     pre_vote: bool = False
     transfer: bool = False
 
+    def check(self) -> None:
+        if self.last.term > self.term:
+            raise ValueError("last: must not be of a later term than the message")
 
-@dataclass(frozen=True, slots=True)
-class VoteReply:
+
+class VoteReply(Message, frozen=True):
     """``term`` is the voter's own term, whether or not it grants the vote."""
 
-    term: int
-    campaign: int
+    term: Term
+    campaign: U64
     pre_vote: bool
     granted: bool
 
 
-@dataclass(frozen=True, slots=True)
-class HeartbeatRequest:
+class HeartbeatRequest(Message, frozen=True):
     """Asserts leadership, and confirms it for reads. It never carries entries, so that large appends cannot delay it.
 
     :param commit: the commit index, but at most the receiver's match index, so that the receiver need not check its
@@ -49,14 +65,13 @@ class HeartbeatRequest:
     :param distrusted: whether the receiver is excluded from quorums because its log lost acknowledged entries.
     """
 
-    term: int
-    commit: int
-    round: int
+    term: ElectedTerm
+    commit: Index
+    round: U64
     distrusted: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class HeartbeatReply:
+class HeartbeatReply(Message, frozen=True):
     """The state of the receiver's log.
 
     :param last_index: its last durable index. If it is below the known match index, the log lost acknowledged entries.
@@ -67,18 +82,17 @@ class HeartbeatReply:
     :param schema_id: identifies the types of its application.
     """
 
-    term: int
-    round: int
-    last_index: int
-    commit: int
+    term: Term
+    round: U64
+    last_index: Index
+    commit: Index
     full: bool = False
     levels: FeatureLevels = FIRST_LEVELS
     writing: bool = False
-    schema_id: bytes = b""
+    schema_id: SchemaId = b""
 
 
-@dataclass(frozen=True, slots=True)
-class AppendRequest:
+class AppendRequest(Message, frozen=True):
     """AppendEntries (§5.3).
 
     :param stream: a number that increases whenever the leader restarts replication to this peer.
@@ -89,17 +103,20 @@ class AppendRequest:
         space.
     """
 
-    term: int
-    stream: int
-    seq: int
-    prev: LogId
+    term: ElectedTerm
+    stream: U64
+    seq: U64
+    prev: Position
     entries: tuple[Entry, ...]
-    commit: int
+    commit: Index
     reserve: bool = False
 
+    def check(self) -> None:
+        if self.prev.term > self.term:
+            raise ValueError("prev: must not be of a later term than the message")
 
-@dataclass(frozen=True, slots=True)
-class AppendReply:
+
+class AppendReply(Message, frozen=True):
     """On success, the log is durable and equals the leader's up to ``match``. Otherwise ``conflict`` is a hint.
 
     :param match: on success the last index that this request verified, which is durable; otherwise 0.
@@ -109,32 +126,33 @@ class AppendReply:
     :param full: whether the entries were refused because the disk is full; then only the term is valid.
     """
 
-    term: int
-    stream: int
-    seq: int
+    term: Term
+    stream: U64
+    seq: U64
     success: bool
-    match: int
-    conflict: LogId
-    last_index: int
+    match: Index
+    conflict: Position
+    last_index: Index
     full: bool = False
 
+    def check(self) -> None:
+        if self.match and not self.success:
+            raise ValueError("match: must be 0 without success")
 
-@dataclass(frozen=True, slots=True)
-class TimeoutNowRequest:
+
+class TimeoutNowRequest(Message, frozen=True):
     """Asks the receiver to start an election immediately (dissertation §3.10)."""
 
-    term: int
+    term: ElectedTerm
 
 
-@dataclass(frozen=True, slots=True)
-class TimeoutNowReply:
+class TimeoutNowReply(Message, frozen=True):
     """``term`` is the receiver's term when the request arrived."""
 
-    term: int
+    term: Term
 
 
-@dataclass(frozen=True, slots=True)
-class ReadIndexRequest:
+class ReadIndexRequest(Message, frozen=True):
     """A follower asks for a read index (dissertation §6.4).
 
     :param context: identifies the request, and is never used twice.
@@ -142,19 +160,18 @@ class ReadIndexRequest:
     :param lazy: whether to wait for the next regular heartbeats; otherwise the leader sends some immediately.
     """
 
-    term: int
-    context: int
-    last_index: int = 0
+    term: Term
+    context: U64
+    last_index: Index = 0
     lazy: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class ReadIndexReply:
+class ReadIndexReply(Message, frozen=True):
     """``index`` is 0 if the receiver does not lead, or stepped down meanwhile."""
 
-    term: int
-    context: int
-    index: int
+    term: Term
+    context: U64
+    index: Index
 
 
 Request = VoteRequest | HeartbeatRequest | AppendRequest | TimeoutNowRequest | ReadIndexRequest

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+from .._encoding._validation import U64, Rule
 
 NONCE_BYTES = 8
 MAX_NONCES = 8
 """How many random ids are kept. Earlier runs are only counted."""
+_WHOLE_NONCES = Rule(
+    lambda ids: len(ids) % NONCE_BYTES == 0 and len(ids) <= MAX_NONCES * NONCE_BYTES,
+    f"at most {MAX_NONCES} ids of {NONCE_BYTES} bytes each",
+)
 
 
 class RunId(NamedTuple):
@@ -17,8 +23,8 @@ class RunId(NamedTuple):
         :data:`MAX_NONCES`. An unknown id is all zeros.
     """
 
-    count: int  # type: ignore[assignment]  # hides tuple.count, which is not needed
-    ids: bytes
+    count: U64  # type: ignore[assignment]  # hides tuple.count, which is not needed
+    ids: Annotated[bytes, _WHOLE_NONCES]
 
     def next(self, nonce: bytes, skipped: int = 0) -> RunId:
         """Return the id of the next run, after ``skipped`` unknown runs."""

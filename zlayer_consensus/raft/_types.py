@@ -10,8 +10,11 @@ import enum
 import struct
 from functools import lru_cache
 from hashlib import sha256
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
+from msgspec import Meta
+
+from .._encoding._validation import Rule, size_or_empty
 from ..errors import VersionTooOld
 
 MAX_TERM = (1 << 62) - 1
@@ -20,6 +23,19 @@ MAX_INDEX = (1 << 62) - 1
 """Largest legal log index."""
 MAX_ELAPSED_MS = (1 << 62) - 1
 """Largest legal cluster time."""
+
+# The bounds of values in messages and files. They are checked when a value is decoded.
+Term = Annotated[int, Meta(ge=0, le=MAX_TERM)]
+ElectedTerm = Annotated[int, Meta(ge=1, le=MAX_TERM)]
+"""The term of a leader or a candidate."""
+Index = Annotated[int, Meta(ge=0, le=MAX_INDEX)]
+NodeId = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+OptionalId = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+"""The id of a node or a session, or a sequence number; 0 if there is none."""
+Incarnation = Annotated[bytes, Meta(min_length=16, max_length=16)]
+ClusterId = Annotated[bytes, size_or_empty(16)]
+SchemaId = Annotated[bytes, size_or_empty(8)]
+_Level = Annotated[int, Meta(ge=1, le=(1 << 31) - 1)]
 
 
 class Role(enum.Enum):
@@ -54,8 +70,8 @@ class EntryKind(enum.IntEnum):
 class LogId(NamedTuple):
     """Position in the log, ordered as §5.4.1 orders logs: by term, then by index."""
 
-    term: int
-    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed
+    term: Term
+    index: Index  # type: ignore[assignment]  # hides tuple.index, which is not needed
 
     def __str__(self) -> str:
         return f"{self.term}-{self.index}"
@@ -63,6 +79,16 @@ class LogId(NamedTuple):
 
 NO_LOG = LogId(0, 0)
 """The position before the first entry."""
+
+Position = Annotated[
+    LogId,
+    Rule(
+        # Entry 1 has term 0 if it is the initial configuration, which no leader wrote.
+        lambda last: last.index > 0 if last.term else last.index <= 1,
+        "a list of term and index, each from 1 to 2^62-1, or 0 and 0, or 0 and 1",
+    ),
+]
+"""A position that a log can have."""
 
 
 class FeatureLevels(NamedTuple):
@@ -74,8 +100,8 @@ class FeatureLevels(NamedTuple):
     :param application: the version of the application.
     """
 
-    toolkit: int
-    application: int
+    toolkit: _Level
+    application: _Level
 
     def check(self, needed: FeatureLevels) -> None:
         """Check that a member that understands these levels can work at ``needed``.

@@ -31,7 +31,7 @@ from ..network import (
     encode_request,
 )
 from ..network._codec import PROTOCOL_VERSION
-from ..network._schema import request_limits
+from ..network._endpoints import request_limits
 from ..network.stream._client import ClientStream
 from ..network.stream._frames import request_frame_limits
 from ..network.stream._pool import MakeStream, StreamPool

@@ -17,6 +17,7 @@ from unittest.mock import patch
 from click.exceptions import Exit
 from click.shell_completion import ShellComplete
 from click.testing import Result
+from msgspec import structs
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SynchronousTestCase
@@ -70,7 +71,7 @@ class RemoteTestCase(CliTestCase):
         """Makes all members answer each other."""
         self.node.leader_id = leader
         numbers: dict[str, Any] = {
-            name: 0 for name in StatusReply.__slots__ if name not in ("role", "problem", "followers", "events")
+            name: 0 for name in StatusReply.__struct_fields__ if name not in ("role", "problem", "followers", "events")
         }
         for node_id in (1, 2, 3):
             role = "leader" if node_id == leader else "follower"
@@ -382,7 +383,7 @@ class TunnelTests(RemoteTestCase):
         self.assertIn(f"node-3 ({THREE}) does not respond: the other members do not reach it", shown)
 
     def test_member_with_a_failing_task_is_not_said_to_be_unready(self) -> None:
-        self.node.statuses[3] = replace(self.node.statuses[3], problem="reloading [tls.peer] fails")
+        self.node.statuses[3] = structs.replace(self.node.statuses[3], problem="reloading [tls.peer] fails")
         shown = self.run_program("status", "--endpoints", TUNNEL, "--only-endpoints").stdout
         self.assertIn(f"node-3 ({THREE}) reports a problem: reloading [tls.peer] fails", shown)
 

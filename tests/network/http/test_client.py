@@ -38,8 +38,8 @@ from zlayer_consensus.network import (
     raft_service_resource,
 )
 from zlayer_consensus.network._codec import decode_request, encode_reply
+from zlayer_consensus.network._endpoints import ENDPOINTS
 from zlayer_consensus.network._errors import encode_error
-from zlayer_consensus.network._schema import ENDPOINTS
 from zlayer_consensus.network.http import _client
 from zlayer_consensus.raft import (
     NO_LOG,

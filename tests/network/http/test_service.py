@@ -313,8 +313,8 @@ class RefusalTests(Case):
             b"\x81" * 4000 + b"\0",
             b"\xd8\x1c\x81\xd8\x1d\x00",
             b"\xff",
-            cbor2.dumps({**cbor2.loads(good), "protocol": True}),
-            cbor2.dumps({**cbor2.loads(good), "protocol": 2}),
+            cbor2.dumps([True, *cbor2.loads(good)[1:]]),
+            cbor2.dumps([2, *cbor2.loads(good)[1:]]),
         ):
             self.body = bad
             self.assert_refused(400, "invalid_message")

@@ -15,7 +15,7 @@ from twisted.trial.unittest import SkipTest, TestCase
 from tests.kits.processes import PATIENCE
 from zlayer_consensus.errors import ConfigError, PeerUnreachable
 from zlayer_consensus.network import Envelope, INetwork, IRaftService, RpcReply, RpcRequest, raft_site
-from zlayer_consensus.network._schema import ENDPOINT_OF
+from zlayer_consensus.network._endpoints import ENDPOINT_OF
 from zlayer_consensus.network.quic import QuicListener, QuicNetwork, _aioquic
 from zlayer_consensus.testing import NetworkContract
 from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.network import request_limits
-from zlayer_consensus.network._schema import ENDPOINTS
+from zlayer_consensus.network._endpoints import ENDPOINTS
 from zlayer_consensus.network.stream._frames import (
     NUMBERS,
     PING,

@@ -300,7 +300,7 @@ class ForwardingTests(NodeTestCase):
     def test_batch_of_another_term_is_refused(self) -> None:
         """H-88: a request that was delayed until the same node leads again must not come after later ones."""
         envelope = envelope_from(self.follower, self.lead)
-        proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000),) * 2
+        proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000, False),) * 2
         for term in (self.lead.metrics().term - 1, self.lead.metrics().term + 1):
             waiting = self.lead.handle(envelope, ProposeRequest(term, 1, 1, proposals))
             reply: Any = self.cluster.result(waiting)
@@ -328,7 +328,7 @@ class ForwardingTests(NodeTestCase):
         envelope, term = envelope_from(self.follower, self.lead), self.lead.metrics().term
 
         def send(envelope: Envelope, oldest: int, number: int, payload: bytes = b"\xff") -> str:
-            request = ProposeRequest(term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 1000),))
+            request = ProposeRequest(term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 1000, False),))
             reply: Any = self.cluster.result(self.lead.handle(envelope, request))
             return str(reply.outcomes[0].error)
 
@@ -373,7 +373,7 @@ class ForwardingTests(NodeTestCase):
         envelope = envelope_from(self.follower, old)
         self.cluster.crash(old.node_id)
         again = self.cluster.make(old.node_id)
-        proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000),)
+        proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000, False),)
         for asked, error in ((term, "outcome_unknown"), (term + 1, "not_leader")):
             reply: Any = self.cluster.result(again.handle(envelope, ProposeRequest(asked, 1, 1, proposals)))
             self.assertEqual([each.error for each in reply.outcomes], [error])
@@ -382,7 +382,7 @@ class ForwardingTests(NodeTestCase):
         """J-42, J-44: ``not_leader`` would tell the sender that the command was not executed."""
         old = self.lead
         envelope = envelope_from(self.follower, old)
-        proposal = ForwardedProposal(old._types.encode_request(["add", "n", 1]), 1, 0, 0, 1000)
+        proposal = ForwardedProposal(old._types.encode_request(["add", "n", 1]), 1, 0, 0, 1000, False)
         request = ProposeRequest(old.metrics().term, 1, 1, (proposal,))
         self.cluster.result(old.handle(envelope, request))
         self.assertEqual(old.machine.state, {"n": 1})
@@ -519,7 +519,9 @@ class PipelineTests(NodeTestCase):
     def send(self, number: int, oldest: int = 1, padding: int = 0, **envelope: Any) -> Deferred[Any]:
         """Give the leader a batch that sets ``x`` to its number."""
         payload = self.lead._types.encode_request(["set", "x", [number, "p" * padding]])
-        request = ProposeRequest(self.lead.metrics().term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 9000),))
+        request = ProposeRequest(
+            self.lead.metrics().term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 9000, False),)
+        )
         return parts(self.lead).requests._forwarded.propose(
             replace(envelope_from(self.node, self.lead), **envelope), request
         )

@@ -223,11 +223,11 @@ class MembershipTests(NodeTestCase):
                 self.cluster.error(self.lead.handle(envelope, request), InvalidMessage)
         last = self.lead.metrics().last
         wrong = (
-            ForwardedProposal(b"\xff", 1, 0, 0, 1000),
-            ForwardedProposal(b"\x01", 2, 0, 0, 1000),
-            ForwardedProposal(b"\x01", 1, 1, 0, 1000),
-            ForwardedProposal(b"\x01", 1, 1 << 63, 1, 1000),
-            ForwardedProposal(b"\x01", 1, 0, 0, 0),
+            ForwardedProposal(b"\xff", 1, 0, 0, 1000, False),
+            ForwardedProposal(b"\x01", 2, 0, 0, 1000, False),
+            ForwardedProposal(b"\x01", 1, 1, 0, 1000, False),
+            ForwardedProposal(b"\x01", 1, 1 << 63, 1, 1000, False),
+            ForwardedProposal(b"\x01", 1, 0, 0, 0, False),
         )
         reply: Any = self.cluster.result(
             self.lead.handle(envelope, ProposeRequest(self.lead.metrics().term, 9, 9, wrong))

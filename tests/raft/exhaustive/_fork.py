@@ -15,7 +15,9 @@ from operator import attrgetter
 from types import CellType, FunctionType, MethodType
 from typing import Any
 
-from zlayer_consensus.raft import Effects, Entry, EntryKind, HardState, LogId, Membership, RaftCore, Role
+from msgspec.structs import astuple
+
+from zlayer_consensus.raft import Effects, Entry, EntryKind, HardState, LogId, Membership, Message, RaftCore, Role
 from zlayer_consensus.raft._log import LogView
 from zlayer_consensus.raft._state import Inbox, State
 
@@ -86,7 +88,7 @@ def _copy(value: Any, state: State) -> Any:
 
 def _is_frozen(value: Any) -> bool:
     """Return whether it is a value; so are the named tuples that a core holds, tokens included."""
-    return isinstance(value, enum.Enum | tuple) or (
+    return isinstance(value, enum.Enum | tuple | Message) or (
         dataclasses.is_dataclass(value) and bool(value.__dataclass_params__.frozen)  # type: ignore[union-attr]
     )
 
@@ -143,6 +145,8 @@ def _key(value: Any) -> Any:
         return "this member"
     if isinstance(value, FunctionType | MethodType | partial):
         return _call_key(value)
+    if isinstance(value, Message):
+        return (kind, *_keys(astuple(value)))
     if dataclasses.is_dataclass(value):
         return _keys(_parts(kind)(value))
     if kind in (Inbox, LogView):

@@ -8,6 +8,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest import mock
 
+from msgspec import structs
+
 from zlayer_consensus.errors import MembershipRefused
 from zlayer_consensus.raft import (
     ChangeVoters,
@@ -56,7 +58,7 @@ def _vote_again(s: State, token: Any, sender: int, message: VoteRequest) -> None
 
 
 def _older_log_will_do(s: State, token: Any, sender: int, message: VoteRequest) -> None:
-    _ON_VOTE_REQUEST(s, token, sender, dataclasses.replace(message, last=max(message.last, s.log.last)))
+    _ON_VOTE_REQUEST(s, token, sender, structs.replace(message, last=max(message.last, s.log.last)))
 
 
 def _at_once(s: State, action: Callable[[], None]) -> None:

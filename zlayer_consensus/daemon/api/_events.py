@@ -33,7 +33,7 @@ _MAX_SKIPPED: Final = 30
 """A watcher that has not read anything for this many states is disconnected."""
 _NO_EVENTS: Final = 1 << 62
 """A time that no event reaches, in milliseconds."""
-_FIELDS: Final = tuple(name for name in StatusReply.__slots__ if name not in ("followers", "events"))
+_FIELDS: Final = tuple(name for name in StatusReply.__struct_fields__ if name not in ("followers", "events"))
 
 
 class EventsApi:

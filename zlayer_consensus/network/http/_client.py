@@ -33,8 +33,8 @@ from ...web import (
     reason_of,
 )
 from .._codec import PROTOCOL_VERSION, SUPPORTED_VERSIONS, decode_response, encode_request
+from .._endpoints import ENDPOINTS, Endpoint
 from .._errors import MAX_ERROR_BYTES
-from .._schema import ENDPOINTS, Endpoint
 from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
 from ..stream._frames import Traffic
 from ._headers import CBOR, PROTOCOL_HEADER, STREAM, identity_headers, parse_versions

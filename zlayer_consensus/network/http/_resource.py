@@ -13,7 +13,7 @@ from twisted.web.iweb import IRequest
 from twisted.web.resource import IResource, Resource
 
 from ...web import Head, Route
-from .._schema import ENDPOINTS
+from .._endpoints import ENDPOINTS
 from ._headers import STREAM
 from ._server import Refused, RpcServer
 

@@ -27,8 +27,8 @@ from ...raft import VoteRequest
 from ...tls import certified_name
 from ...web import Channel, Head, HttpResponse, Route, header_lines
 from .._codec import SUPPORTED_VERSIONS, Frame, decode_request, encode_reply
+from .._endpoints import ENDPOINTS, request_limits
 from .._errors import encode_error, error_body
-from .._schema import ENDPOINTS, request_limits
 from ..interfaces import Envelope, IRaftService, RpcReply, RpcRequest
 from ..stream._frames import Traffic, request_frame_limits
 from ..stream._server import ServerStream
@@ -136,7 +136,7 @@ class RpcServer:
             kind: type[RpcRequest] = VoteRequest
         else:
             _check_body(head)
-            kind = ENDPOINTS[name].request.message
+            kind = ENDPOINTS[name].request
         version, caller = _version(head), _envelope(head)
         self._service.admit(caller, kind)
         return version, caller

@@ -10,7 +10,7 @@ from twisted.internet.interfaces import IDelayedCall
 from zope.interface import implementer
 
 from ...errors import ConfigError
-from .._schema import ENDPOINT_OF
+from .._endpoints import ENDPOINT_OF
 from ..http._headers import identity_headers
 from ..http._stream_network import StreamNetwork
 from ..interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest

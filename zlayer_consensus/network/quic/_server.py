@@ -22,8 +22,8 @@ from ...admission import RefusalLog, Turns
 from ...errors import ConsensusError, PeerRefused, SenderUnconfirmed
 from ...raft import VoteRequest
 from .._codec import SUPPORTED_VERSIONS
+from .._endpoints import request_limits
 from .._errors import encode_error
-from .._schema import request_limits
 from ..http._headers import parse_identities
 from ..interfaces import Envelope, IRaftService
 from ..stream._frames import Traffic, request_frame_limits

@@ -16,7 +16,7 @@ from zope.interface import implementer
 from ...errors import ConsensusError, InvalidMessage, NodeStopped, PeerUnreachable
 from ...web import reason_of
 from .._codec import decode_response, encode_request
-from .._schema import ENDPOINTS
+from .._endpoints import ENDPOINTS
 from ..interfaces import Envelope, Progress, RpcReply, RpcRequest
 from ._frames import (
     HEADER_BYTES,

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from .._endpoints import ENDPOINTS
 from .._errors import MAX_ERROR_BYTES
-from .._schema import ENDPOINTS
 
 _HEADER: Final = struct.Struct(">IBBHQ")
 HEADER_BYTES: Final = _HEADER.size

@@ -14,8 +14,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ...web import reason_of
+from .._endpoints import ENDPOINT_OF
 from .._messages import IdentifyReply, IdentifyRequest, ProbeRequest
-from .._schema import ENDPOINT_OF
 from ..interfaces import Envelope, Progress, RpcReply, RpcRequest
 from ._client import ClientStream
 from ._frames import Traffic

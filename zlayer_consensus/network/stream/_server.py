@@ -14,8 +14,8 @@ from zope.interface import implementer
 from ...admission import Turns
 from ...errors import ConsensusError, InvalidMessage
 from .._codec import decode_request, encode_reply
+from .._endpoints import ENDPOINTS
 from .._errors import error_body
-from .._schema import ENDPOINTS
 from ..interfaces import Envelope, IRaftService, RpcReply
 from ._frames import (
     ERROR,
@@ -79,6 +79,8 @@ class ServerStream(Protocol):
         self._traffic = traffic or Traffic()
         self._service = service
         self._caller = caller
+        self._checked = caller
+        """The envelope of the last request, with the name in the caller's certificate."""
         self._version = version
         self._refuse = refuse
         self._clock = clock
@@ -170,7 +172,7 @@ class ServerStream(Protocol):
     def _admit_frame(self, _kind: int, rpc: int, number: int) -> bool:
         """Check that the node admits the caller before buffering a large request."""
         try:
-            self._service.admit(self._caller, ENDPOINTS[RPCS[rpc]].request.message)
+            self._service.admit(self._caller, ENDPOINTS[RPCS[rpc]].request)
         except ConsensusError:
             self._failed(Failure(), rpc, number)
             return False
@@ -190,12 +192,14 @@ class ServerStream(Protocol):
 
     def _check(self, envelope: Envelope, found: int, number: int) -> Envelope:
         """Check that a request is from the caller and to the node that the connection is for."""
-        caller = self._caller
-        if replace(envelope, sender_run_id=caller.sender_run_id, target_run_id=caller.target_run_id) != caller:
-            raise InvalidMessage("the request names other nodes, or another cluster, than the connection")
+        if envelope != self._checked:
+            caller = self._caller
+            if replace(envelope, sender_run_id=caller.sender_run_id, target_run_id=caller.target_run_id) != caller:
+                raise InvalidMessage("the request names other nodes, or another cluster, than the connection")
+            self._checked = replace(envelope, sender_name=caller.sender_name)
         if found != number:
             raise InvalidMessage(f"the request has the number {found}, and its frame {number}")
-        return replace(envelope, sender_name=caller.sender_name)
+        return self._checked
 
     def _reply(self, reply: RpcReply, envelope: Envelope, rpc: int, number: int) -> None:
         try:

@@ -152,7 +152,7 @@ def brief(value: Any) -> str:
 
 
 def _fields(value: Any) -> str:
-    names = getattr(type(value), "__dataclass_fields__", None)
+    names = getattr(value, "__struct_fields__", getattr(type(value), "__dataclass_fields__", None))
     if names is None:
         return str(value)
     parts = [type(value).__name__]
