@@ -47,6 +47,7 @@ html_show_sphinx = False
 
 
 PACKAGE = "zlayer_consensus"
+_INTERNAL = (f"{PACKAGE}.web", f"{PACKAGE}.etcd")
 _DIRECTIVES = re.compile(r"^\.\. (auto\w+|currentmodule):: ([\w.]+)\S*((?:\n   :.*)*)", re.MULTILINE)
 
 
@@ -54,7 +55,7 @@ def public_names() -> dict[str, dict[str, Any]]:
     """Return every public package with its public names, and what they stand for. Errors are in a module."""
     found = {PACKAGE: import_module(PACKAGE), f"{PACKAGE}.errors": import_module(f"{PACKAGE}.errors")}
     for each in walk_packages(found[PACKAGE].__path__, f"{PACKAGE}."):
-        if each.ispkg and "._" not in each.name:
+        if each.ispkg and "._" not in each.name and each.name not in _INTERNAL:
             found[each.name] = import_module(each.name)
     return {
         name: {each: getattr(module, each) for each in getattr(module, "__all__", None) or _defined_in(module)}

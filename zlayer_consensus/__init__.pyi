@@ -81,5 +81,3 @@ from .storage import MemLogStore as MemLogStore
 from .storage import MemStateMachine as MemStateMachine
 from .types import RaftTypes as RaftTypes
 from .types import declare_raft_types as declare_raft_types
-from .web import SiteLimits as SiteLimits
-from .web import limited_site as limited_site

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from zlayer_consensus.tls import MEMBER_URI
+from zlayer_consensus.tls._identity import MEMBER_URI
 
 
 class Holder(NamedTuple):

@@ -13,7 +13,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.pki import issue, write
 from zlayer_consensus.errors import ConfigError
-from zlayer_consensus.tls import CertificateAuthority, ListenerTls, PeerTls, member_of, speaks_for
+from zlayer_consensus.tls import CertificateAuthority, ListenerTls, PeerTls
+from zlayer_consensus.tls._identity import member_of, speaks_for
 
 DAY = 86400.0
 

@@ -18,7 +18,8 @@ import attrs
 import click
 
 from .._addresses import address_rule, is_loopback
-from ..tls import CertificateAuthority, read_secret
+from ..tls import CertificateAuthority
+from ..tls._files import read_secret
 from ._certs import check_name, checked_host
 from ._files import write_new_file
 from ._options import DIRECTORY

@@ -20,7 +20,8 @@ from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IResponse
 
 from ..errors import ClientClosed, PeerUnreachable
-from ..tls import ClientTls, refuses_certificate
+from ..tls import ClientTls
+from ..tls._connection import refuses_certificate
 from ..web import (
     NO_COOKIES,
     BytesProducer,

@@ -1,7 +1,7 @@
 """The JSON form of etcd's v3 protocol: requests, responses and errors.
 
 This package only translates between JSON and the types of :mod:`zlayer_consensus.kv`. It decides nothing, and does no
-I/O.
+I/O. It is not public.
 """
 
 from ._errors import EtcdError, translate_error

@@ -69,7 +69,7 @@ class Envelope:
     :param target_name: the target's name in the configuration, if known. Set by the caller and not transmitted. A
         transport that checks certificates sends the request only to a peer with this name.
     :param sender_name: the name in the caller's certificate, set by the receiving transport; None if the transport does
-        not check certificates. See :func:`zlayer_consensus.tls.speaks_for`.
+        not check certificates. See :func:`zlayer_consensus.tls.certified_name`.
     """
 
     cluster_id: ClusterId

@@ -65,7 +65,7 @@ from ..raft import (
     SendReply,
     schema_id,
 )
-from ..tls import speaks_for
+from ..tls._identity import speaks_for
 from ..types import RaftTypes
 from ._admin import Admin
 from ._context import NodeContext, Part

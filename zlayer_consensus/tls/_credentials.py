@@ -250,7 +250,7 @@ class ListenerTls:
 
 
 class PeerTls(ListenerTls):
-    """TLS between members, for both sides. Each side presents a member's certificate; see :func:`speaks_for`.
+    """TLS between members, for both sides. Each side presents a member's certificate, which has its name.
 
     :param certificate, key, authority, crl: as for :class:`ListenerTls`. The certificate is that of this node itself,
         and has to work for both sides. ``authority`` is required.

@@ -1,5 +1,7 @@
 """HTTP connections in both directions, and their limits. Routing belongs to twisted.web and Klein.
 
+This package is not public.
+
 ``_server``
     an incoming HTTP/1 connection: a state machine that enforces the limits.
 ``_parser``

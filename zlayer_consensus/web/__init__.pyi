@@ -1,4 +1,4 @@
-"""The public names. Each is loaded when it is first used."""
+"""The names that other packages use. Each is loaded when it is first used."""
 
 from ._channel import (
     Channel as Channel,

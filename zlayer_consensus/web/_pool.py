@@ -26,7 +26,8 @@ from twisted.web.client import URI, HTTPConnectionPool
 from twisted.web.iweb import IAgentEndpointFactory, IClientRequest, IResponse
 from zope.interface import implementer
 
-from ..tls import is_tls_error, secured, tls_reason
+from ..tls._connection import tls_reason
+from ..tls._transports import is_tls_error, secured
 from ._congestion import use_bbr
 from ._resolver import NamedEndpoint, Names
 

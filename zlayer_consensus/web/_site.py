@@ -103,7 +103,7 @@ class _Connection(Protocol):
 
 
 class LimitedSite(Site):
-    """A site with limits. Create it with :func:`~zlayer_consensus.limited_site`.
+    """A site with limits. Create it with :func:`limited_site`.
 
     :param connect: returns the protocol for a new connection, given the site and the client's network.
     """

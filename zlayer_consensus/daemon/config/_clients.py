@@ -14,7 +14,7 @@ from twisted.logger import Logger
 
 from ...errors import ConfigError
 from ...kv import ANYBODY, Client, Right
-from ...tls import read_secret, stamp_of
+from ...tls._files import read_secret, stamp_of
 
 _TOKEN: Final = re.compile(rb"[A-Za-z0-9._~+/-]{16,256}=*", re.ASCII)
 _BEARER: Final = b"bearer "

@@ -32,9 +32,9 @@ def raft_service_resource(
     ``root.putChild(b"raft", raft_service_resource(node))``, which serves ``/raft/vote`` and so on. For the address
     ``http://host:port/inner`` it is the child ``raft`` of the child ``inner``.
 
-    In a stock ``Site``, each call is a POST request, whose body twisted.web reads before the resource can refuse it. A
-    :func:`~zlayer_consensus.limited_site` also accepts streams. If you pass the resource's ``route`` method to its
-    ``serve``, it does not read bodies that are too large or come from a caller that the node refuses.
+    In a stock ``Site``, each call is a POST request, whose body twisted.web reads before the resource can refuse it.
+    :func:`~zlayer_consensus.raft_site` also accepts streams, and does not read bodies that are too large or come from a
+    caller that the node refuses.
 
     This function installs the default reactor if there is none, because Klein does so.
 
