@@ -14,6 +14,8 @@ from typing import Any, Final, Protocol
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger, LogLevel
 
+from ._backoff import backoff
+
 __all__ = ["TURN_SECONDS", "Admission", "Holder", "Kind", "RefusalLog", "Turns"]
 
 TURN_SECONDS: Final = 0.01
@@ -215,7 +217,7 @@ class RefusalLog:
         self._next = self._again = seconds()
         self._suppressed = 0
         self._reason = ""
-        self._pause = _MIN_LOG_INTERVAL
+        self._pauses = backoff(_MIN_LOG_INTERVAL, _MAX_LOG_INTERVAL)
 
     def log(self, text: str, level: Any = LogLevel.warn, **fields: Any) -> None:
         """Log a refusal, or count it.
@@ -232,13 +234,11 @@ class RefusalLog:
         values = {name: value() if callable(value) else value for name, value in fields.items()}
         reason = values.get("reason", text)
         if reason != self._reason:
-            self._reason, self._pause = reason, _MIN_LOG_INTERVAL
+            self._reason, self._pauses = reason, backoff(_MIN_LOG_INTERVAL, _MAX_LOG_INTERVAL)
         elif now < self._again:
             self._suppressed += 1
             return
-        else:
-            self._pause = min(2 * self._pause, _MAX_LOG_INTERVAL)
         if self._suppressed:
             text += " ({suppressed} more since the last such line)"
         self._log.emit(level, text, suppressed=self._suppressed, **values)
-        self._again, self._suppressed = now + self._pause, 0
+        self._again, self._suppressed = now + next(self._pauses), 0

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from typing import Any
 
+from zlayer_consensus.node._clock import NodeClock
 from zlayer_consensus.node.health._loop_lag import LoopProbe
 
 from .. import ROOT
@@ -60,18 +61,19 @@ def main() -> None:
     from twisted.internet.task import LoopingCall
 
     clock: Any = reactor
-    probes: list[LoopProbe] = []
+    probes: list[tuple[LoopProbe, NodeClock]] = []
 
     def tell() -> None:
         if probes:
-            last = probes.pop()
-            last.stop()
+            last, last_timers = probes.pop()
+            last_timers.stop()
             found = last.metrics()
             assert found is not None
             print(f"{found.longest * 1000:.1f}", flush=True)
-        probe = LoopProbe(clock, None, _INTERVAL)
+        timers: Any = NodeClock(clock, lambda _what, error: print(error, file=sys.stderr))
+        probe = LoopProbe(timers, None, _INTERVAL)
         probe.start()
-        probes.append(probe)
+        probes.append((probe, timers))
 
     _ = LoopingCall(tell).start(1.0)
     clock.run()

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from zlayer_consensus.node._clock import NodeClock
 from zlayer_consensus.node._deadlines import Deadlines
 
 
@@ -23,7 +24,8 @@ class DeadlinesTests(SynchronousTestCase):
     def test_a_call_that_is_watched_late_does_not_wait_for_later_ones(self) -> None:
         """A batch of proposals is watched only once it is appended. Reads that have come since are ahead of it."""
         clock = Clock()
-        deadlines, read, batch = Deadlines(clock), Call(2.0), Call(1.0)
+        deadlines = Deadlines(NodeClock(clock, lambda _what, error: self.fail(error)))
+        read, batch = Call(2.0), Call(1.0)
         deadlines.add(read, True)
         deadlines.add(batch, True)
         clock.advance(1)

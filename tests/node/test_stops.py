@@ -272,6 +272,25 @@ class CoincidentStopTests(SynchronousTestCase):
 
         self.cluster.error(node._lifecycle.task(work()), NodeStopped)
 
+    def test_a_sleep_outside_a_task_fails_when_the_node_stops(self) -> None:
+        node = self.cluster.begin(1)
+        sleep = node._lifecycle.sleep(3600)
+        self.cluster.result(node.shutdown())
+        self.failureResultOf(sleep, NodeStopped)
+
+    def test_tasks_end_in_the_order_of_their_start(self) -> None:
+        """One seed has to reproduce a run, so the order must not depend on addresses in memory."""
+        node = self.cluster.begin(1)
+        ended: list[int] = []
+
+        async def work() -> None:
+            await node._lifecycle.sleep(3600)
+
+        for number in range(50):
+            _ = node._lifecycle.task(work()).addErrback(lambda _failure, number: ended.append(number), number)
+        self.cluster.result(node.shutdown())
+        self.assertEqual(ended, list(range(50)))
+
 
 class HangingLogStore(MemLogStore):
     """A log store whose disk does not answer any more from a certain moment."""

@@ -9,6 +9,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import DeadlineExceeded
+from zlayer_consensus.node._clock import NodeClock
 from zlayer_consensus.node._deadlines import Deadlines
 
 from ..kits.node_cluster import NodeTestCase
@@ -75,7 +76,7 @@ class _Item(Deferred[Any]):
 class DeadlineTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
-        self.deadlines = Deadlines(self.clock)
+        self.deadlines = Deadlines(NodeClock(self.clock, lambda _what, error: self.fail(error)))
 
     def item(self, at: float, usual: bool) -> _Item:
         item = _Item()
@@ -117,10 +118,3 @@ class DeadlineTests(SynchronousTestCase):
                 self.item(10.0, usual).callback(None)
         self.assertLess(len(self.deadlines._in_order), 10)
         self.assertLess(len(self.deadlines._others), 600)
-
-    def test_stop(self) -> None:
-        item = self.item(1.0, True)
-        self.deadlines.stop()
-        self.clock.advance(2.0)
-        _ = self.item(3.0, True)
-        self.assertEqual((item.called, self.clock.getDelayedCalls()), (False, []))

@@ -12,6 +12,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from .._backoff import backoff
 from ..errors import ClientClosed, ConsensusError, DomainError, RequestRefused, WrongCluster
 from ..kv import Changes, Command, DeleteResult, Range, RangeResult, Result, Revoke, Watch, validate
 from ._waiting import Ending
@@ -44,9 +45,7 @@ _Open = Callable[[Watch, float], Awaitable[OpenWatch]]
 
 def pauses() -> Iterator[float]:
     """Iterate over the seconds between attempts. An election takes a few such pauses."""
-    yield from (0.05, 0.1, 0.2, 0.4)
-    while True:
-        yield 0.5
+    return backoff(0.05, 0.5)
 
 
 def is_temporary(error: ConsensusError) -> bool:

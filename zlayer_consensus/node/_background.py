@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -28,7 +27,6 @@ class BackgroundTasks:
     def __init__(self, clock: Any, log: Logger) -> None:
         self._clock = clock
         self._log = log
-        self._calls: list[LoopingCall] = []
         self._problems: dict[str, str] = {}
         self._shown_until: dict[str, float] = {}
 
@@ -57,7 +55,6 @@ class BackgroundTasks:
 
         call = LoopingCall(attempt)
         call.clock = self._clock
-        self._calls.append(call)
         _ = call.start(seconds, now=False)
         return call
 
@@ -86,32 +83,3 @@ class BackgroundTasks:
         """Record that a task has succeeded."""
         if self._problems.pop(name, None):
             self._log.info('The background task "{name}" works again', name=name)
-
-    def stop(self) -> None:
-        """Stop all periodic tasks."""
-        for call in self._calls:
-            if call.running:
-                call.stop()
-
-
-class GuardedClock:
-    """A clock that reports exceptions in timers. Most timers reschedule themselves, and would otherwise just stop.
-
-    :param broke: called with a description and the exception, if a timer raises one.
-    """
-
-    def __init__(self, clock: Any, broke: Callable[[str, Exception], object]) -> None:
-        self.seconds: Callable[[], float] = clock.seconds
-        self._clock = clock
-        self._broke = broke
-
-    def callLater(self, delay: float, function: Callable[..., object], *args: object) -> IDelayedCall:
-        """Call a function after ``delay`` seconds."""
-        call: IDelayedCall = self._clock.callLater(delay, self._run, function, args)
-        return call
-
-    def _run(self, function: Callable[..., object], args: tuple[object, ...]) -> None:
-        try:
-            function(*args)
-        except Exception as error:  # a defect, after which the part's state is unknown
-            self._broke("A timer", error)

@@ -42,7 +42,7 @@ class ChunkSizes:
 class NodeContext:
     """The node's identity, settings, clocks, log and lifecycle. It gives no access to other parts.
 
-    :param clock: monotonic time: ``seconds()`` and ``callLater``.
+    :param clock: a :class:`~._clock.NodeClock`: monotonic time, and timers that end with the node.
     :param turns: divides work for clients among the turns of the event loop.
     :param wall_clock: seconds since 1970.
     :param events: keeps the latest lines of ``log``.

@@ -6,14 +6,12 @@ synchronously. Their results are then queued as inputs, and never interrupt a st
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred, succeed
-from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from ..errors import InvalidMessage, InvariantBroken, LogCompacted, NodeRemoved, NodeStopped, NotLeader
@@ -39,6 +37,7 @@ from ..raft import (
     SteppedDown,
 )
 from ..storage.interfaces import ILogStore
+from ._clock import Timer
 from ._context import NodeContext, Part
 from ._lifecycle import end_all
 
@@ -101,8 +100,7 @@ class Driver(Part):
         self._dropped: list[Deferred[Any]] = []
         """The tokens of steps that were not run, or failed."""
         self._half_done: Effects | None = None
-        self._timer: IDelayedCall | None = None
-        self._timer_at = math.inf
+        self._timer = Timer(node.clock, self._wake)
         self._until_durable: list[tuple[int, Deferred[None]]] = []
 
     def connect(self, outlets: Outlets) -> None:
@@ -277,24 +275,15 @@ class Driver(Part):
         if not self._halted:
             self._outlets.apply()
             self._outlets.idle()
-        if not self._halted:
-            wake = self._core.next_wake
-            if wake is not None and wake < self._timer_at:
-                self._arm(wake)
-
-    def _arm(self, at: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_at = at
-        self._timer = self._clock.callLater(max(0.0, at - self._clock.seconds()), self._wake)
+        if not self._halted and (wake := self._core.next_wake) is not None:
+            self._timer.start_by(wake)
 
     def _wake(self) -> None:
-        self._timer, self._timer_at = None, math.inf
         wake = self._core.next_wake
         if wake is None:
             return
         if wake > self._clock.seconds():  # it was postponed after the timer was set
-            self._arm(wake)
+            self._timer.start_by(wake)
         else:
             self._input(self._core.tick)
 
@@ -383,9 +372,6 @@ class Driver(Part):
         self._halted = True
         while self._queue:
             self._drop(self._queue.popleft()[2])
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
 
     def stop(self) -> None:
         """Stop running steps, and end all calls that wait for the core. Nothing is written or sent any more."""

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable
 from threading import current_thread, get_ident
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from twisted.internet.defer import CancelledError, Deferred, fail, maybeDeferred, succeed
-from twisted.internet.interfaces import IDelayedCall
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ..errors import ConsensusError, InvariantBroken, NodeNotStarted, NodeStopped, StorageFailed
 from ._background import BackgroundTasks
+from ._clock import NodeClock
 from ._local_member import LocalMember
 
 T = TypeVar("T")
@@ -36,6 +37,9 @@ def end_all(waiting: Iterable[Deferred[Any]], result: object) -> None:
 
 class Lifecycle:
     """Tracks whether the node is running, and lets any of its parts stop it.
+
+    It owns the node's timers and tasks. When the node begins to stop, the timers of :attr:`clock` are cancelled at
+    once. Tasks and sleeps end later, in :meth:`cancel_tasks`.
 
     ``state`` is ``new``, ``starting``, ``running``, ``stopping`` and ``stopped``, in this order. It may skip some.
 
@@ -60,7 +64,7 @@ class Lifecycle:
         close: Callable[[], Coroutine[Any, Any, None]],
     ) -> None:
         self._me = me
-        self._clock = clock
+        self.clock = NodeClock(clock, self.broke)
         self._log = log
         self._start, self._leave, self._halt, self._close = start, leave, halt, close
         self.state = "new"
@@ -69,12 +73,14 @@ class Lifecycle:
         self._starting: list[Deferred[None]] = []
         self._stopped: list[Deferred[BaseException | None]] = []
         self._leaving: Deferred[None] | None = None
-        self._last_call: IDelayedCall | None = None
-        self._tasks: set[Deferred[Any]] = set()
+        self._fails_later = False
+        self._tasks: dict[Deferred[Any], None] = {}
+        """In the order of their start, so that they end in the same order in every run."""
+        self._sleeps: dict[Deferred[None], None] = {}
         self._tasks_cancelled = False
         self._thread: int | None = None
         """The reactor's thread. Until the node runs, the program may still be setting up in another one."""
-        self.background_tasks = BackgroundTasks(clock, log)
+        self.background_tasks = BackgroundTasks(self.clock, log)
 
     @property
     def running(self) -> bool:
@@ -120,11 +126,18 @@ class Lifecycle:
     def sleep(self, seconds: float) -> Deferred[None]:
         """Return a Deferred that fires after ``seconds``, in another turn of the reactor.
 
-        :raises NodeStopped: once the tasks are cancelled. A task that was running at that moment ends here.
+        :raises NodeStopped: if the node stops first. A task that was running when it was cancelled ends here.
         """
         if self._tasks_cancelled:
             raise NodeStopped(self.cause)
-        return deferLater(self._clock, seconds, lambda: None)
+        sleep = deferLater(cast(IReactorTime, self.clock), seconds, lambda: None)
+        self._sleeps[sleep] = None
+
+        def ended(result: Any) -> Any:
+            del self._sleeps[sleep]
+            return result
+
+        return sleep.addBoth(ended)
 
     def task(self, coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
         """Run a coroutine; when the node stops, it is cancelled, and the Deferred fails with ``NodeStopped``."""
@@ -137,10 +150,10 @@ class Lifecycle:
             ended(Failure(CancelledError()))  # a coroutine that is running at this moment does not end at once
 
         outer: Deferred[Any] = Deferred(cancel)
-        self._tasks.add(outer)
+        self._tasks[outer] = None
 
         def ended(result: Any) -> None:
-            self._tasks.discard(outer)
+            self._tasks.pop(outer, None)
             if isinstance(result, Failure) and result.check(CancelledError) and self.state != "running":
                 result = Failure(NodeStopped(self.cause))
             if not outer.called:
@@ -168,12 +181,12 @@ class Lifecycle:
         return self.task(persist()).addErrback(lambda _stopped: None)
 
     def cancel_tasks(self) -> None:
-        """Cancel all tasks."""
+        """Cancel all tasks, and fail the sleeps of other coroutines."""
         self._tasks_cancelled = True
-        self.background_tasks.stop()
-        tasks, self._tasks = self._tasks, set()
+        tasks, self._tasks = self._tasks, {}
         for task in tasks:
             task.cancel()
+        end_all(list(self._sleeps), Failure(NodeStopped(self.cause)))
 
     # Start.
 
@@ -205,7 +218,7 @@ class Lifecycle:
             self._log.failure("Starting node {node} failed", failure, node=self._me.node_id)
         self._log_cause(error)
         self.cause = error
-        self.state = "stopping"
+        self._begin_stop()
         starting, self._starting = self._starting, []
         _ = self._end().addBoth(lambda _: end_all(starting, failure))
 
@@ -224,9 +237,13 @@ class Lifecycle:
 
     def abort(self) -> None:
         """Stop a running node like :meth:`fail`, but log nothing."""
+        self._begin_stop()
+        self.clock.host.callLater(0, self._end)
+
+    def _begin_stop(self) -> None:
         self.state = "stopping"
+        self.clock.stop()
         self._halt()
-        self._clock.callLater(0, self._end)
 
     def fail_with(self, failure: Failure) -> None:
         """Stop the node because of a Failure; for ``addErrback``."""
@@ -241,8 +258,9 @@ class Lifecycle:
 
     def fail_later(self, seconds: float, error: BaseException) -> None:
         """Stop the node after a while, because others may still wait for its replies. Later calls are ignored."""
-        if self._last_call is None:
-            self._last_call = self._clock.callLater(seconds, self.fail, error)
+        if not self._fails_later:
+            self._fails_later = True
+            self.clock.callLater(seconds, self.fail, error)
 
     def _log_cause(self, error: BaseException | None) -> None:
         text = str(error) if isinstance(error, ConsensusError) else f"{type(error).__name__}: {error}"
@@ -255,7 +273,7 @@ class Lifecycle:
         done: Deferred[None] = Deferred()
         _ = self.when_stopped().addCallback(lambda _: done.callback(None) if not done.called else None)
         if self.state == "new":
-            self.state = "stopping"
+            self._begin_stop()
             _ = self._end()
         elif self.state == "starting":
             started: Deferred[None] = Deferred()
@@ -271,11 +289,10 @@ class Lifecycle:
             _ = self._leaving.addBoth(self._has_left)
 
     def _has_left(self, result: Any) -> None:
-        if isinstance(result, Failure):
+        if isinstance(result, Failure) and not result.check(NodeStopped):
             self._log.failure("Handing leadership over failed", result)
         if self.running:
-            self.state = "stopping"
-            self._halt()
+            self._begin_stop()
             _ = self._end()
 
     def when_stopped(self) -> Deferred[BaseException | None]:
@@ -304,7 +321,7 @@ class Lifecycle:
                 self.cause = StorageFailed("close", what, f"it has not responded within {limit:g} s")
             done.callback(None)
 
-        timer = self._clock.callLater(limit, late)
+        timer = self.clock.host.callLater(limit, late)
 
         def closed(result: Any) -> None:
             if isinstance(result, Failure) and result.value is not self.cause:
@@ -322,8 +339,6 @@ class Lifecycle:
         )
 
     async def _finish(self) -> None:
-        if self._last_call is not None and self._last_call.active():
-            self._last_call.cancel()
         await self._close()
         cause = self.cause
         self.state = "stopped"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from .._backoff import backoff
+
 _MIN_REPEAT_SECONDS = 60.0
 _MAX_REPEAT_SECONDS = 600.0
 _SOONER = 6
@@ -15,13 +17,14 @@ class LogLimit:
     :param limit: seconds before the first line.
     """
 
-    __slots__ = ("_logged_at", "_pause", "_reason", "logged", "since")
+    __slots__ = ("_logged_at", "_pause", "_pauses", "_reason", "logged", "since")
 
     def __init__(self, now: float, limit: float) -> None:
         self.since = self._logged_at = now
         self.logged = False
         """Whether a line was logged, in which case the end of the wait should be logged too."""
         self._pause = limit
+        self._pauses = backoff(_MIN_REPEAT_SECONDS, _MAX_REPEAT_SECONDS)
         self._reason = ""
 
     def should_log(self, now: float, reason: str) -> bool:
@@ -29,6 +32,6 @@ class LogLimit:
         changed = self.logged and reason != self._reason
         if now - self._logged_at < (self._pause / _SOONER if changed else self._pause):
             return False
-        self._pause = min(2 * self._pause, _MAX_REPEAT_SECONDS) if self.logged else _MIN_REPEAT_SECONDS
+        self._pause = next(self._pauses)
         self._logged_at, self._reason, self.logged = now, reason, True
         return True

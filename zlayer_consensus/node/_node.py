@@ -26,7 +26,7 @@ from ..raft import EntryKind, Member, Membership, NewEntry, RaftCore, Role, name
 from ..storage.interfaces import ILogStore, ISnapshotReader, IStateMachineStore
 from ..types import RaftTypes, Request, Response, State, declare_raft_types
 from ._admin import membership_of
-from ._background import GuardedClock, name_of
+from ._background import name_of
 from ._changes import Change
 from ._context import ChunkSizes, NodeContext
 from ._deadlines import check_timeout
@@ -150,12 +150,11 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         self._lifecycle = Lifecycle(
             self._me, clock, log, start=self._start, leave=self._leave, halt=self._halt, close=self._close
         )
-        guarded = GuardedClock(clock, self._lifecycle.broke)
         self._node = NodeContext(
             me=self._me,
             lifecycle=self._lifecycle,
             config=config,
-            clock=guarded,
+            clock=self._lifecycle.clock,
             turns=turns or Turns(clock),
             wall_clock=wall_clock,
             log=log,
@@ -299,7 +298,6 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             closing += [("the log store", self._log_store.close), ("the state machine's store", self._store.close)]
         for what, close in closing:
             await self._lifecycle.close_in_time(what, close, self._node.config.bulk_timeout)
-        self._probe.stop()
 
     def _task(self, start: Callable[[Parts], Coroutine[Any, Any, T]]) -> Deferred[T]:
         """Run a coroutine that ends with the node."""

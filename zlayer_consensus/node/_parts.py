@@ -295,16 +295,10 @@ class Parts:
                     end_all([transfer], Failure(TransferFailed(target, "it has stopped")))
 
     def stop(self) -> None:
-        """Stop all parts, and fail all waiting calls."""
-        # Start no new work.
+        """End the work in progress, and fail all waiting calls. The lifecycle ends timers and tasks."""
         for work in self._leader_work[:]:
             work.stop()
-        if self.timers is not None:
-            self.timers.stop()
-        self.readiness.stop()
-        self.space.stop()
-        self.snapshots.stop()
-        self.snapshot_senders.stop()
+        self.snapshots.abandon()
         self.snapshot_receiver.stop()
         # Outcomes that the core knows already are valid, so the driver delivers them before all other calls fail.
         self.driver.stop()
@@ -314,7 +308,6 @@ class Parts:
         self.reads.stop()
         self.requests.stop()
         self.applier.stop()
-        self.deadlines.stop()
 
     # Metrics.
 

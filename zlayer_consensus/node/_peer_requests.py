@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred, fail, succeed
-from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from .._encoding import _cbor
@@ -68,6 +67,7 @@ from ..raft import (
 from ..tls._identity import speaks_for
 from ..types import RaftTypes
 from ._admin import Admin
+from ._clock import Timer
 from ._context import NodeContext, Part
 from ._driver import Driver
 from ._initial_members import name_digest
@@ -328,7 +328,7 @@ class _Held(NamedTuple):
     envelope: Envelope
     request: ProposeRequest
     reply: Deferred[ProposeReply]
-    timer: IDelayedCall
+    timer: Timer
 
 
 class ForwardServer(Part):
@@ -413,8 +413,7 @@ class ForwardServer(Part):
             if same_run and request.number > up_to and self._duplicates.is_early(sender, run_id, request):
                 return
             del held[0]
-            if timer.active():
-                timer.cancel()
+            timer.cancel()
             if same_run:
                 _ = self._propose(envelope, request).chainDeferred(reply)
             else:
@@ -424,7 +423,6 @@ class ForwardServer(Part):
         """Refuse the batches that wait."""
         held, self._held = self._held, {}
         for each in [each for batches in held.values() for each in batches]:
-            each.timer.cancel()
             each.reply.errback(NodeStopped(self._lifecycle.cause))
 
     def _propose(self, envelope: Envelope, request: ProposeRequest) -> Deferred[ProposeReply]:

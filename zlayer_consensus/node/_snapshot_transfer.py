@@ -8,13 +8,14 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
-from twisted.internet.interfaces import IDelayedCall
 
+from .._backoff import backoff
 from ..errors import ConsensusError, InvalidMessage, NodeRemoved, NodeStopped, StorageError, StorageFull
 from ..network import RpcReply, SnapshotChunk, SnapshotChunkReply
 from ..raft import LogId, RaftCore, Role, SendSnapshot
 from ..storage import decode_manifest, encode_manifest
 from ..storage.interfaces import ISnapshotReader, ISnapshotReceiver, IStateMachineStore
+from ._clock import Timer
 from ._context import NodeContext, Part
 from ._driver import Driver
 from .commands._applier import Applier
@@ -48,13 +49,12 @@ class SnapshotSenders(Part):
         old = self._tasks.pop(request.peer, None)
         if old is not None:
             old.cancel()
-        task = self._tasks[request.peer] = Deferred.fromCoroutine(self._run(request))
+        task = self._tasks[request.peer] = self._lifecycle.task(self._run(request))
         _ = task.addBoth(self._ended, request.peer, task)
 
-    def _ended(self, result: Any, peer: int, task: Deferred[None]) -> Any:
+    def _ended(self, _result: object, peer: int, task: Deferred[None]) -> None:
         if self._tasks.get(peer) is task:
             del self._tasks[peer]
-        return result
 
     async def _run(self, request: SendSnapshot) -> None:
         last: LogId | None = None
@@ -64,7 +64,7 @@ class SnapshotSenders(Part):
                 last = await sender.run()
             finally:
                 sender.close()
-        except CancelledError:
+        except (CancelledError, NodeStopped):
             pass
         except LookupError:
             self._log.warn("There is no snapshot to send to node {peer}", peer=request.peer)
@@ -74,12 +74,6 @@ class SnapshotSenders(Part):
         except Exception:
             self._log.failure("Sending a snapshot to node {peer} failed", peer=request.peer)
         self._driver.snapshot_sent(request, last)
-
-    def stop(self) -> None:
-        """Cancel all transfers."""
-        tasks, self._tasks = self._tasks, {}
-        for task in tasks.values():
-            task.cancel()
 
 
 class _Call(NamedTuple):
@@ -121,7 +115,6 @@ class _Sender(Part):
         self._position = (0, 0)
         """Up to where the peer has confirmed the data."""
         self._announced = False
-        self._back_off = _BACK_OFF_FROM
         self._in_flight: deque[_Call] = deque()
         self._must_ask = False
         """Whether the peer may be several chunks further, because their replies were lost."""
@@ -140,7 +133,7 @@ class _Sender(Part):
     async def run(self) -> LogId | None:
         """Send the snapshot; return its position when the peer has it, or None if the transfer has failed."""
         furthest = (-1, 0)
-        progress_at = self._clock.seconds()
+        progress_at, delays = self._clock.seconds(), backoff(_BACK_OFF_FROM, _BACK_OFF_TO)
         while self._core.role is Role.LEADER and self._core.term == self._term:
             before = self._position if self._announced else (-1, 0)
             status = await self._exchange()
@@ -155,13 +148,12 @@ class _Sender(Part):
             # Resending a damaged part needs no pause, but is no progress either: it may be damaged every time.
             moved = status == "continue" and self._position > before
             if status == "continue" and self._position > furthest:
-                furthest, progress_at, self._back_off = self._position, now, _BACK_OFF_FROM
+                furthest, progress_at, delays = self._position, now, backoff(_BACK_OFF_FROM, _BACK_OFF_TO)
             elif now - progress_at >= self._config.effective_snapshot_timeout:
                 self._log.warn("The snapshot for node {peer} makes no progress; the transfer ends", peer=self._peer)
                 return None
             if not moved:
-                await self._lifecycle.sleep(self._back_off)
-                self._back_off = min(2 * self._back_off, _BACK_OFF_TO)
+                await self._lifecycle.sleep(next(delays))
         return None
 
     def _is_needed(self) -> bool:
@@ -305,7 +297,7 @@ class SnapshotReceiver(Part):
         self._writing = False
         self._installing: Deferred[None] | None = None
         self._early: list[_Early] = []
-        self._early_timer: IDelayedCall | None = None
+        self._early_timer: Timer | None = None
 
     @property
     def installing(self) -> bool:
@@ -540,7 +532,6 @@ class SnapshotReceiver(Part):
     def stop(self) -> None:
         """Cancel the installation of a snapshot, if one is running, and refuse the chunks that wait."""
         waiting, self._early = self._early, []
-        self._release_in(0)
         for early in waiting:
             early.reply.errback(NodeStopped(self._lifecycle.cause))
         if self._installing is not None:

@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
+from zlayer_consensus.node._clock import NodeClock
 from zlayer_consensus.node._metrics import LoopMetrics
 from zlayer_consensus.node.health._loop_lag import LoopProbe
 
@@ -54,7 +55,6 @@ class ProbeTests(SynchronousTestCase):
         probe.start()
         self.clock.pump([0.5] * 4)
         self.assertEqual(probe.metrics(), LoopMetrics(0.5, 0.0, 0.0, 0))
-        probe.stop()
 
     def test_own_work(self) -> None:
         """What the loop's thread did itself, from one look to the next, however long that took."""
@@ -65,13 +65,12 @@ class ProbeTests(SynchronousTestCase):
         for seconds in (0.5, 10.0, 0.5):
             self.clock.advance(seconds)
         self.assertEqual(probe.metrics(), LoopMetrics(0.5, 9.5, 9.5, 1, 0.5, 2))
-        probe.stop()
 
     def idle_then(self, *looks: tuple[float, float]) -> tuple[LoopProbe, list[float]]:
         """Probe a loop that is idle at first; return the seconds for which the probe waits before each of the looks."""
         spent = 0.0
+        self.clock = Clock()
         probe = LoopProbe(self.clock, lambda: spent, 0.02)
-        self.probe.stop()
         probe.start()
         self.clock.advance(0.02)
         intervals = []
@@ -80,7 +79,6 @@ class ProbeTests(SynchronousTestCase):
             intervals.append(round(call.getTime() - self.clock.seconds(), 6))
             spent += worked
             self.clock.advance(seconds)
-        probe.stop()
         return probe, intervals
 
     def test_an_idle_loop_is_woken_less_often(self) -> None:
@@ -99,13 +97,6 @@ class ProbeTests(SynchronousTestCase):
         assert found is not None
         self.assertEqual((found.stalls, found.own_stalls), (1, 1))
         self.assertAlmostEqual(found.longest_work, 0.22)
-
-    def test_stop(self) -> None:
-        self.clock.advance(1.0)
-        self.probe.stop()
-        self.probe.stop()
-        self.assertEqual(self.clock.getDelayedCalls(), [])
-        self.assertEqual(self.metrics().longest, 0.5)
 
     def test_off(self) -> None:
         """With an interval of 0 there is nothing, not even a timer."""
@@ -133,9 +124,10 @@ class ReactorTests(TestCase):
         from twisted.internet import reactor
 
         clock: Any = reactor
-        probe = LoopProbe(clock, time.thread_time, 0.005)
+        timers: Any = NodeClock(clock, lambda _what, error: self.fail(error))
+        probe = LoopProbe(timers, time.thread_time, 0.005)
         probe.start()
-        self.addCleanup(probe.stop)
+        self.addCleanup(timers.stop)
         end = time.perf_counter() + 0.08
         while time.perf_counter() < end:
             pass

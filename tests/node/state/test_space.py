@@ -20,6 +20,7 @@ from zlayer_consensus.kv import Delete, KeyValueMachine, Put, encode
 from zlayer_consensus.kv._commands import PUT
 from zlayer_consensus.network import SnapshotChunk
 from zlayer_consensus.node import ChunkSizes, ConsensusNode
+from zlayer_consensus.node._clock import NodeClock
 from zlayer_consensus.node.state._applied import AppliedState
 from zlayer_consensus.node.state._snapshots import SnapshotBuilder, _Joined
 from zlayer_consensus.node.state._space import Space
@@ -524,9 +525,9 @@ class GrowingLogTests(SynchronousTestCase):
         clock = Clock()
         node: Any = SimpleNamespace(
             me=None,
-            lifecycle=SimpleNamespace(sleep=lambda seconds: succeed(None)),
+            lifecycle=SimpleNamespace(sleep=lambda seconds: succeed(None), over=False),
             config=ConsensusConfig(low_space_bytes=20_000),
-            clock=clock,
+            clock=NodeClock(clock, lambda _what, error: self.fail(error)),
             log=None,
             chunk_sizes=ChunkSizes(),
             wall_clock=None,
@@ -560,7 +561,6 @@ class GrowingLogTests(SynchronousTestCase):
         )
         found: list[Failure] = []
         _ = Deferred.fromCoroutine(draining).addErrback(found.append)
-        space.stop()
         return lowest, found[0] if found else None
 
     def test_what_the_log_takes_meanwhile_counts(self) -> None:

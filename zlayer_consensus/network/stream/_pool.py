@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final, TypeVar
 
@@ -13,6 +13,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from ..._backoff import backoff
 from ...web import reason_of
 from .._endpoints import ENDPOINT_OF
 from .._messages import IdentifyReply, IdentifyRequest, ProbeRequest
@@ -46,7 +47,7 @@ class _Link:
     """The pending attempt to open a stream."""
     next_at: float = -math.inf
     """When the next attempt may start."""
-    delay: float = _SHORTEST_DELAY
+    delays: Iterator[float] = attrs.Factory(lambda: backoff(_SHORTEST_DELAY, _LONGEST_DELAY))
 
 
 class StreamPool:
@@ -205,18 +206,18 @@ class StreamPool:
         link.attempt = None
         if failure.check(CancelledError) and self._stopped:
             return
-        link.next_at = self._clock.seconds() + link.delay
-        if link.delay == _LOG_AT_DELAY and address not in self._logged:
+        delay = next(link.delays)
+        link.next_at = self._clock.seconds() + delay
+        if delay == _LOG_AT_DELAY and address not in self._logged:
             self._logged.add(address)
             _log.info(self._refusal, address=address, reason=reason_of(failure))
-        link.delay = min(2 * link.delay, _LONGEST_DELAY)
 
     def _ended(self, link: _Link, address: str, stream: ClientStream) -> None:
         self._streams.pop(stream, None)
         if link.stream is stream:
             link.stream = None
             if stream.has_responded:
-                link.delay = _SHORTEST_DELAY
+                link.delays = backoff(_SHORTEST_DELAY, _LONGEST_DELAY)
             else:
                 self._refused(Failure(ConnectionError("it was closed before the first reply")), link, address)
         self.on_end(stream)

@@ -9,7 +9,6 @@ from itertools import count
 from typing import Any
 
 from twisted.internet.defer import Deferred, succeed
-from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from ...errors import ApplyFailed, ConsensusError, DomainError, InvariantBroken, LogCompacted, NodeStopped
@@ -17,6 +16,7 @@ from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership, RaftCore
 from ...storage.interfaces import ApplyContext, ILogStore, IStateMachineStore
 from ...types import RaftTypes
 from .._changes import Change, CommandApplied, SnapshotRestored, TimerFired
+from .._clock import Timer
 from .._context import NodeContext, Part
 from .._lifecycle import end_all
 from .._observers import Observers
@@ -76,7 +76,7 @@ class Applier(Part):
         self._reading = False
         self._fetched: Sequence[Entry] = ()
         """The entries that were last read from the log store. Slices apply them until none is left."""
-        self._later: IDelayedCall | None = None
+        self._later = Timer(node.clock, self.pump)
         self._waiters: list[tuple[int, int, Deferred[int]]] = []
         self._numbers = count()
         self._subscribers: list[Callable[[], object]] = []
@@ -99,9 +99,9 @@ class Applier(Part):
 
     def pump(self) -> None:
         """Apply committed entries for one slice; the rest follows in later reactor turns."""
-        if self._pumping or self._paused or self._reading or self._later or self._state.index >= self._may_apply:
+        if self._pumping or self._paused or self._reading or self._state.index >= self._may_apply:
             return
-        if self._state.holds:
+        if self._later.active() or self._state.holds:
             return
         self._pumping = True
         try:
@@ -113,8 +113,8 @@ class Applier(Part):
 
     def pump_later(self) -> None:
         """Call :meth:`pump` in a reactor turn of its own."""
-        if not self._paused and self._later is None:
-            self._later = self._clock.callLater(0, self._next_slice)
+        if not self._paused and not self._later.active():
+            self._later.start(0)
 
     def _slice(self) -> None:
         clock = self._clock
@@ -128,8 +128,8 @@ class Applier(Part):
                 break
             in_time = self._apply_some(entries, end)
         self._progress()
-        if not self._paused and self._later is None and (not in_time or clock.seconds() > started + _MOMENT_SECONDS):
-            self._later = clock.callLater(0, self._next_slice)
+        if not in_time or clock.seconds() > started + _MOMENT_SECONDS:
+            self.pump_later()
 
     def _apply_some(self, entries: Iterable[Entry], end: float) -> bool:
         """Apply entries until the time is up; return whether there is time left."""
@@ -286,10 +286,6 @@ class Applier(Part):
         self._state.sessions.keep(session, sequence, payload, entry.index, reply)
         return reply, True
 
-    def _next_slice(self) -> None:
-        self._later = None
-        self.pump()
-
     def _progress(self) -> None:
         """Announce the applied index to waiting callers and to subscribers."""
         applied = self._state.index
@@ -339,9 +335,7 @@ class Applier(Part):
     def pause(self) -> None:
         """Apply nothing until :meth:`resume`."""
         self._paused = True
-        if self._later is not None:
-            self._later.cancel()
-            self._later = None
+        self._later.cancel()
 
     def resume(self) -> None:
         """Allow entries to be applied again, unless the node stops."""
@@ -365,7 +359,6 @@ class Applier(Part):
         self._progress()
 
     def stop(self) -> None:
-        """Stop applying, and fail all waits with ``NodeStopped``."""
-        self.pause()
+        """Fail all waits with ``NodeStopped``."""
         waiters, self._waiters = self._waiters, []
         end_all((waiter for _, _, waiter in waiters), Failure(NodeStopped(self._lifecycle.cause)))

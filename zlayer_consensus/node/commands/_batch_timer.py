@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
 
-from twisted.internet.interfaces import IDelayedCall
+from .._clock import NodeClock, Timer
 
 _ENOUGH = 32
 """So many proposals do not wait for others."""
@@ -23,16 +22,11 @@ _WAIT_FOR_CALLERS = 0.001
 
 
 class BatchTimer:
-    """Calls ``flush`` when the queued proposals have waited long enough, always in a reactor turn of its own.
+    """Calls ``flush`` when the queued proposals have waited long enough, always in a reactor turn of its own."""
 
-    :param clock: monotonic time.
-    """
-
-    def __init__(self, clock: Any, flush: Callable[[], object]) -> None:
+    def __init__(self, clock: NodeClock, flush: Callable[[], object]) -> None:
         self._clock = clock
-        self._flush = flush
-        self._call: IDelayedCall | None = None
-        self._due = math.inf
+        self._timer = Timer(clock, flush)
         self._callers = 0
         """An estimate of the number of callers: the most proposals that were pending at once since the last batch."""
         self._batch_ended_at = -math.inf
@@ -47,7 +41,7 @@ class BatchTimer:
         self._callers = max(self._callers, pending)
         if waiting >= min(self._callers, _ENOUGH):
             self.flush_within(0)
-        elif self._call is None:
+        elif not self._timer.active():
             until_callers_are_back = self._batch_ended_at + _WAIT_FOR_CALLERS - self._clock.seconds()
             self.flush_within(min(max(until_callers_are_back, 0), _WAIT_FOR_BATCH))
 
@@ -58,22 +52,9 @@ class BatchTimer:
     def batch_ended(self) -> None:
         """Record that the last proposal of the latest batch has ended."""
         self._batch_ended_at = self._clock.seconds()
-        if self._call is not None:
+        if self._timer.active():
             self.flush_within(_WAIT_FOR_CALLERS)
 
     def flush_within(self, seconds: float) -> None:
         """Call ``flush`` after ``seconds``, unless it is due sooner."""
-        due = self._clock.seconds() + seconds
-        if due < self._due:
-            self.cancel()
-            self._call, self._due = self._clock.callLater(seconds, self._fire), due
-
-    def _fire(self) -> None:
-        self._call, self._due = None, math.inf
-        self._flush()
-
-    def cancel(self) -> None:
-        """Cancel the scheduled call, if there is one."""
-        if self._call is not None:
-            self._call.cancel()
-        self._call, self._due = None, math.inf
+        self._timer.start_by(self._clock.seconds() + seconds)

@@ -13,7 +13,6 @@ from typing import Any
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from ..._encoding import _cbor
@@ -43,6 +42,7 @@ from ...network import (
 )
 from ...raft import EntryKind, RaftCore
 from ...types import RaftTypes
+from .._clock import Timer
 from .._context import NodeContext, Part
 from .._replies import describe
 from ..members._address_book import AddressBook
@@ -107,7 +107,7 @@ class ForwardClient(Part):
         self._under_way: dict[_Sent, None] = {}
         self._pipeline: list[_Sent] = []
         """The batches in flight to one leader, oldest first, after which nothing else can have been appended."""
-        self._timer: IDelayedCall | None = None
+        self._timer = Timer(node.clock, self._send_next)
         self._retry_interval = node.config.heartbeat_interval / 4
         self._not_before = -math.inf
         """When the leader is tried again, after it has refused a batch."""
@@ -155,12 +155,9 @@ class ForwardClient(Part):
 
     def _send_in(self, seconds: float) -> None:
         """Try to send the queued proposals after ``seconds``, instead of at any other scheduled time."""
-        self._cancel_timer()
         if self._waiting:
-            self._timer = self._clock.callLater(seconds, self._send_next)
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None and self._timer.active():
+            self._timer.start(seconds)
+        else:
             self._timer.cancel()
 
     def _send_next(self) -> None:
@@ -358,7 +355,6 @@ class ForwardClient(Part):
         """Fail all proposals: those that were sent have an unknown outcome, the others have done nothing."""
         under_way, self._under_way = self._under_way, {}
         waiting = [*(each for sent in under_way for each in sent.carried), *self.take_back()]
-        self._cancel_timer()
         for proposal in [each for sent in under_way for each in sent.proposals]:
             proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
         for proposal in waiting:

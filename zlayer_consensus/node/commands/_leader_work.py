@@ -8,13 +8,13 @@ from inspect import CORO_RUNNING, getcoroutinestate
 from typing import Any, Generic
 
 from twisted.internet.defer import CancelledError, Deferred, FirstError
-from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, NodeStopped, NotLeader, OutcomeUnknown
 from ...raft import RaftCore
 from ...types import Request, Response
+from .._clock import Timer
 from .._context import NodeContext, Part
 from ..state._applied import AppliedState
 from ._proposal import Proposal
@@ -65,8 +65,8 @@ class Leadership(Generic[Request, Response]):
         return proposal.addBoth(self._settled, proposal)
 
     def _fail_later(self, failure: Failure) -> Deferred[Any]:
-        # Not the node's sleep, which fails at once when the node has stopped.
-        return deferLater(self._node.clock, _REFUSAL_SECONDS, lambda: failure)
+        # The host's clock, because the failure has to arrive even if the node has stopped.
+        return deferLater(self._node.clock.host, _REFUSAL_SECONDS, lambda: failure)
 
     def _settled(self, result: Any, proposal: Proposal) -> Any:
         del self._proposals[proposal]
@@ -108,7 +108,7 @@ class LeaderWork(Part):
         self._coroutine: Coroutine[Any, Any, None] | None = None
         """The work, until it has ended. That may be after the end of its term."""
         self._running: Deferred[None] | None = None
-        self._overdue: IDelayedCall | None = None
+        self._overdue: Timer | None = None
         self._stopped = False
 
     def attach(self, core: RaftCore, applied: AppliedState, not_leader: Callable[[], NotLeader]) -> None:
@@ -166,7 +166,7 @@ class LeaderWork(Part):
             return  # it has ended
         self._overdue = self._clock.callLater(_CLEANUP_SECONDS, self._report_overdue, leadership.term)
         if getcoroutinestate(coroutine) == CORO_RUNNING:  # the work itself has stopped the node; a cancel would be lost
-            self._clock.callLater(0, self._interrupt)
+            self._clock.host.callLater(0, self._interrupt)
         else:
             self._interrupt()
 

@@ -133,6 +133,5 @@ class Proposals(Part):
 
     def stop(self) -> None:
         """Fail the queued proposals, which have done nothing."""
-        self._timer.cancel()
         while self._queue:
             self._queue.popleft().fail(NodeStopped(self._lifecycle.cause))

@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred, execute
-from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, DeadlineExceeded, NodeStopped, NotLeader, Overloaded
 from ...raft import RaftCore, Role
 from ...storage import FunctionStateMachine
+from .._clock import Timer
 from .._context import NodeContext, Part
 from .._deadlines import Deadlines
 from .._driver import Driver
@@ -72,7 +72,7 @@ class Reads(Part):
         """The number of reads that have not ended."""
         self._again: list[Read] = []
         """Reads that wait for the next attempt."""
-        self._timer: IDelayedCall | None = None
+        self._timer = Timer(node.clock, self._try_again)
 
     def submit(self, action: Callable[[Any], Any] | None, timeout: float | None, forward: bool) -> Read:
         """Add a read. The caller has checked the timeout.
@@ -192,12 +192,11 @@ class Reads(Part):
                 read.no_leader = error
             self._again += [read for read in batch if read.forward]
             batch = [read for read in batch if not read.forward]
-            if self._again and self._timer is None:
-                self._timer = self._clock.callLater(_AGAIN_SECONDS, self._try_again)
+            if self._again:
+                self._timer.start_by(self._clock.seconds() + _AGAIN_SECONDS)
         self._refuse(batch, error if isinstance(error, ConsensusError) else NodeStopped(error))
 
     def _try_again(self) -> None:
-        self._timer = None
         batch, self._again = self._again, []
         waiting = [read for read in batch if not read.called]
         if self._core.leader_id is not None:
@@ -218,8 +217,5 @@ class Reads(Part):
         waiting, self._waiting = self._waiting, {}
         gathered, self._gathered = self._gathered, []
         again, self._again = self._again, []
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
         for batch in (gathered, again, *waiting.values()):
             self._refuse(batch, NodeStopped(self._lifecycle.cause))

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from ...raft import EntryKind, NewEntry, RaftCore
 from ...storage.interfaces import IStateTimers
+from .._clock import Timer
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._upgrades import shapes_in
@@ -41,8 +41,7 @@ class Timers(Part):
         self._applied = applied
         self._machine: IStateTimers = applied.machine
         self._tasks = node.lifecycle.background_tasks
-        self._call: IDelayedCall | None = None
-        self._call_at = 0.0
+        self._timer = Timer(node.clock, self._check)
         self._term = 0
         """The term in which this node has applied all earlier entries as the leader; 0 if it does not lead."""
         self._index = 0
@@ -67,7 +66,7 @@ class Timers(Part):
             self._seen_term, self._seen_at_ms = self._applied.term, core.elapsed_ms
         term = core.term if core.leads and self._applied.term == core.term else 0
         if term != self._term:
-            self.stop()
+            self._timer.cancel()
             self._term, self._index, self._elapsed_ms, self._still_due = term, 0, -1, 0
             self._tasks.forget(_TASK)
         if term and self._applied.index >= self._index:
@@ -75,16 +74,12 @@ class Timers(Part):
 
     def _check_in(self, seconds: float) -> None:
         """Check after ``seconds``, unless an earlier check is scheduled."""
-        at = self._clock.seconds() + seconds
-        if self._lifecycle.running and (self._call is None or at < self._call_at):
-            self.stop()
-            self._call, self._call_at = self._clock.callLater(seconds, self._check), at
+        self._timer.start_by(self._clock.seconds() + seconds)
 
     def _check(self) -> None:
-        self._call = None
         core = self._core
         schema = core.settled_membership.schema
-        if not self._lifecycle.running or (schema and not shapes_in(schema)["timers"]):
+        if schema and not shapes_in(schema)["timers"]:
             return  # members of an earlier version without timers would stop at the entry
         try:
             due_ms = self._machine.next_timer()
@@ -127,9 +122,3 @@ class Timers(Part):
             node=self._me.node_id,
             problem=problem,
         )
-
-    def stop(self) -> None:
-        """Cancel the scheduled check."""
-        if self._call is not None:
-            self._call.cancel()
-            self._call = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 
 from .._metrics import LoopMetrics
 
@@ -38,7 +38,6 @@ class LoopProbe:
         self._waits = interval
         """Seconds from the last call to the next."""
         self._due = 0.0
-        self._call: IDelayedCall | None = None
         self._longest = 0.0
         self._longest_work = 0.0
         self._worked = 0.0
@@ -47,17 +46,11 @@ class LoopProbe:
         """The longest delay of each period in which there was a call, oldest first."""
 
     def start(self) -> None:
-        """Start measuring."""
-        if self._interval > 0 and self._call is None:
+        """Start measuring. It goes on for as long as the clock runs timers."""
+        if self._interval > 0:
             if self._work is not None:
                 self._worked = self._work()
             self._ask()
-
-    def stop(self) -> None:
-        """Stop measuring. The results stay."""
-        if self._call is not None:
-            self._call.cancel()
-            self._call = None
 
     def metrics(self) -> LoopMetrics | None:
         """Return the measured delays, or None if the probe is off."""
@@ -69,7 +62,7 @@ class LoopProbe:
 
     def _ask(self) -> None:
         self._due = self._clock.seconds() + self._waits
-        self._call = self._clock.callLater(self._waits, self._turn)
+        self._clock.callLater(self._waits, self._turn)
 
     def _turn(self) -> None:
         now = self._clock.seconds()

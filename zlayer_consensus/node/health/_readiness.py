@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall
 
 from ...raft import RaftCore, Role
 from .._context import NodeContext, Part
@@ -46,7 +45,6 @@ class Readiness(Part):
         longest = node.config.election_timeout_max
         self._valid = 2 * longest
         self._interval = min(node.config.barrier_interval_ms / 1000, longest / 3)
-        self._call: IDelayedCall | None = None
         self._asking = False
         self._open: deque[tuple[float, int]] = deque()
         """The barriers that are not complete: when each started, and its read index."""
@@ -58,17 +56,11 @@ class Readiness(Part):
         if not self._interval:
             return
         pause = self._interval / _FASTER if self.why_not() else self._interval
-        self._call = self._clock.callLater(pause, self.start)
+        self._clock.callLater(pause, self.start)
         if not self._asking:
             self._ask()
         self._announcements.check_quorum()
         self._announcements.check_commits()
-
-    def stop(self) -> None:
-        """Start no further barriers."""
-        if self._call is not None:
-            self._call.cancel()
-            self._call = None
 
     def _ask(self) -> None:
         self._asking = True

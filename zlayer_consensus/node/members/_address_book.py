@@ -8,6 +8,7 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, DeferredList
 
+from ..._backoff import backoff
 from ...errors import (
     ClusterMismatch,
     ConsensusError,
@@ -312,7 +313,7 @@ class AddressBook(Part):
 
     async def _search(self, node_id: int) -> None:
         """Search for a member until it responds at its address in the log, and have the log corrected."""
-        delay = _RETRY_FROM
+        delays = backoff(_RETRY_FROM, _RETRY_TO)
         while (member := self._core.membership.members.get(node_id)) is not None:
             found = await (self._locate_self(member) if node_id == self._me.node_id else self._locate(member))
             if found == member.peer_address and self._is_settled(member):
@@ -322,8 +323,7 @@ class AddressBook(Part):
                 with suppress(ConsensusError):
                     await self._correct(node_id, found)
             self._lifecycle.check_running()
-            await self._lifecycle.sleep(delay)
-            delay = min(2 * delay, _RETRY_TO)
+            await self._lifecycle.sleep(next(delays))
 
     async def _locate_self(self, own: Member) -> str:
         """Return this node's own address if it may decide on it, or else the one in the log."""

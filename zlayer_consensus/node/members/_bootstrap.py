@@ -14,6 +14,7 @@ from dataclasses import replace
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from ..._backoff import backoff
 from ..._encoding import _cbor
 from ...errors import (
     BootstrapMismatch,
@@ -181,7 +182,7 @@ class Bootstrap(Part):
 
     async def _agree(self, members: list[InitialMember], listed: bytes) -> Membership | IdentifyReply:
         """Ask until all members have responded; return the initial configuration, or a reply from a running cluster."""
-        delay, release = _RETRY_FROM, self._node.release
+        delays, release = backoff(_RETRY_FROM, _RETRY_TO), self._node.release
         log_limit = LogLimit(self._clock.seconds(), _FIRST_LOG_AFTER)
         while True:
             found = {self._me.node_id: self._me.identity.incarnation}
@@ -206,8 +207,7 @@ class Bootstrap(Part):
                 ]
                 return Membership.initial(voters, release.levels, release.schema)
             self._log_waiting(log_limit, "the other initial members", missing)
-            await self._lifecycle.sleep(delay)
-            delay = min(2 * delay, _RETRY_TO)
+            await self._lifecycle.sleep(next(delays))
 
     def _log_waiting(self, log_limit: LogLimit, whom: str, reasons: Iterable[str]) -> None:
         """Log whom this node waits for, and why, once the wait is long enough."""
@@ -374,7 +374,7 @@ class Bootstrap(Part):
         self._book.take_hints({}, addresses)
         if self._me.identity.cluster_id:
             await self._finish_interrupted()
-        delay = _RETRY_FROM
+        delays = backoff(_RETRY_FROM, _RETRY_TO)
         log_limit = LogLimit(self._clock.seconds(), _FIRST_LOG_AFTER)
         while not self._core.membership.members:
             try:
@@ -385,8 +385,7 @@ class Bootstrap(Part):
             if reasons is None:
                 break
             self._log_waiting(log_limit, "a cluster to join", reasons)
-            await self._lifecycle.sleep(delay)
-            delay = min(2 * delay, _RETRY_TO)
+            await self._lifecycle.sleep(next(delays))
         await self._observers.until(lambda metrics: self._me.node_id in metrics.membership.members)
         self._me.outside = self._me.remedy = ""
 

@@ -11,6 +11,7 @@ from typing import cast
 from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.python.failure import Failure
 
+from ..._backoff import backoff
 from ...errors import (
     ConsensusError,
     DirectoryOutdated,
@@ -333,11 +334,11 @@ class Peers(Part):
                 _ = self._lifecycle.background(partial(self._greet, member), "greeting a member")
 
     async def _greet(self, member: Member) -> None:
-        delay, wan = _GREET_FROM, self._config.wan
+        wan = self._config.wan
+        delays = backoff(_GREET_FROM, _GREET_WAN if wan else _GREET_TO)
         while member.node_id in self._core.membership.members:
             with suppress(ConsensusError):
                 await self.call(member.node_id, IdentifyRequest(b""), self._config.control_timeout)
                 if not wan:
                     return
-            await self._lifecycle.sleep(delay)
-            delay = min(2 * delay, _GREET_WAN if wan else _GREET_TO)
+            await self._lifecycle.sleep(next(delays))

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from twisted.internet.defer import Deferred
 
+from ..._backoff import backoff
 from ...errors import MembershipRefused
 from .._context import NodeContext, Part
 from ._address_book import AddressBook
@@ -22,15 +23,15 @@ async def until_right(
     :param check: returns the problem, or an empty string if there is none.
     :param report: called with each new problem, and with an empty string when the last one is over.
     """
-    reported, delay = "", _RETRY_FROM
-    while True:
+    reported = ""
+    for delay in backoff(_RETRY_FROM, _RETRY_TO):
         await sleep(delay)
         problem = await check()
         if problem != reported:
             report(problem)
         if not problem:
             return
-        reported, delay = problem, min(2 * delay, _RETRY_TO)
+        reported = problem
 
 
 class SelfCheck(Part):

@@ -65,7 +65,6 @@ class SnapshotBuilder(Part):
         self._task: Deferred[int | None] | None = None
         self._waiters: list[Deferred[None]] = []
         self._aborting: Deferred[None] | None = None
-        self._stopped = False
         self._publishing = False
         """Whether the snapshot is being published. It cannot be cancelled then; even a closing store finishes it."""
         self.problem = ""
@@ -80,7 +79,7 @@ class SnapshotBuilder(Part):
     def consider(self) -> None:
         """Start a snapshot if the policy says so."""
         config, applied = self._config, self._applied
-        if config.snapshot_policy == "never" or self._task is not None or self._stopped:
+        if config.snapshot_policy == "never" or self._task is not None or self._lifecycle.over:
             return
         # The limit in bytes always holds, because it protects the disk.
         if applied.bytes - self._started_at_bytes >= self._back_off * self._space.log_due or (
@@ -97,14 +96,14 @@ class SnapshotBuilder(Part):
 
     def start(self) -> None:
         """Start a snapshot, unless one is under way, or nothing was applied since the newest."""
-        if self._task is None and not self._stopped:
+        if self._task is None and not self._lifecycle.over:
             self._start()
 
     async def request(self) -> None:
         """Take a snapshot; return once one is published that has at least all entries applied before the call."""
         wanted = self._applied.index
         while self._published() < wanted:
-            if self._stopped or not self._lifecycle.running:
+            if not self._lifecycle.running:
                 raise NodeStopped(self._lifecycle.cause)
             waiter: Deferred[None] = Deferred()
             self._waiters.append(waiter)  # first, because the snapshot may end at once
@@ -207,7 +206,7 @@ class SnapshotBuilder(Part):
         covered, error = (None, result.value) if isinstance(result, Failure) else (result, None)
         if isinstance(error, CancelledError):
             # Cancelled because a leader's snapshot has more, or because the node stops.
-            error = NodeStopped(self._lifecycle.cause) if self._stopped else None
+            error = NodeStopped(self._lifecycle.cause) if self._lifecycle.over else None
         elif isinstance(error, StorageFull | SnapshotFailed):
             # The older snapshots and the log are unchanged; the policy will try again (S-11).
             self._postpone(error)
@@ -249,11 +248,6 @@ class SnapshotBuilder(Part):
         """Cancel the snapshot under way, unless it is being published already."""
         if self._task is not None and not self._publishing:
             self._task.cancel()
-
-    def stop(self) -> None:
-        """Cancel the snapshot under way, and start no other."""
-        self._stopped = True
-        self.abandon()
 
 
 def _end_of(removal: Deferred[None]) -> Deferred[None]:

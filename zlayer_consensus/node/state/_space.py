@@ -26,13 +26,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
+from ..._backoff import backoff
 from ...errors import ConsensusError, OutOfSpace
 from ...raft import RaftCore
 from ...storage import DiskSpace
 from ...storage.interfaces import ILogStore, IStateMachineStore
+from .._clock import Timer
 from .._context import NodeContext, Part
 from .._driver import Driver
 from ._applied import AppliedState
@@ -71,14 +72,18 @@ class _Attempts:
 
     def start_over(self) -> None:
         """Try at once, and then after the shortest pause."""
-        self._at, self.pause = 0.0, _SNAPSHOT_FROM
+        self._at = 0.0
+        self.shorten()
+
+    def shorten(self) -> None:
+        """Let the shortest pause follow the next attempt."""
+        self._pauses = backoff(_SNAPSHOT_FROM, self._longest)
 
     def is_due(self, now: float) -> bool:
         return now >= self._at
 
     def started(self, now: float) -> None:
-        self._at = now + self.pause
-        self.pause = min(2 * self.pause, self._longest)
+        self._at = now + next(self._pauses)
 
 
 class Space(Part):
@@ -131,9 +136,8 @@ class Space(Part):
         self.most_pending = config.max_pending_bytes
         """Bytes of proposals that may wait."""
         # Work under way.
-        self._next_check: IDelayedCall | None = None
+        self._next_check = Timer(node.clock, self._check_again)
         self._checking = self._reserving = False
-        self._stopped = False
         self._bytes_at_check = 0
         """Bytes that were applied at the last check."""
         self._marks: deque[tuple[int, int]] = deque()
@@ -211,21 +215,20 @@ class Space(Part):
         """
         if covered is not None:  # another one may follow soon
             self._covered = covered
-            self._own_snapshots.pause, self._fits, self._may_reclaim = _SNAPSHOT_FROM, True, True
+            self._own_snapshots.shorten()
+            self._fits = self._may_reclaim = True
         elif failed:
             self._fits = False
-        if self.full and self._next_check is not None:
-            self._next_check.reset(0)  # the log is purged by now, and others may need the freed space
+        if self.full and self._next_check.active():
+            self._next_check.start(0)  # the log is purged by now, and others may need the freed space
 
     # Checks.
 
     def check(self) -> None:
         """Check the disk now: measure its free space, and act on the result."""
-        if self._checking or self._stopped:
+        if self._checking or self._lifecycle.over:
             return
-        if self._next_check is not None:
-            self._next_check.cancel()
-            self._next_check = None
+        self._next_check.cancel()
         self._checking = True
         self._bytes_at_check = self._applied.bytes
         _ = self._log_store.space(self._target()).addCallback(self._seen).addErrback(self._failed)
@@ -269,7 +272,7 @@ class Space(Part):
 
     def _seen(self, space: DiskSpace) -> None:
         self._checking = False
-        if self._stopped:
+        if self._lifecycle.over:
             return
         first = self.free is None
         self._measured(space)
@@ -282,9 +285,7 @@ class Space(Part):
             return
         self._reserve_room()
         self._may_reclaim = not short
-        self._next_check = self._clock.callLater(
-            _CHECK_INTERVAL, self._check_again
-        )  # first: the steps below may check again
+        self._next_check.start(_CHECK_INTERVAL)  # first: the steps below may check again
         now = self._clock.seconds()
         if short:
             self._short_at = now
@@ -298,7 +299,6 @@ class Space(Part):
             self._take_snapshot_for_others(now)
 
     def _check_again(self) -> None:
-        self._next_check = None
         self._may_reclaim = True
         self.check()
 
@@ -409,10 +409,3 @@ class Space(Part):
         elif min(full) < self._applied.index and self._snapshots_for_others.is_due(now) and self._may_be_smaller():
             self._snapshots_for_others.started(now)
             self._start_snapshot()
-
-    def stop(self) -> None:
-        """Stop watching the disk."""
-        self._stopped = True
-        if self._next_check is not None:
-            self._next_check.cancel()
-            self._next_check = None
