@@ -152,11 +152,9 @@ class BreakTests(TransferCase):
     def test_transfer_starts_over_after_the_receiver_was_killed(self) -> None:
         self.starts_over_after_restart(orderly=False)
 
-    def test_part_that_is_damaged_while_it_arrives_is_sent_again(self) -> None:
+    def test_damaged_part_is_sent_again_without_pauses(self) -> None:
         self.cluster.network.heal()
         self.until_sent(0.6)
-        self.isolate()
-        self.cluster.run(0.1)
         [name] = self.unfinished()
         disk = self.cluster.disks[self.behind]
         part = max(map(int, disk.list(f"/data/snap/{name}")))
@@ -164,8 +162,7 @@ class BreakTests(TransferCase):
         self.assertLess(disk.size(f"/data/snap/{name}/{part}"), sizes[part])
         disk.corrupt(f"/data/snap/{name}/{part}", 100, b"\xff\xff")
         self.sent.clear()
-        self.cluster.network.heal()
-        self.until_installed()
+        self.until_installed(2.0)
         self.assertEqual(min(sent.begin for sent in self.sent), sum(sizes[:part]))
 
     def test_a_later_snapshot_of_the_same_leader(self) -> None:

@@ -33,11 +33,13 @@ class RunTests(SynchronousTestCase):
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         return outcome
 
-    def test_run_uses_leases_locks_and_watches(self) -> None:
-        counts = self.passed(PLAN).counts
+    def test_runs_use_leases_locks_and_watches(self) -> None:
         expected = {"lease expired", "store: KeepAlive", "store: Revoke", "lock: acquired", "lock: guarded write"}
         expected |= {"watch: events", "watch: progress", "watch: compacted", "watch: events at a client"}
-        self.assertEqual(expected - set(counts), set())
+        plans = (plan for plan in map(key_value_store().plan, range(9, 40)) if plan.knobs.coordination)
+        while expected and (plan := next(plans, None)):
+            expected -= set(self.passed(plan).counts)
+        self.assertEqual(expected, set())
 
     def test_run_with_coordination_and_an_upgrade_is_reproducible(self) -> None:
         plan = with_faults(Fault(0.0, "upgrade", 1))

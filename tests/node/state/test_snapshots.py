@@ -306,9 +306,9 @@ class SnapshotTests(NodeTestCase):
             writer = make(point)
             publish = writer.publish
 
-            def held(files: Any) -> Deferred[Manifest]:
+            def held() -> Deferred[Manifest]:
                 self.patch(writer, "_executor", disk)
-                return publish(files)
+                return publish()
 
             self.patch(writer, "publish", held)
             return writer

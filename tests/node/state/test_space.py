@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, ClassVar, cast
 
@@ -424,16 +423,17 @@ class FullDiskWithStoreTests(SynchronousTestCase):
         c.begin(1, 2, 3)
         c.run(1.0)
 
-    def left_by_deleting(self, doomed: Callable[[int], bool]) -> None:
+    def test_deleting_keys_ends_the_full_state(self) -> None:
         c = self.cluster
         c.limit(1, 2, 3)
         count = c.fill()
         self.assertGreater(count, 300)
         left = count
-        for number in filter(doomed, range(count)):
+        for number in [each for each in range(count) if each % 5]:
             self.assertEqual(1, self.delete(b"k%d" % number))
             left -= 1
         c.until(lambda: not any(node.metrics().full for node in c.nodes.values()), 600.0)
+        c.run(1.0)  # until the leader has heard from its followers
         self.assertEqual(PUT, c.result(c.leader().propose(c.put(count)))[0])
         c.settle()
         self.assertEqual(
@@ -450,9 +450,6 @@ class FullDiskWithStoreTests(SynchronousTestCase):
                 return int(found[2])
             assert isinstance(error, TransferInProgress), error
             c.run(1.0)
-
-    def test_deleting_keys_ends_the_full_state(self) -> None:
-        self.left_by_deleting(lambda number: number % 5 > 0)
 
     def full_and_behind(self, c: SmallStoreDisks) -> tuple[ConsensusNode, ConsensusNode, ConsensusNode]:
         """Begin a cluster; return the leader, a follower that is full and lacks entries, and the other one."""
