@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -12,7 +12,6 @@ from twisted.python.failure import Failure
 from .._addresses import is_loopback
 from ..errors import (
     ConsensusError,
-    InvalidMessage,
     MembershipRefused,
     NodeStopped,
     OutcomeUnknown,
@@ -32,6 +31,7 @@ from ..raft import (
     Role,
     schema_id,
 )
+from . import _operations as ops
 from ._context import NodeContext, Part
 from ._deadlines import check_timeout
 from ._driver import Driver
@@ -40,20 +40,6 @@ from ._metrics import Metrics
 from ._observers import Observers
 from .commands._forward_client import ForwardClient
 from .members._address_book import GENERATION, AddressBook
-
-_SCHEMAS: Mapping[str, Mapping[str, type | tuple[type, ...]]] = {
-    "add_learner": {"node_id": int, "address": str, "client_address": str, "blocking": bool, "auto_promote": bool},
-    "add_voter": {"node_id": int, "address": (str, type(None)), "client_address": str},
-    "remove_voter": {"node_id": int, "retain": bool, "force": bool},
-    "remove_learner": {"node_id": int},
-    "replace_member": {"node_id": int, "peer_address": str},
-    "change_membership": {"voters": list, "retain": bool, "force": bool},
-    "change_address": {"node_id": int, "peer_address": str, "client_address": str, "force": bool},
-    "correct_address": {"node_id": int, "peer_address": str},
-    "transfer_leadership": {"target": (int, type(None))},
-}
-"""The operations, with the names and types of their arguments on the wire."""
-_CATCHES_UP = ("add_learner", "add_voter")
 
 
 class _Budget:
@@ -101,62 +87,51 @@ class Admin(Part):
         self._log_limit = LogLimit(0.0, 0.0)
         """Rate-limits log messages about members that cannot be replaced."""
 
-    def default_timeout(self, name: str) -> float:
-        """Return an operation's default timeout in seconds."""
-        config = self._config
-        waits = config.effective_snapshot_timeout if name in _CATCHES_UP else 0.0
-        return config.effective_proposal_timeout + waits
-
-    async def run(self, name: str, arguments: dict[str, Any], timeout: float | None, forward: bool) -> Any:
+    async def run(self, operation: ops.Operation, timeout: float | None, forward: bool) -> Any:
         """Execute an operation, here or at the leader; return its result as plain data."""
         check_timeout(timeout)
         self._lifecycle.check_running()
-        seconds = self.default_timeout(name) if timeout is None else timeout
+        if timeout is None:
+            timeout = self._config.effective_proposal_timeout
+            if isinstance(operation, ops.AddLearner | ops.AddVoter):
+                timeout += self._config.effective_snapshot_timeout  # the new member has to catch up
         if self._core.role is Role.LEADER:
-            return await self._local(name, arguments, seconds)
+            return await self.execute(operation, timeout)
         if not forward or self._book.leader() is None:
             raise self._book.not_leader()
-        return await self._forwards.operation(name, arguments, seconds)
+        return await self._forwards.operation(operation, timeout)
 
     async def correct_address(self, node_id: int, peer_address: str) -> None:
         """Ask the leader to correct a member's address in the log, if it finds the member there."""
-        await self.run("correct_address", {"node_id": node_id, "peer_address": peer_address}, None, True)
+        await self.run(ops.CorrectAddress(node_id, peer_address), None, True)
 
-    async def forwarded(self, name: str, arguments: Any, seconds: float) -> Any:
-        """Execute an operation that another node has forwarded.
-
-        :raises InvalidMessage: if there is no such operation, or its arguments are wrong.
-        """
-        schema = _SCHEMAS.get(name)
-        if schema is None:
-            raise InvalidMessage(f"there is no operation {name!r}")
-        if not isinstance(arguments, dict) or set(arguments) != set(schema):
-            raise InvalidMessage(f"{name} takes exactly " + ", ".join(schema))
-        for key, kind in schema.items():
-            value = arguments[key]
-            if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-                raise InvalidMessage(f"{name}: {key} is of the wrong type")
-        return await self._local(name, arguments, seconds)
-
-    async def _local(self, name: str, arguments: dict[str, Any], seconds: float) -> Any:
+    async def execute(self, operation: ops.Operation, seconds: float) -> Any:
+        """Execute an operation at this node, which has to lead; return its result as plain data."""
         budget = _Budget(self._clock, seconds)
-        if name == "transfer_leadership":
-            return await self._transfer(arguments["target"], budget)
+        if isinstance(operation, ops.TransferLeadership):
+            return await self._transfer(operation.target, budget)
         await self._until_ready(budget)
-        if name == "add_learner":
-            await self._add_learner(budget, **arguments)
-        elif name == "add_voter":
-            await self._add_voter(budget, **arguments)
-        elif name == "remove_voter":
-            await self._remove_voter(budget, **arguments)
-        elif name == "replace_member":
-            await self._replace_member(budget, **arguments)
-        elif name == "change_address":
-            await self._change_address(budget, **arguments)
-        elif name == "correct_address":
-            await self._correct_address(budget, **arguments)
-        else:
-            await self._change(_change_of(name, arguments), budget)
+        match operation:
+            case ops.AddLearner(node_id, address, client_address, blocking, auto_promote):
+                await self._add(budget, node_id, address, client_address, auto_promote)
+                if blocking:
+                    await self._until_caught_up(node_id, budget)
+            case ops.AddVoter(node_id, address, client_address):
+                await self._add_voter(budget, node_id, address, client_address)
+            case ops.RemoveVoter(node_id, retain, force):
+                await self._remove_voter(budget, node_id, retain, force)
+            case ops.RemoveLearner(node_id):
+                await self._change(RemoveLearner(node_id), budget)
+            case ops.ReplaceMember(node_id, peer_address):
+                await self._replace_member(budget, node_id, peer_address)
+            case ops.ChangeMembership(voters, retain, force):
+                await self._change(ChangeVoters(frozenset(voters), retain, force), budget)
+            case ops.ChangeAddress(node_id, peer_address, client_address, force):
+                await self._change_address(budget, node_id, peer_address, client_address, force)
+            case ops.CorrectAddress(node_id, peer_address):
+                await self._correct_address(budget, node_id, peer_address)
+            case _:
+                raise TypeError(f"{operation.name} cannot be executed")
         return self._core.membership.to_plain()
 
     async def _until_ready(self, budget: _Budget) -> None:
@@ -187,13 +162,6 @@ class Admin(Part):
         return await budget.limit(token, OutcomeUnknown(f"leadership was not transferred within {budget.seconds:g} s"))
 
     # Learners and voters.
-
-    async def _add_learner(
-        self, budget: _Budget, node_id: int, address: str, client_address: str, blocking: bool, auto_promote: bool
-    ) -> None:
-        await self._add(budget, node_id, address, client_address, auto_promote)
-        if blocking:
-            await self._until_caught_up(node_id, budget)
 
     async def _add_voter(self, budget: _Budget, node_id: int, address: str | None, client_address: str) -> None:
         membership = self._core.membership
@@ -258,8 +226,7 @@ class Admin(Part):
 
     async def _replace_lost(self, node_id: int) -> None:
         try:
-            arguments = {"node_id": node_id, "peer_address": ""}
-            await self._local("replace_member", arguments, self._config.effective_proposal_timeout)
+            await self.execute(ops.ReplaceMember(node_id, ""), self._config.effective_proposal_timeout)
         except ConsensusError as error:
             # The other reasons are transient: the member replied recently, or another change is in progress.
             refused = getattr(error, "reason", "") in ("quorum_at_risk", "too_old", "wrong_node")
@@ -440,16 +407,6 @@ def _check_levels(node_id: int, found: IdentifyReply, membership: Membership) ->
     version = membership.levels.application
     if membership.schema and found.levels.application == version and found.schema_id != schema_id(membership.schema):
         raise MembershipRefused("invalid", f"node {node_id} has other types than version {version} of the application")
-
-
-def _change_of(name: str, arguments: dict[str, Any]) -> MembershipChange:
-    if name == "remove_learner":
-        return RemoveLearner(arguments["node_id"])
-    try:
-        voters = frozenset(arguments["voters"])
-    except TypeError:
-        raise MembershipRefused("invalid", "voters must be node ids") from None
-    return ChangeVoters(voters, arguments["retain"], arguments["force"])
 
 
 def membership_of(plain: Any) -> Membership:

@@ -25,6 +25,7 @@ from ..network.interfaces import Envelope, INetwork, IRaftService, RpcReply, Rpc
 from ..raft import EntryKind, Member, Membership, NewEntry, RaftCore, Role, name_rule
 from ..storage.interfaces import ILogStore, ISnapshotReader, IStateMachineStore
 from ..types import RaftTypes, Request, Response, State, declare_raft_types
+from . import _operations as ops
 from ._admin import membership_of
 from ._background import name_of
 from ._changes import Change
@@ -667,16 +668,12 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     # False (then ``NotLeader``). They fire with the new configuration once it is committed. If it is not possible, they
     # fail with ``MembershipRefused`` and a ``reason``. After ``OutcomeUnknown`` they can be tried again.
 
-    def _operate(
-        self, name: str, arguments: dict[str, Any], timeout: float | None, forward: bool | None
-    ) -> Deferred[Any]:
+    def _operate(self, operation: ops.Operation, timeout: float | None, forward: bool | None) -> Deferred[Any]:
         hop = self._forward if forward is None else forward
-        return self._task(lambda parts: parts.admin.run(name, arguments, timeout, hop))
+        return self._task(lambda parts: parts.admin.run(operation, timeout, hop))
 
-    def _change(
-        self, name: str, arguments: dict[str, Any], timeout: float | None, forward: bool | None
-    ) -> Deferred[Membership]:
-        return self._operate(name, arguments, timeout, forward).addCallback(membership_of)
+    def _change(self, operation: ops.Operation, timeout: float | None, forward: bool | None) -> Deferred[Membership]:
+        return self._operate(operation, timeout, forward).addCallback(membership_of)
 
     def add_learner(
         self,
@@ -697,14 +694,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :param auto_promote: make it a voter as soon as it has caught up, whichever node leads by then.
         :param timeout: seconds; by default ``proposal_timeout`` and ``snapshot_timeout`` together.
         """
-        arguments = {
-            "node_id": node_id,
-            "address": address,
-            "client_address": client_address,
-            "blocking": blocking,
-            "auto_promote": auto_promote,
-        }
-        return self._change("add_learner", arguments, timeout, forward)
+        return self._change(ops.AddLearner(node_id, address, client_address, blocking, auto_promote), timeout, forward)
 
     def add_voter(
         self,
@@ -723,8 +713,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :param address: where the other members reach it. None for a node that is a member already, and does not move.
         :param client_address: where clients reach it; by default the address that the node advertises.
         """
-        arguments = {"node_id": node_id, "address": address, "client_address": client_address}
-        return self._change("add_voter", arguments, timeout, forward)
+        return self._change(ops.AddVoter(node_id, address, client_address), timeout, forward)
 
     def remove_voter(
         self,
@@ -740,14 +729,13 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :param retain: keep it as a learner.
         :param force: remove it even if fewer than a quorum of the remaining voters are reachable.
         """
-        arguments = {"node_id": node_id, "retain": retain, "force": force}
-        return self._change("remove_voter", arguments, timeout, forward)
+        return self._change(ops.RemoveVoter(node_id, retain, force), timeout, forward)
 
     def remove_learner(
         self, node_id: int, *, timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[Membership]:
         """Remove a member without a vote. Its id can never be used again."""
-        return self._change("remove_learner", {"node_id": node_id}, timeout, forward)
+        return self._change(ops.RemoveLearner(node_id), timeout, forward)
 
     def replace_member(
         self, node_id: int, peer_address: str = "", *, timeout: float | None = None, forward: bool | None = None
@@ -760,7 +748,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         :param peer_address: where it runs now, if that is not its address in the cluster.
         """
-        return self._change("replace_member", {"node_id": node_id, "peer_address": peer_address}, timeout, forward)
+        return self._change(ops.ReplaceMember(node_id, peer_address), timeout, forward)
 
     def change_membership(
         self,
@@ -776,8 +764,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :param retain: keep the voters that are left out as learners; else they are removed permanently.
         :param force: make the change even if fewer than a quorum of the new voters are reachable.
         """
-        arguments = {"voters": sorted(set(voters)), "retain": retain, "force": force}
-        return self._change("change_membership", arguments, timeout, forward)
+        return self._change(ops.ChangeMembership(sorted(set(voters)), retain, force), timeout, forward)
 
     def change_address(
         self,
@@ -795,13 +782,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :param force: skip that check, for a member that will move later. The others call it at its old address until it
             responds at the new one.
         """
-        arguments = {
-            "node_id": node_id,
-            "peer_address": peer_address,
-            "client_address": client_address,
-            "force": force,
-        }
-        return self._change("change_address", arguments, timeout, forward)
+        return self._change(ops.ChangeAddress(node_id, peer_address, client_address, force), timeout, forward)
 
     def transfer_leadership(
         self, target: int | None = None, *, timeout: float | None = None, forward: bool | None = None
@@ -813,7 +794,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         :raises TransferFailed: if the voter did not take over. The old leader continues.
         """
-        return self._operate("transfer_leadership", {"target": target}, timeout, forward)
+        return self._operate(ops.TransferLeadership(target), timeout, forward)
 
     def trigger(self, what: str, upto: int | None = None) -> Deferred[None]:
         """Manually trigger an action that normally happens automatically.

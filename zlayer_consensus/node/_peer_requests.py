@@ -72,6 +72,7 @@ from ._context import NodeContext, Part
 from ._driver import Driver
 from ._initial_members import name_digest
 from ._lifecycle import end_all, error_in
+from ._operations import decode_operation
 from ._replies import describe
 from ._snapshot_transfer import SnapshotReceiver
 from .commands._command_check import CommandCheck
@@ -473,10 +474,7 @@ class ForwardServer(Part):
         """Execute an administrative operation that another node has forwarded."""
         if not 0 < request.timeout_ms <= MAX_TIMEOUT_MS:
             raise InvalidMessage(f"timeout_ms is {request.timeout_ms}")
-        try:
-            arguments = _cbor.loads(request.arguments, max_items=_cbor.FEW_ITEMS)
-        except _cbor.CborError as error:
-            raise InvalidMessage(str(error)) from error
+        operation = decode_operation(request.operation, request.arguments)
         refusal = self._refusal(envelope, request)
         if refusal is not None:
             return OperateReply(*_encode_error(refusal))
@@ -484,9 +482,7 @@ class ForwardServer(Part):
             raise Overloaded("forwarded operations", _MAX_OPERATIONS)
         self._operations += 1
         try:
-            result = await self._admin.forwarded(request.operation, arguments, request.timeout_ms / 1000)
-        except InvalidMessage:
-            raise
+            result = await self._admin.execute(operation, request.timeout_ms / 1000)
         except Exception as error:
             return OperateReply(*_encode_error(error))
         finally:

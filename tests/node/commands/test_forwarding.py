@@ -482,7 +482,7 @@ class ForwardingTests(NodeTestCase):
             forever.append(Deferred())
             return await forever[-1]
 
-        self.patch(parts(self.lead).admin, "forwarded", stuck)
+        self.patch(parts(self.lead).admin, "execute", stuck)
         term = self.follower.metrics().term
         requests = [OperateRequest(term, 0, n, "remove_learner", b"\xa1gnode_id\x09", 1000) for n in range(66)]
         waiting: list[Deferred[Any]] = [self.lead.handle(envelope, each) for each in requests[:65]]

@@ -215,7 +215,9 @@ class MembershipTests(NodeTestCase):
             ("remove_learner", b"\xa1gnode_id\xf5"),
             ("remove_learner", b"\xff"),
             ("remove_learner", b"\x9a\x00\x01\x00\x00" + b"\x80" * (1 << 16)),
+            ("remove_learner", b"\xa2gnode_id\x09eextra\x01"),
             ("add_voter", good),
+            ("change_membership", b"\xa3eforce\xf4fretain\xf4fvoters\x81ctwo"),
         )
         for number, (name, payload) in enumerate(cases):
             with self.subTest(name=name, payload=payload):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import attrs
@@ -44,6 +44,7 @@ from ...raft import EntryKind, RaftCore
 from ...types import RaftTypes
 from .._clock import Timer
 from .._context import NodeContext, Part
+from .._operations import Operation
 from .._replies import describe
 from ..members._address_book import AddressBook
 from ..members._peers import Peers
@@ -291,13 +292,13 @@ class ForwardClient(Part):
     def _failed(self, failure: Failure, sent: _Sent) -> None:
         self._end(sent, [self._meaning(failure)] * len(sent.proposals))
 
-    async def operation(self, name: str, arguments: Mapping[str, Any], timeout: float) -> Any:
+    async def operation(self, operation: Operation, timeout: float) -> Any:
         """Have the leader execute an administrative operation; return its result as plain data."""
         leader = self._book.leader()
         if leader is None:
             raise self._book.not_leader()
         request = OperateRequest(
-            self._core.term, *self._next_numbers(), name, _cbor.dumps(dict(arguments)), _milliseconds(timeout)
+            self._core.term, *self._next_numbers(), operation.name, operation.encode(), _milliseconds(timeout)
         )
         try:
             # The network's timeout starts anew while earlier requests are arriving; the caller's must not.
