@@ -215,6 +215,11 @@ class RefusedTests(SynchronousTestCase):
         row = {"id": 1, "peer": "a:1", "client": "a:2", "weight": 3}
         self.refused("cluster.members[1].weight", None, "unknown key", cluster__members=[row])
 
+    def test_errors_do_not_suggest_internal_settings(self) -> None:
+        error = self.assertRaises(ConfigFileError, parse, BOOTSTRAP, raft__log_cache_bytes=0)
+        self.assertIn("unknown key", error.rule)
+        self.assertNotIn("log_cache_bytes", error.rule)
+
     def test_a_fraction_where_an_integer_belongs(self) -> None:
         """Also when something in the process has resolved the annotations, which changes the class for good."""
         attrs.resolve_types(ConsensusConfig)
