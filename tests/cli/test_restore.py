@@ -1,0 +1,175 @@
+"""``zconsensus backup --directory``, and ``restore`` with the backups of survivors: what they show, ask and write."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from click.testing import Result
+
+from tests.kits.cli import CliTestCase, fingerprint, flip, log_in, make_log, members, put, records, segments, write
+from zlayer_consensus.cli import _backup, _output
+from zlayer_consensus.daemon.config._effective import effective_config
+from zlayer_consensus.daemon.config._parser import load_config
+from zlayer_consensus.errors import StorageLocked
+from zlayer_consensus.storage import RealFileSystem
+
+
+def damage(directory: Path, index: int) -> None:
+    """Damage the record with an entry."""
+    for path in segments(directory):
+        for record in records(path):
+            if record.entries and record.first == index:
+                flip(path, record.position + 100)
+
+
+class BackupDirectoryTests(CliTestCase):
+    def setUp(self) -> None:
+        super().setUp()
+        make_log(self.data, 30)
+        self.file = self.root / "node.backup"
+
+    def back_up(self, *options: object, exit_code: int = 0) -> Result:
+        return self.run_program("backup", "--directory", self.data, self.file, *options, exit_code=exit_code)
+
+    def test_directory_is_not_changed(self) -> None:
+        damage(self.data, 21)
+        before = fingerprint(self.data)
+        self.back_up()
+        self.assertEqual(fingerprint(self.data), before)
+
+    def test_command_and_verify_say_what_was_left_out(self) -> None:
+        damage(self.data, 21)
+        text = self.back_up().stdout
+        self.assertIn("no snapshot; entries up to 19 are known to be committed", text)
+        self.assertIn("the record's checksum does not match", text)
+        self.assertIn("left out     entries 21 to 30; those up to 29 were committed", text)
+        self.assertEqual(self.run_program("backup", "--verify", self.file).stdout, text)
+        found = json.loads(self.run_program("backup", "--verify", self.file, "--json").stdout)
+        self.assertEqual((found["index"], found["commit_index"], found["directory"]["found_index"]), (20, 19, 30))
+
+    def test_standard_output_gets_the_same_backup(self) -> None:
+        self.assertNotIn("left out", self.back_up().stdout)
+        self.assertEqual(self.run_program("backup", "--directory", self.data, "-").stdout_bytes, self.file.read_bytes())
+
+    def test_directory_of_a_running_node_is_refused(self) -> None:
+        with log_in(self.data):
+            self.assertIn(f"the node is running, as process {os.getpid()}", self.back_up(exit_code=4).output)
+        self.assertEqual(os.listdir(self.root), ["node-1"])
+
+    def test_node_cannot_start_during_the_backup(self) -> None:
+        refused = []
+
+        def start_node(arriving: Any, data: bytes, take: Any = _backup._Arriving.take) -> None:
+            refused.append(self.assertRaises(StorageLocked, RealFileSystem().lock, str(self.data / "LOCK")))
+            take(arriving, data)
+
+        with mock.patch.object(_backup._Arriving, "take", start_node):
+            self.back_up()
+        self.assertTrue(refused)
+
+    def test_copy_without_the_lock_file_is_accepted(self) -> None:
+        (self.data / "LOCK").unlink()
+        self.back_up()
+
+    def test_nothing_intact_leaves_no_file(self) -> None:
+        damage(self.data, 1)
+        self.back_up(exit_code=5)
+        self.assertEqual(os.listdir(self.root), ["node-1"])
+
+    def test_wrong_usage_is_refused(self) -> None:
+        self.back_up("--stale", exit_code=2)
+        self.back_up("--verify", exit_code=2)
+        self.run_program("backup", "--directory", self.data, self.data / "snap" / "x", exit_code=2)
+        self.run_program("backup", "--directory", self.root / "missing", self.file, exit_code=4)
+
+
+class RestoreSurvivorsTests(CliTestCase):
+    """Nodes 1 and 2 of five have survived. Each has entries of its own after entry 30."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.out = self.root / "new"
+        self.files = [self.survivor(1, 40, 3), self.survivor(2, 35, 2)]
+
+    def survivor(self, node_id: int, last: int, term: int, damaged: int = 0) -> Path:
+        directory, file = self.root / f"node-{node_id}", self.root / f"{node_id}.backup"
+        make_log(directory, 30, node_id, members(1, 2, 3, 4, 5))
+        with log_in(directory, node_id) as log:
+            for index in range(31, last + 1):
+                write(log, put(index, term), commit=index - 1 if damaged else 30)
+        damage(directory, damaged)
+        self.run_program("backup", "--directory", directory, file)
+        return file
+
+    def restore(self, *options: object, exit_code: int = 0, **more: Any) -> Result:
+        return self.run_program("restore", *self.files, "--out", self.out, *options, exit_code=exit_code, **more)
+
+    def test_output_shows_what_is_kept_and_what_may_be_lost(self) -> None:
+        self.files.append(self.survivor(3, 50, 3, damaged=33))
+        found = self.restore("--node", "a", "--yes")
+        self.assertRegex(found.stdout, r"1 +40 +3 +30 +\S+1.backup, chosen")
+        self.assertIn("3.backup, from a damaged directory", found.stdout)
+        self.assertIn("kept      entries up to 31, which are known to be committed", found.stdout)
+        self.assertIn("kept      entries 32 to 40, which may not have been committed", found.stdout)
+        self.assertIn(f"dropped   entries 31 to 35 of {self.files[1]}", found.stdout)
+        self.assertIn("3.backup lacks entries 33 to 50; those up to 49 were committed", found.stdout)
+        self.assertIn("lost      any writes after entry 40", found.stdout)
+        self.assertIn("move its data directory away before a new node starts", found.stderr)
+        self.assertNotIn("simply start", found.output)
+
+    def test_json_has_the_backups_the_plan_and_the_directories(self) -> None:
+        lines = [json.loads(line) for line in self.restore("--node", "a", "--yes", "--json").stdout.splitlines()]
+        self.assertEqual([line["kind"] for line in lines], ["backup", "backup", "restore_plan", "restored"])
+        self.assertEqual(lines[2]["chosen"], str(self.files[0]))
+        self.assertEqual(lines[2]["dropped"], [{"file": str(self.files[1]), "first": 31, "last": 35}])
+        self.assertEqual((lines[3]["directory"], lines[3]["cluster_name"]), (str(self.out / "a" / "data"), "zlayer"))
+
+    def test_nothing_is_written_without_confirmation(self) -> None:
+        self.assertIn("--yes", self.restore("--node", "a", exit_code=2).output)
+        with mock.patch.object(_output, "sys", mock.Mock(stdout=None, stderr=None)):  # standard input is a terminal
+            self.restore("--node", "a", input="n\n", exit_code=130)
+            self.assertFalse(self.out.exists())
+            self.restore("--node", "a", input="y\n")
+        self.assertTrue((self.out / "a" / "data").exists())
+
+    def test_intact_majority_is_told_that_it_can_simply_be_started(self) -> None:
+        self.files.append(self.survivor(3, 30, 1))
+        said = self.restore("--node", "a", exit_code=2).stderr
+        self.assertRegex(said, r"intact survivors \(1, 2, 3\) are a majority.*simply start them")
+
+    def test_backups_of_different_clusters_are_refused(self) -> None:
+        self.restore("--node", "a", "--yes")
+        self.files.append(self.root / "new.backup")
+        self.run_program("backup", "--directory", self.out / "a" / "data", self.files[-1])
+        self.assertIn("different clusters", self.restore("--node", "b", "--yes", exit_code=4).output)
+        self.assertFalse((self.out / "b").exists())
+
+    def test_named_nodes_get_a_configuration_and_a_certificate_that_fit_their_data(self) -> None:
+        self.restore("--node", "alpha", "--node", "beta", "--peer-port", 7101, "--cluster-name", "shop", "--yes")
+        found = [effective_config(load_config(str(self.out / name / "node.toml"))) for name in ("alpha", "beta")]
+        self.assertEqual([(each.config.node_id, each.config.name) for each in found], [(1, "alpha"), (2, "beta")])
+        self.assertEqual([(len(each.cluster_id), each.ignored) for each in found], [(16, ())] * 2)
+        config = self.of_kind("entry", "dump", self.out / "beta" / "data", "--type", "config")[-1]["config"]
+        self.assertEqual([each["peer"] for each in config["members"]], ["127.0.0.1:7101", "127.0.0.1:7102"])
+
+    def test_directory_of_init_keeps_its_authority_and_tokens(self) -> None:
+        self.run_program("init", self.out, "a=10.0.0.1", "--token", "shop")
+        self.assertIn("exists already", self.restore("--node", "a=10.0.0.1", "--yes", exit_code=2).output)
+        old = (self.out / "a").rename(self.root / "old")
+        self.restore("--node", "a=10.0.0.1", "--yes")
+        for name in ("authority.pem", "tokens/shop", "node.toml", "zconsensus.service"):
+            self.assertEqual((self.out / "a" / name).read_bytes(), (old / name).read_bytes())
+
+    def test_failure_after_the_data_is_written_leaves_no_folder(self) -> None:
+        self.assertIn("too long", self.restore("--node", "a", "--node", "x" * 70, "--yes", exit_code=2).output)
+        self.assertEqual(os.listdir(self.out), ["authority"])
+
+    def test_wrong_nodes_are_refused(self) -> None:
+        member = ("--member", "1=a:1,a:2")
+        for options in ((), ("--node", "a", *member), (*member, "--token", "t"), ("--node", "..")):
+            self.restore(*options, "--yes", exit_code=2)
+        self.assertFalse(self.out.exists())
