@@ -30,11 +30,15 @@ ELSEWHERE = re.compile(r"\b(docker|kubectl|make|m pip|m venv|ssh -L|tests\.\w+|z
 FAILED = "(failed)"
 
 INIT = r"""
-zconsensus() {  # also types the commands that "init" prints for other machines, and waits for the nodes
-    [[ "$1 $2" =~ ^init\ (cluster|new)$ ]] || { command zconsensus "$@"; return; }
-    command zconsensus "$@" | tee printed
-    . <(sed -nE 's/^  (start=|tar )/\1/p' printed) >/dev/null
-    command zconsensus status --wait --config $2/node-1/node.toml >/dev/null
+start_nodes() {  # types the commands that "init" or "restore" has printed for other machines, and waits for the nodes
+    . <(sed -nE 's/^ +(start=|load=|tar )/\1/p' printed) >/dev/null
+    command zconsensus status --wait --config $1/node-1/node.toml >/dev/null
+}
+zconsensus() {
+    [[ "$1 $2" =~ ^(init\ (cluster|new)$|restore) ]] || { command zconsensus "$@"; return; }
+    command zconsensus "$@" >printed 2>&1
+    cat printed
+    [[ $1 == restore ]] || start_nodes $2
 }
 """
 CLUSTER = f"""{INIT}
@@ -170,6 +174,7 @@ class PagesTests(SynchronousTestCase):
                 touch constraints.txt zlayer_consensus-{VERSION}-py3-none-any.whl
             """,
             meanwhile={
+                "zconsensus get greeting --config new": "start_nodes new",
                 "twistd zconsensus --check": "for n in 1 2 3; do ssh root@10.0.0.1$n systemctl stop zconsensus; done",
                 "zconsensus status\n": status,
                 "zconsensus member list": "ssh root@10.0.0.2 systemctl start zconsensus",
@@ -208,13 +213,24 @@ class PagesTests(SynchronousTestCase):
         )
 
     def test_loss_of_a_majority(self) -> None:
-        lost = """
+        """Of three nodes, one is lost, and one is damaged. Only the third has the last write in an intact log."""
+        disaster = r"""
             export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
-            zconsensus put colour red && zconsensus snapshot && zconsensus put colour blue
-            for n in 3 4 5; do ssh root@10.0.0.$n systemctl stop zconsensus; done
+            zconsensus transfer node-1; zconsensus put colour red; zconsensus snapshot
+            ssh root@10.0.0.3 systemctl stop zconsensus
+            for n in 1 2 3 4 5 6; do zconsensus put key-$n value; done
+            zconsensus put colour blue
+            unset ZCONSENSUS_CONFIG
         """
-        five = CLUSTER.replace("10.0.0.3", "10.0.0.3 node-4=10.0.0.4 node-5=10.0.0.5")
-        self.follow("disaster", before=f"{five}{lost}")
+        damage = r"""
+            ssh root@10.0.0.2 '
+                cd /var/lib/zconsensus
+                at=$(zconsensus log dump . | sed -nE "s/^ *@([0-9]+) +batch.*/\1/p" | tail -4 | head -1)
+                printf "\356" | dd of=$(ls wal/*.seg | tail -1) bs=1 seek=$((at + 70)) conv=notrunc status=none
+            '
+        """
+        meanwhile = {"mkdir -m 700 rescue": damage, "zconsensus status --wait": "start_nodes cluster"}
+        self.follow("disaster", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
 
     def test_http(self) -> None:
         self.follow("http-api", "etcd", "client", before=f"{PLAIN}cp {DOCS}/examples/next_number.py .")

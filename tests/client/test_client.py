@@ -361,7 +361,7 @@ class OtherClusterTests(ClientTestCase):
         self.assertEqual((set(self.addresses()), self.cluster.statuses), ({TUNNEL}, 1))
 
     def test_cluster_that_is_replaced(self) -> None:
-        """As by restore or recover. Only a new client uses the new one."""
+        """As by a restore. Only a new client uses the new one."""
         self.result(self.client.put(b"a", b""))
         self.cluster.foreign.add(TUNNEL)
         for _ in range(2):

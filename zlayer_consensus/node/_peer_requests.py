@@ -461,7 +461,7 @@ class ForwardServer(Part):
             _, owner = decode_registration(payload)
             payload = SessionSettings.of(self._config).encode(owner)
         elif kind == EntryKind.NOOP:
-            payload = bytes(len(payload))  # any other content is the note of a recovery
+            payload = bytes(len(payload))  # any other content is the note of a restore
         elif len(payload) <= self._config.max_proposal_bytes:
             command = self._types.decode_request(payload)
             self._node.release.check_command(command, self._core.settled_membership)

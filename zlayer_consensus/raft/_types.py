@@ -112,7 +112,7 @@ class FeatureLevels(NamedTuple):
             raise VersionTooOld(str(needed), str(self))
 
     def for_new_cluster(self) -> FeatureLevels:
-        """Return the levels of a restored or recovered cluster, whose members must all know :data:`NEW_CLUSTER`."""
+        """Return the levels of a restored cluster, whose members must all know :data:`NEW_CLUSTER`."""
         return self._replace(toolkit=max(self.toolkit, 2))
 
     def __str__(self) -> str:
@@ -122,7 +122,7 @@ class FeatureLevels(NamedTuple):
 TOOLKIT_LEVEL = 2
 """The highest toolkit level that this version understands. Level 2 has added :data:`NEW_CLUSTER`."""
 NEW_CLUSTER = b"new cluster:"
-"""Begins the payload of the no-op with which a restored or recovered cluster starts; a note in CBOR follows. The state
+"""Begins the payload of the no-op with which a restored cluster starts; a note in CBOR follows. The state
 machine is notified at this entry. It is not a kind of its own, so that an older version can read the log far enough
 to report that it is too old."""
 FIRST_LEVELS = FeatureLevels(1, 1)

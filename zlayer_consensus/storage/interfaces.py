@@ -180,7 +180,7 @@ class IStateMachine(Interface):
         until ``restore`` is done.
 
     It may also have a method ``on_new_cluster(context)``, which every replica calls at the first entry of a cluster
-    that was restored or recovered. See :ref:`new-cluster`.
+    that was restored. See :ref:`new-cluster`.
     """
 
     def apply(command: Any, context: ApplyContext) -> Any:

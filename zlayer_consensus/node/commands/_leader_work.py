@@ -33,7 +33,7 @@ class Leadership(Generic[Request, Response]):
     Only the node creates instances.
 
     :ivar term: the term. No other node leads in it, and every later leader has a higher one, so it is a fencing token.
-        This holds only within one cluster id: a cluster that was restored or recovered may use a term again.
+        This holds only within one cluster id: a cluster that was restored may use a term again.
     """
 
     def __init__(self, term: int, node: NodeContext, propose: Callable[..., Deferred[Response]]) -> None:
