@@ -279,10 +279,10 @@ class LeaderChangeTests(TransferCase):
         self.check()
 
     def test_leader_that_dies_and_receiver_that_restarts(self) -> None:
-        """What the receiver finds on its disk is of a leader that is no more."""
+        """The parts from the dead leader are deleted at the start, and the new leader sends its own snapshot."""
         self.cluster.crash(self.lead_id)
         self.restart(orderly=False)
-        self.assertEqual(self.unfinished(), [self.first])
+        self.assertEqual(self.unfinished(), [])
         self.cluster.until(lambda: self.other.is_leader)
         self.check()
 
