@@ -146,6 +146,19 @@ class EveryRouteTests(AccessCase):
         status = json.loads(self.ask("GET", "/v1/status", "monitor").body)
         self.assertEqual((status["digest"], status["open"], status["rights"]), (None, False, None))
 
+    def test_store_routes_check_rights_before_404_with_another_application(self) -> None:
+        self.add("writer", read=ALL, write=ALL)
+        self.add("monitor")
+        http: Any = StubTreq(client_resource(self.node, None, self.clock, clients=self.clients))
+
+        def code(method: str, path: str, name: str) -> int:
+            headers = {"Authorization": f"Bearer {self.token(name)}"}
+            return int(self.successResultOf(http.request(method, f"http://127.0.0.1{path}", headers=headers)).code)
+
+        for method, path in (("GET", "/v1/kv"), ("PUT", "/v1/kv/key"), ("POST", "/v3/kv/put")):
+            self.assertEqual((code(method, path, "unknown"), code(method, path, "writer")), (401, 404), path)
+        self.assertEqual(code("PUT", "/v1/kv/key", "monitor"), 403)
+
     def test_the_root_leads_to_the_page_without_a_token(self) -> None:
         self.add("monitor")
         self.assertIn(b"<title>", self.ask("GET", "/").body)
