@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 
 from .._encoding import _cbor
+from .._encoding._validation import validate
 from ..raft import Membership, default_name
 
 _CLUSTER_ID_BYTES = 16
@@ -43,11 +44,9 @@ def decode_members(listed: bytes) -> tuple[str, list[InitialMember]]:
 
     :raises ValueError: if the bytes are not such a list.
     """
-    try:
-        name, rows = _cbor.loads(listed, max_items=_cbor.FEW_ITEMS)
-        return str(name), [InitialMember(*row) for row in rows]
-    except (TypeError, LookupError) as error:
-        raise ValueError(f"no list of members: {error}") from None
+    plain = _cbor.loads(listed, max_items=_cbor.FEW_ITEMS)
+    name, rows = validate(plain, tuple[str, list[tuple[int, str, str, str]]], "initial members")
+    return name, [InitialMember(*row) for row in rows]
 
 
 def cluster_id_of(cluster_name: str, initial: Membership) -> bytes:

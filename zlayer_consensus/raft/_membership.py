@@ -10,11 +10,14 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct, structs
 
 from .._encoding import _cbor
+from .._encoding._validation import validate
 from ..errors import MembershipRefused
-from ._types import FIRST_LEVELS, FeatureLevels
+from ._types import FIRST_LEVELS, FeatureLevels, NodeId
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,80}", re.ASCII)
 _MEMBERS_NAME = re.compile(_NAME.pattern + "(~[0-9]{1,19})?", re.ASCII)
@@ -124,6 +127,19 @@ class ChangeAddress:
 
 
 MembershipChange = AddLearner | RemoveLearner | ReplaceMember | ChangeVoters | ChangeAddress
+
+
+class _PlainMembership(Struct, forbid_unknown_fields=True):
+    """A :class:`Membership` as it is encoded. Each member is a list of its fields, which ``_check_member`` checks."""
+
+    voters: frozenset[NodeId]
+    outgoing: frozenset[NodeId]
+    members: list[Annotated[list[Any], Meta(min_length=7, max_length=7)]]
+    auto_promote: frozenset[NodeId]
+    retain: frozenset[NodeId]
+    tombstones: frozenset[NodeId]
+    levels: FeatureLevels
+    schema: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -342,15 +358,10 @@ class Membership:
 
         :raises ValueError: if a key or type is wrong, or an invariant is violated.
         """
-        id_sets = {"voters", "outgoing", "auto_promote", "retain", "tombstones"}
-        names = id_sets | {"members", "levels", "schema"}
-        if not isinstance(plain, dict) or set(plain) != names:
-            raise ValueError("a configuration has exactly the keys " + ", ".join(sorted(names)))
+        found = validate(plain, _PlainMembership, "configuration")
         members: dict[int, Member] = {}
         taken: set[str] = set()
-        for row in _list(plain["members"], "members"):
-            if not isinstance(row, list) or len(row) != 7:
-                raise ValueError("a member is a list of seven values")
+        for row in found.members:
             member = Member(*row)
             try:
                 _check_member(member)
@@ -362,17 +373,11 @@ class Membership:
                 raise ValueError(f"two members are called {member.name}")
             taken.add(member.name)
             members[member.node_id] = member
-        sets = {name: _ids(plain[name], name) for name in id_sets}
-        if not (sets["voters"] | sets["outgoing"] | sets["auto_promote"] | sets["retain"]) <= set(members):
+        if not (found.voters | found.outgoing | found.auto_promote | found.retain) <= set(members):
             raise ValueError("a voter or learner is not among the members")
-        if sets["tombstones"] & set(members):
+        if found.tombstones & set(members):
             raise ValueError("a member is tombstoned")
-        levels = _list(plain["levels"], "levels")
-        if len(levels) != 2 or not all(_is_id(level) for level in levels):
-            raise ValueError("the feature levels are two positive integers")
-        if type(plain["schema"]) is not bytes:
-            raise ValueError("the schema is a byte string")
-        return cls(members=members, levels=FeatureLevels(*levels), schema=plain["schema"], **sets)
+        return cls(**structs.asdict(found) | {"members": members})
 
 
 def _moved(member: Member, address: str) -> Member:
@@ -383,25 +388,8 @@ def _moved(member: Member, address: str) -> Member:
     return dataclasses.replace(member, peer_address=address, former_address=former, planned=False)
 
 
-def _is_id(value: object) -> bool:
-    return type(value) is int and 0 < value < 1 << 63
-
-
-def _list(value: Any, name: str) -> list[Any]:
-    if not isinstance(value, list):
-        raise ValueError(f"{name} is not a list")
-    return value
-
-
-def _ids(value: Any, name: str) -> frozenset[int]:
-    ids = _list(value, name)
-    if not all(_is_id(node_id) for node_id in ids):
-        raise ValueError(f"{name} holds something that is not a node id")
-    return frozenset(ids)
-
-
 def _check_member(member: Member) -> None:
-    if not _is_id(member.node_id):
+    if type(member.node_id) is not int or not 0 < member.node_id < 1 << 63:
         raise MembershipRefused("invalid", f"{member.node_id!r} is not a node id (a positive integer)")
     incarnation: object = member.incarnation
     if not isinstance(incarnation, bytes) or len(incarnation) != 16:

@@ -448,6 +448,11 @@ class ManifestTests(SynchronousTestCase):
         for data in (b"", b"\x80", encode_manifest(self.manifest()) + b"\x00", encode_manifest(self.manifest())[:-1]):
             self.assertRaises(ValueError, decode_manifest, data)
 
+    def test_error_names_the_key_or_the_later_format(self) -> None:
+        good = _cbor.loads(encode_manifest(self.manifest()))
+        for change, said in (({"time_ms": -1}, "manifest.time_ms"), ({"format": 2, "new": 1}, "format 2 is not")):
+            self.assertIn(said, str(self.assertRaises(ValueError, decode_manifest, _cbor.dumps(good | change))))
+
     def test_one_encoding(self) -> None:
         """A transfer is known by its manifest's digest: another encoding of the same is refused."""
         good = _cbor.loads(encode_manifest(self.manifest()))

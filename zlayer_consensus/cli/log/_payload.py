@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 from typing import Any
@@ -152,7 +151,7 @@ def _cut(text: str) -> str:
 
 def _session(payload: bytes) -> dict[str, int | str]:
     settings, owner = decode_registration(payload)
-    return dataclasses.asdict(settings) | ({"owner": owner} if owner else {})
+    return settings._asdict() | ({"owner": owner} if owner else {})
 
 
 def _describe_session(settings: Mapping[str, int | str]) -> str:

@@ -15,7 +15,6 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ..._backoff import backoff
-from ..._encoding import _cbor
 from ...errors import (
     BootstrapMismatch,
     ClusterMismatch,
@@ -427,7 +426,7 @@ def _where(member: InitialMember) -> str:
 
 def _listed(members: bytes) -> str:
     try:
-        name, rows = _cbor.loads(members, max_items=_cbor.FEW_ITEMS)
-        return _names((row[0], row[1]) for row in rows) + f" (cluster name {name!r})"
-    except (ValueError, TypeError, LookupError):
+        name, found = decode_members(members)
+        return _names((each.node_id, each.peer_address) for each in found) + f" (cluster name {name!r})"
+    except ValueError:
         return "one that cannot be read" if members else "none, it joined another cluster"

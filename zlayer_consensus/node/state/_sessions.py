@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator
-from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
+from msgspec import Meta
 from sortedcontainers import SortedSet
 
 from ..._encoding import _cbor
+from ..._encoding._validation import U64, validate
 from ...config import ConsensusConfig
 from ...errors import ConsensusError, ResultUnavailable, SessionExpired, SessionSequenceReused, SessionSequenceStale
 
@@ -26,10 +27,10 @@ _SMALL_REPLY = 64
 _AT_ONCE = 16
 """The most sessions that one entry removes, and the most replies that it drops, so that it does not block the loop."""
 _DROPPED = "the node no longer keeps it"
+_Positive = Annotated[int, Meta(ge=1)]
 
 
-@dataclass(frozen=True, slots=True)
-class SessionSettings:
+class SessionSettings(NamedTuple):
     """The settings for expiry. All replicas have the same ones, because the newest SESSION entry carries them.
 
     :param ttl_ms: idle time after which a session expires, as the cluster counts it (``Entry.elapsed_ms``).
@@ -38,10 +39,10 @@ class SessionSettings:
     :param reply_bytes: size of all replies together; the largest go first.
     """
 
-    ttl_ms: int
-    max_sessions: int
-    window: int
-    reply_bytes: int
+    ttl_ms: _Positive
+    max_sessions: _Positive
+    window: _Positive
+    reply_bytes: _Positive
 
     @classmethod
     def of(cls, config: ConsensusConfig) -> SessionSettings:
@@ -55,21 +56,7 @@ class SessionSettings:
         """
         if not isinstance(owner, str):
             raise ValueError(f"the owner of a session must be a string, not {type(owner).__name__}")
-        return _cbor.dumps([*self.plain(), owner] if owner else self.plain())
-
-    def plain(self) -> list[int]:
-        """Return the four values as a list."""
-        return [self.ttl_ms, self.max_sessions, self.window, self.reply_bytes]
-
-    @classmethod
-    def from_plain(cls, plain: Any) -> SessionSettings:
-        """Convert the result of :meth:`plain`.
-
-        :raises ValueError: if it is not a list of four positive integers.
-        """
-        if not isinstance(plain, list) or len(plain) != 4 or not all(type(v) is int and v > 0 for v in plain):
-            raise ValueError("session settings are four positive integers")
-        return cls(*plain)
+        return _cbor.dumps([*self, owner] if owner else self)
 
 
 def decode_registration(payload: bytes) -> tuple[SessionSettings, str]:
@@ -77,15 +64,9 @@ def decode_registration(payload: bytes) -> tuple[SessionSettings, str]:
 
     :raises ValueError: if it is not such a payload.
     """
-    plain, owner = _split_owner(_cbor.loads(payload, max_items=_cbor.FEW_ITEMS))
-    return SessionSettings.from_plain(plain), owner
-
-
-def _split_owner(plain: Any) -> tuple[Any, str]:
-    """Separate a list of four values from the owner that may follow them."""
-    if isinstance(plain, list) and len(plain) == 5 and isinstance(plain[4], str):
-        return plain[:4], plain[4]
-    return plain, ""
+    plain = validate(_cbor.loads(payload, max_items=_cbor.FEW_ITEMS), list[Any], "registration")
+    owner = validate(plain.pop(), str, "owner") if len(plain) == 5 else ""
+    return validate(plain, SessionSettings, "session settings"), owner
 
 
 class _Kept(NamedTuple):
@@ -270,7 +251,7 @@ class SessionTable:
     def _chunks(
         sessions: list[tuple[int, _Session]], settings: SessionSettings | None, chunk_bytes: int
     ) -> Iterator[bytes]:
-        yield _cbor.dumps([_VERSION, None if settings is None else settings.plain()])
+        yield _cbor.dumps([_VERSION, settings])
         rows: list[Any] = []
         size = 0
         for session, known in sessions:
@@ -293,6 +274,16 @@ class SessionTable:
         yield _cbor.dumps([])
 
 
+class _Row(NamedTuple):
+    """A session in a snapshot, or a part of it. Each reply is its sequence and the fields of :class:`_Kept`."""
+
+    session: U64
+    last_ms: U64
+    floor: U64
+    replies: list[tuple[U64, bytes, U64, bytes | None]]
+    owner: str = ""
+
+
 class SessionLoader:
     """Rebuilds a table from the chunks that :meth:`SessionTable.snapshot` has returned."""
 
@@ -306,40 +297,24 @@ class SessionLoader:
         :raises ValueError: if the chunk is not part of a session table.
         """
         plain = _cbor.loads(chunk, max_items=_cbor.MANY_ITEMS)
-        if not isinstance(plain, list):
-            raise ValueError("a chunk of the session table is not a list")
         if self.table is None:
-            self.table = _empty_table(plain)
-        elif not plain:
-            self.done = True
-        else:
-            for row in plain:
+            version, settings = validate(plain, tuple[int, SessionSettings | None], "session table")
+            if version != _VERSION:
+                raise ValueError(f"the session table is not of version {_VERSION}")
+            self.table = SessionTable(settings)
+        elif rows := validate(plain, list[_Row], "session table"):
+            for row in rows:
                 self._add(self.table, row)
+        else:
+            self.done = True
 
     @staticmethod
-    def _add(table: SessionTable, row: Any) -> None:
-        row, owner = _split_owner(row)
-        if not isinstance(row, list) or len(row) != 4 or not _are_counts(row[:3]) or not isinstance(row[3], list):
-            raise ValueError("a session is not (id, last use, floor, replies)")
-        session, last_ms, floor, replies = row
+    def _add(table: SessionTable, row: _Row) -> None:
+        session, last_ms, floor, replies, owner = row
         known = table._sessions.get(session) or table._add(session, _Session(last_ms, floor, {}, 0, owner))
-        for reply in replies:
-            if not isinstance(reply, list) or len(reply) != 4 or not _are_counts([reply[0], reply[2]]):
-                raise ValueError("a kept reply is not (sequence, digest, index, reply)")
-            if not isinstance(reply[1], bytes) or not isinstance(reply[3], bytes | None):
-                raise ValueError("a kept reply is not bytes")
-            kept = known.replies[reply[0]] = _Kept(*reply[1:])
-            table._count(session, reply[0], kept)
-
-
-def _empty_table(head: list[Any]) -> SessionTable:
-    if len(head) != 2 or head[0] != _VERSION:
-        raise ValueError(f"the session table is not of version {_VERSION}")
-    return SessionTable(None if head[1] is None else SessionSettings.from_plain(head[1]))
-
-
-def _are_counts(values: list[Any]) -> bool:
-    return all(type(value) is int and value >= 0 for value in values)
+        for sequence, digest, at, reply in replies:
+            kept = known.replies[sequence] = _Kept(digest, at, reply)
+            table._count(session, sequence, kept)
 
 
 def _digest(payload: bytes) -> bytes:

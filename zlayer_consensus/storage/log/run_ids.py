@@ -9,10 +9,12 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
 from zlib import crc32
 
-from ..._encoding._cbor import CborError, dumps, loads
+from msgspec import Struct, structs
+
+from ..._encoding._cbor import dumps, loads
+from ..._encoding._validation import U64, validate
 from ...errors import StorageCorrupt
 from ...raft import NO_RUN_ID, NONCE_BYTES, RunId
 from ..files import IFile, IFileSystem
@@ -153,15 +155,18 @@ class RunIdFile:
         self._file.close()
 
 
+class _Slot(Struct):
+    """A :class:`RunIdRecord` as it is encoded. ``known`` has the incarnation and the run id of each other node."""
+
+    number: U64
+    count: U64
+    ids: bytes
+    known: list[tuple[bytes, U64, bytes]]
+
+
 def _write(file: IFile, record: RunIdRecord) -> None:
-    body = dumps(
-        {
-            "number": record.number,
-            "count": record.run_id.count,
-            "ids": record.run_id.ids,
-            "known": [[incarnation, *run_id] for incarnation, run_id in record.known_run_ids.items()],
-        }
-    )
+    known = [(incarnation, *run_id) for incarnation, run_id in record.known_run_ids.items()]
+    body = dumps(structs.asdict(_Slot(record.number, *record.run_id, known)))
     head = _HEAD.pack(_MAGIC, _VERSION, 0, len(body), crc32(body, _VERSION))
     assert len(head) + len(body) <= _SLOT_BYTES
     file.write(record.number % 2 * _SLOT_BYTES, head + body)
@@ -176,8 +181,8 @@ def _decode(slot: bytes) -> RunIdRecord | None:
     if (magic, version, reserved) != (_MAGIC, _VERSION, 0) or crc32(body, version) != check:
         return None
     try:
-        fields: Any = loads(body)
-        known_run_ids = {incarnation: RunId(count, ids) for incarnation, count, ids in fields["known"]}
-        return RunIdRecord(fields["number"], RunId(fields["count"], fields["ids"]), known_run_ids)
-    except (CborError, TypeError, ValueError, LookupError):
+        found = validate(loads(body), _Slot)
+    except ValueError:
         return None
+    known_run_ids = {incarnation: RunId(count, ids) for incarnation, count, ids in found.known}
+    return RunIdRecord(found.number, RunId(found.count, found.ids), known_run_ids)

@@ -10,10 +10,13 @@ from __future__ import annotations
 import hashlib
 import struct
 import zlib
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct, structs
 
 from ..._encoding import _cbor
-from ...raft import MAX_INDEX, MAX_TERM, LogId, Membership, SnapshotPoint
+from ..._encoding._validation import Sha256, validate
+from ...raft import MAX_INDEX, MAX_TERM, Index, LogId, Membership, SnapshotPoint, Term
 from ..interfaces import Manifest
 
 __all__ = [
@@ -44,10 +47,8 @@ _MAX_ITEMS = 1 << 16
 """Maximum number of values in a manifest, most of which belong to the parts and the configuration."""
 MAX_MANIFEST_FILE = 16 << 20
 """Maximum size of a manifest file."""
-_MAX_TIME = (1 << 63) - 1
 
 _FORMAT = 1
-_KEYS = frozenset({"format", "term", "index", "membership", "time_ms", "elapsed_ms", "parts", "installed"})
 _MAGIC = b"zsnapman"
 _SEAL = struct.Struct("<8sII32s")
 
@@ -127,20 +128,39 @@ def check_point(point: SnapshotPoint) -> None:
         raise ValueError(f"a snapshot cannot have the position {point.last}")
 
 
+_Time = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+_Part = tuple[Annotated[int, Meta(ge=_HEADER.size, le=PART_BYTES)], Sha256]
+
+
+class _AnyManifest(Struct):
+    """The key that a manifest has in every format."""
+
+    format: int
+
+
+class _PlainManifest(_AnyManifest, forbid_unknown_fields=True):
+    term: Term
+    index: Index
+    membership: dict[str, Any]
+    time_ms: _Time
+    elapsed_ms: _Time
+    parts: Annotated[tuple[_Part, ...], Meta(max_length=MAX_PARTS)]
+    installed: bool
+
+
 def encode_manifest(manifest: Manifest) -> bytes:
     """Encode a manifest for the wire. Equal manifests give the same bytes."""
     point = manifest.point
-    plain = {
-        "format": _FORMAT,
-        "term": point.last.term,
-        "index": point.last.index,
-        "membership": point.membership.to_plain(),
-        "time_ms": point.time_ms,
-        "elapsed_ms": point.elapsed_ms,
-        "parts": [[size, digest] for size, digest in manifest.parts],
-        "installed": manifest.installed,
-    }
-    return _cbor.dumps(plain)
+    plain = _PlainManifest(
+        _FORMAT,
+        *point.last,
+        point.membership.to_plain(),
+        point.time_ms,
+        point.elapsed_ms,
+        manifest.parts,
+        manifest.installed,
+    )
+    return _cbor.dumps(structs.asdict(plain))
 
 
 def decode_manifest(data: bytes) -> Manifest:
@@ -150,48 +170,16 @@ def decode_manifest(data: bytes) -> Manifest:
         its canonical form.
     """
     plain = _cbor.loads(data, max_items=_MAX_ITEMS)
-    if not isinstance(plain, dict) or "format" not in plain:
-        raise ValueError("a manifest must be a map with a format")
-    if plain["format"] != _FORMAT or type(plain["format"]) is not int:
-        raise ValueError(f"manifest format {plain['format']!r} is not supported (supported: {_FORMAT})")
-    if set(plain) != _KEYS:
-        raise ValueError("a manifest must have exactly the keys " + ", ".join(sorted(_KEYS)))
-    term, index, time_ms, elapsed_ms = (
-        _number(plain, name, limit)
-        for name, limit in (("term", MAX_TERM), ("index", MAX_INDEX), ("time_ms", _MAX_TIME), ("elapsed_ms", _MAX_TIME))
-    )
-    if type(plain["installed"]) is not bool:
-        raise ValueError("installed must be true or false")
-    point = SnapshotPoint(LogId(term, index), Membership.from_plain(plain["membership"]), time_ms, elapsed_ms)
+    if (version := validate(plain, _AnyManifest, "manifest").format) != _FORMAT:
+        raise ValueError(f"manifest format {version} is not supported (supported: {_FORMAT})")
+    found = validate(plain, _PlainManifest, "manifest")
+    membership = Membership.from_plain(found.membership)
+    point = SnapshotPoint(LogId(found.term, found.index), membership, found.time_ms, found.elapsed_ms)
     check_point(point)
-    rows = plain["parts"]
-    if not isinstance(rows, list) or len(rows) > MAX_PARTS:
-        raise ValueError(f"parts must be a list with at most {MAX_PARTS} items")
-    manifest = Manifest(point, _parts(rows), plain["installed"])
+    manifest = Manifest(point, found.parts, found.installed)
     if encode_manifest(manifest) != data:
         raise ValueError("the manifest is not in its canonical form")
     return manifest
-
-
-def _number(plain: dict[str, Any], name: str, limit: int) -> int:
-    value = plain[name]
-    if type(value) is not int or not 0 <= value <= limit:
-        raise ValueError(f"{name} must be an integer from 0 to {limit}")
-    return value
-
-
-def _parts(rows: list[Any]) -> tuple[tuple[int, bytes], ...]:
-    parts = []
-    for row in rows:
-        if not isinstance(row, list) or len(row) != 2:
-            raise ValueError("a part must consist of size and digest")
-        size, digest = row
-        if type(size) is not int or not _HEADER.size <= size <= PART_BYTES:
-            raise ValueError(f"the size of a part must be between {_HEADER.size} and {PART_BYTES}")
-        if type(digest) is not bytes or len(digest) != hashlib.sha256().digest_size:
-            raise ValueError("the digest of a part must be a SHA-256 digest")
-        parts.append((size, digest))
-    return tuple(parts)
 
 
 class ManifestDamage(ValueError):

@@ -1,0 +1,37 @@
+"""The encoding of a configuration, which is read from the log and from peers."""
+
+from typing import Any
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus.raft import Member, Membership
+
+GOOD = Membership.initial([Member(1, bytes(16), "a:1")]).to_plain()
+
+
+class FromPlainTests(SynchronousTestCase):
+    def error(self, plain: Any) -> str:
+        return str(self.assertRaises(ValueError, Membership.from_plain, plain))
+
+    def test_error_names_a_missing_or_unknown_key(self) -> None:
+        for key in GOOD:
+            self.assertIn(key, self.error({name: value for name, value in GOOD.items() if name != key}))
+        self.assertIn("witnesses", self.error({**GOOD, "witnesses": []}))
+
+    def test_error_names_the_key_of_an_invalid_value(self) -> None:
+        wrong: dict[str, list[Any]] = {
+            "members": [{}, [1], [GOOD["members"][0][:-1]], [[*GOOD["members"][0], 1]]],
+            "levels": [[1], [0, 1], [1, True], [1, 1 << 31]],
+            "schema": ["eA==", None],
+        }
+        for key in ("voters", "outgoing", "auto_promote", "retain", "tombstones"):
+            wrong[key] = [1, [0], [True], [1 << 63], [[1]]]
+        for key, values in wrong.items():
+            for value in values:
+                self.assertIn(f"configuration.{key}", self.error({**GOOD, key: value}))
+
+    def test_ids_must_be_consistent_with_the_members(self) -> None:
+        for key in ("voters", "outgoing", "auto_promote", "retain"):
+            self.assertIn("not among the members", self.error({**GOOD, key: [2]}))
+        self.assertIn("tombstoned", self.error({**GOOD, "tombstones": [1]}))
+        self.assertIn("twice", self.error({**GOOD, "members": GOOD["members"] * 2}))
