@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sys
 import tempfile
 from collections.abc import Mapping
 from typing import Any
@@ -14,7 +15,7 @@ from tests.kits.forked_cluster import ForkedCluster
 from tests.kits.node_cluster import NodeTestCase
 from zlayer_consensus.errors import ProposalTooLarge
 
-from . import answers, broken_off, full_disks, kill_all, large_log, snapshot_load, torture
+from . import answers, broken_off, full_disks, kill_all, large_log, memory, snapshot_load, torture
 from ._scene import CALM, QUICK, STORAGE, Scene
 from .catch_up import CatchUp, settings
 from .stopped import StoppedFollower, StoppedLeader
@@ -28,12 +29,18 @@ class Stories(TestCase):
     # Seconds; each takes less than 20 on an idle machine, and this one may be anything else.
     timeout = 600
 
-    def scene(self, raft: Mapping[str, Any], storage: Mapping[str, Any] = STORAGE, application: str = "kv") -> Scene:
+    def scene(
+        self,
+        raft: Mapping[str, Any],
+        storage: Mapping[str, Any] = STORAGE,
+        application: str = "kv",
+        make_cluster: type[ForkedCluster] = ForkedCluster,
+    ) -> Scene:
         from twisted.internet import reactor
 
         directory = tempfile.mkdtemp()
         self.addCleanup(shutil.rmtree, directory)
-        cluster = ForkedCluster(directory, reactor, raft=raft, storage=storage, application=application)
+        cluster = make_cluster(directory, reactor, raft=raft, storage=storage, application=application)
         self.addCleanup(cluster.stop)
         scene = Scene(cluster, reactor, 1, lambda text: None)
         self.addCleanup(lambda: self._closed(scene))
@@ -92,6 +99,10 @@ class Stories(TestCase):
         scene.say = told.append
         await large_log.LargeLog(scene, 50_000, STORAGE["segment_bytes"]).run()
         self.assertIn("start 2: ready", told[-1])
+
+    @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+    async def test_memory_stays_level_while_clients_and_members_come_and_go(self) -> None:
+        await memory.MemorySoak(self.scene(memory.RAFT, make_cluster=memory.FreezingCluster), rounds=2).run()
 
     async def test_torture(self) -> None:
         """Whatever is done to the processes, no acknowledged write is lost or doubled, and no read goes back."""

@@ -10,7 +10,9 @@ import os
 import sys
 import tempfile
 import time
+import weakref
 from collections import deque
+from collections.abc import Callable
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -35,7 +37,7 @@ from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.config._model import ConfigFileError
 from zlayer_consensus.daemon.process._clock import install_monotonic_clock
 from zlayer_consensus.daemon.process._exit import explain
-from zlayer_consensus.daemon.process._gc import CollectorStats, collect_periodically, tune_collector
+from zlayer_consensus.daemon.process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
 from zlayer_consensus.daemon.service import Options
 from zlayer_consensus.node._background import BackgroundTasks
 
@@ -314,6 +316,33 @@ class CollectorTests(SynchronousTestCase):
             worked += 0.005
             clock.advance(0.01)
         self.assertGreaterEqual(rounds, 48)
+
+    def frozen_cycle(self) -> Callable[[], object]:
+        """Return a weak reference to garbage that was frozen while it was in use."""
+        cycle = Clock()
+        cycle.callLater(1, lambda: None)
+        gc.freeze()
+        return weakref.ref(cycle)
+
+    def test_frozen_cycles_are_collected_when_any_measure_of_memory_has_grown_by_half(self) -> None:
+        clock, memory = Clock(), (100, 100)
+        collect_on_growth(BackgroundTasks(clock, Logger()).repeat, lambda: memory)
+        for too_little, enough in (((150, 150), (151, 100)), ((200, 150), (200, 151))):
+            cycle, memory = self.frozen_cycle(), too_little
+            clock.advance(2)
+            gc.collect()
+            self.assertIsNotNone(cycle())
+            memory = enough
+            clock.advance(2)
+            self.assertIsNone(cycle())
+            self.assertLess(len(gc.get_objects()), 1000, "the survivors are frozen again")
+
+    def test_memory_that_was_unknown_has_not_grown(self) -> None:
+        clock, memory = Clock(), 0
+        collect_on_growth(BackgroundTasks(clock, Logger()).repeat, lambda: (memory,))
+        cycle, memory = self.frozen_cycle(), 100
+        clock.advance(2)
+        self.assertIsNotNone(cycle())
 
     def test_long_full_collection_freezes_what_survives(self) -> None:
         before = [[number] for number in range(1000)]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -16,7 +15,7 @@ from ._node_service import NodeService, OwnedProcess
 from .config._model import NodeConfig
 from .process._descriptors import raise_descriptor_limit
 from .process._exit import ProcessExit, explain, print_error
-from .process._gc import CollectorStats, collect_periodically, tune_collector
+from .process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
 from .process._log import observer_for, shows_on_stderr
 
 _SWITCH_SECONDS = 0.0002
@@ -80,7 +79,7 @@ class ProcessService(MultiService):
             collect_periodically(node.repeat)
             # The recovered state lives as long as the node, so full collections need not visit it.
             recovered = node.wait.metrics(lambda metrics: bool(metrics.incarnation))
-            _ = recovered.addCallbacks(lambda _: gc.freeze(), lambda _stopped: None)
+            _ = recovered.addCallbacks(lambda _: collect_on_growth(node.repeat), lambda _stopped: None)
         super().startService()
 
     def _exit(self, error: BaseException | None) -> None:

@@ -130,6 +130,7 @@ class _Caller(BufferingTLSTransport):
         """Free the memory."""
         self._input, self._memory = b"", 0
         self._count()
+        self.unregisterProducer()  # Twisted keeps it, and the cycle would keep the unsent data
         super().connectionLost(reason)
 
     def dataReceived(self, data: bytes) -> None:

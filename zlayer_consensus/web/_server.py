@@ -205,10 +205,11 @@ class Connection(Protocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Notify the protocol, resource or route that is serving this connection."""
-        channel, result, self._channel = self._channel, self._result, None
+        upgraded, channel, result = self._upgraded, self._channel, self._result
+        self._upgraded = self._channel = self._result = None  # they refer to this connection
         self._set_closed()
-        if self._upgraded is not None:
-            self._upgraded.connectionLost(reason)
+        if upgraded is not None:
+            upgraded.connectionLost(reason)
         elif channel is not None:
             channel.disconnected(reason)
         elif result is not None:

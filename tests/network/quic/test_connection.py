@@ -231,7 +231,7 @@ class AbuseTests(SimulatedCase):
         self.assertEqual(self.listener._unfinished, {})
 
     def test_ended_connection_needs_no_garbage_collection(self) -> None:
-        """A node freezes what survives a long collection, so a flood of handshakes would leak its cycles for ever."""
+        """A node freezes what survives a long collection, so a flood of handshakes would keep its cycles for long."""
         gc.disable()
         self.addCleanup(gc.enable)
         for seconds in (1.75 * ROUND_TRIP, 1):  # in the handshake, and after it

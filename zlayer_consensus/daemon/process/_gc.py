@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import gc
 import itertools
+import os
+import sys
 import time
 from collections.abc import Callable
 from typing import Final
@@ -31,6 +33,10 @@ _IDLE_SHARE: Final = 0.1
 """The loop is idle if its thread has worked for a smaller share of the time since the last round."""
 _OLDER: Final = 4
 """Every fourth round collects the second generation, too, and every 16th the third."""
+_GROWTH: Final = 1.5
+"""Frozen objects are collected, too, when the memory has grown by this factor."""
+_GROWTH_INTERVAL: Final = 2.0
+"""Seconds between two measurements of the memory."""
 
 
 class CollectorStats:
@@ -68,8 +74,8 @@ class CollectorStats:
 def tune_collector(collector_stats: CollectorStats) -> None:
     """Configure the collector for a large, long-lived state. Call this once, before the node starts: it takes a while.
 
-    All existing objects are frozen, and so are later the survivors of every long full collection. Cycles among frozen
-    objects are never collected; everything else is still freed by reference counting.
+    All existing objects are frozen, and so are later the survivors of every long full collection. They are still freed
+    by reference counting, but their cycles only by :func:`collect_on_growth`.
 
     :param collector_stats: records every collection from now on.
     """
@@ -102,3 +108,40 @@ def collect_periodically(repeat: _Repeat, work: Callable[[], float] = time.threa
         collecting.interval = _IDLE_INTERVAL if idle else _INTERVAL
 
     collecting = repeat("collecting garbage", collect, _INTERVAL)
+
+
+def _memory() -> tuple[int, int]:
+    """Return the number of Python's memory blocks, and the resident bytes. Each is 0 if it is unknown.
+
+    Neither is enough. The blocks do not show a few large buffers. The resident size often stays high after small
+    objects were freed, so alone it would let each round of garbage be larger than the last.
+    """
+    try:
+        with open("/proc/self/statm", "rb") as file:
+            resident = int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:  # another system, or no descriptor is free
+        resident = 0
+    return sys.getallocatedblocks(), resident
+
+
+def collect_on_growth(repeat: _Repeat, memory: Callable[[], tuple[int, ...]] = _memory) -> None:
+    """Freeze all objects. Collect the frozen ones, too, whenever the memory has grown by half since the last time.
+
+    So cycles that were frozen while in use take a bounded share of the memory, and a level state causes no long pause.
+
+    :param repeat: the node's method of this name.
+    :param memory: returns measures of the process's memory. The growth of any one counts.
+    """
+    gc.freeze()
+    baseline = memory()
+
+    def collect() -> None:
+        nonlocal baseline
+        if any(now > _GROWTH * before > 0 for now, before in zip(memory(), baseline, strict=True)):
+            gc.unfreeze()
+            gc.collect()
+            gc.freeze()
+            gc.collect()  # as in tune_collector
+            baseline = memory()
+
+    repeat("collecting frozen garbage", collect, _GROWTH_INTERVAL)

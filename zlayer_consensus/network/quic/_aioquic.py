@@ -82,7 +82,7 @@ class Quic(QuicConnection):
     def release(self) -> None:
         """Free the memory at once. The object cannot be used afterwards.
 
-        Its parts form reference cycles, and those are never collected if they were alive at a :func:`gc.freeze`.
+        Its parts form reference cycles, and those stay for long if they were alive at a :func:`gc.freeze`.
         """
         for space in self._spaces.values():
             space.sent_packets.clear()

@@ -164,6 +164,10 @@ class FrameReader:
             self._data, self.buffered = b"", 0
         return None
 
+    def close(self) -> None:
+        """Forget ``wants_body``. If it is a method of the reader's owner, the two are a reference cycle."""
+        self._wants_body = lambda _kind, _rpc, _number: False
+
     def _wait_for(self, size: int) -> None:
         self._partial += memoryview(self._data)[-self.buffered :]
         self._wanted = size

@@ -110,6 +110,7 @@ class ServerStream(Protocol):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Stop the timer. The node's work continues, because it may be shared or partly done."""
         self._open = False
+        self._reader.close()
         if self._silence is not None and self._silence.active():
             self._silence.cancel()
 
