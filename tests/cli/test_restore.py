@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import tomllib
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -161,8 +162,10 @@ class RestoreSurvivorsTests(CliTestCase):
         self.assertIn("exists already", self.restore("--node", "a=10.0.0.1", "--yes", exit_code=2).output)
         old = (self.out / "a").rename(self.root / "old")
         self.restore("--node", "a=10.0.0.1", "--yes")
-        for name in ("authority.pem", "tokens/shop", "node.toml", "zconsensus.service"):
+        for name in ("authority.pem", "tokens/shop", "zconsensus.service"):
             self.assertEqual((self.out / "a" / name).read_bytes(), (old / name).read_bytes())
+        before, after = (tomllib.loads((each / "node.toml").read_text()) for each in (old, self.out / "a"))
+        self.assertEqual(after, before | {"cluster": before["cluster"] | {"existing": True}})
 
     def test_failure_after_the_data_is_written_leaves_no_folder(self) -> None:
         self.assertIn("too long", self.restore("--node", "a", "--node", "x" * 70, "--yes", exit_code=2).output)

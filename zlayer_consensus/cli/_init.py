@@ -256,8 +256,9 @@ def init_command(
 class Setup:
     """The files of new nodes: configuration, certificates, tokens and systemd units. Only :meth:`write` writes.
 
-    The parameters are those of ``zconsensus init``.
+    The other parameters are those of ``zconsensus init``.
 
+    :param restored: whether each folder also gets a data directory, ``data``, without which its node must not start.
     :raises click.UsageError: if they are invalid, or the folder of a node exists.
     """
 
@@ -271,8 +272,9 @@ class Setup:
         join: Sequence[str] = (),
         first_id: int = 1,
         compose: bool = False,
+        restored: bool = False,
     ) -> None:
-        self._directory, self._join, self._compose = directory, join, compose
+        self._directory, self._join, self._compose, self._restored = directory, join, compose, restored
         existing = min(glob.glob(os.path.join(glob.escape(directory), "*", "node.toml")), default="node.toml")
         ports = _ports(existing) if join else {}
         self.nodes = _nodes(
@@ -313,17 +315,14 @@ class Setup:
         for node in self.nodes:
             if tables:
                 shutil.copytree(tokens, os.path.join(self.folder(node), "tokens"))
-            files = {"node.toml": _configuration(node, self.nodes, tables, self._join)}
+            files = {"node.toml": _configuration(node, self.nodes, tables, self._join, self._restored)}
             if not is_loopback(node.peer) and not self._compose:
                 files["zconsensus.service"] = SYSTEMD_UNIT
             for name, text in files.items():
                 write_new_file(os.path.join(self.folder(node), name), text.encode(), 0o644)
 
-    def instructions(self, *, with_data: bool = False) -> str:
-        """Return what to print after the files are written: the nodes, and the commands that start them.
-
-        :param with_data: whether each folder has a data directory, ``data``, that has to be copied to the machine.
-        """
+    def instructions(self) -> str:
+        """Return what to print after the files are written: the nodes, and the commands that start them."""
         nodes, join = self.nodes, self._join
         lines = [*(f"{self.folder(node)}: members at {node.peer}, clients at {node.client}" for node in nodes), ""]
         folders = {node.name: shlex.quote(self.folder(node)) for node in nodes}
@@ -346,10 +345,10 @@ class Setup:
                 "Then copy the files, and start the nodes:",
                 f"  start='{_START}'",
             ]
-            lines += [f"  load='{_LOAD}'"] if with_data else []
+            lines += [f"  load='{_LOAD}'"] if self._restored else []
             for node in nodes:
                 folder, ssh = folders[node.name], f"ssh root@{node.host}"
-                if with_data:
+                if self._restored:
                     lines.append(f'  tar -C {folder}/data -c . | {ssh} "$load" &&')
                     lines.append(f'    tar -C {folder} --exclude=./data -c . | {ssh} "$start"')
                 else:
@@ -443,7 +442,7 @@ def _make_token(folder: str, name: str) -> None:
         write_new_file(path, f"{secrets.token_hex(32)}\n".encode())
 
 
-def _configuration(node: _Node, nodes: Sequence[_Node], tables: str, join: Sequence[str]) -> str:
+def _configuration(node: _Node, nodes: Sequence[_Node], tables: str, join: Sequence[str], existing: bool) -> str:
     """Return a node's configuration file."""
     local = is_loopback(node.peer)
     interface = ":interface=" + node.host.replace(":", "\\:") if local else ""
@@ -480,4 +479,6 @@ def _configuration(node: _Node, nodes: Sequence[_Node], tables: str, join: Seque
         lines += ["", "[cluster]", f"join = {json.dumps(join)}"]
     else:
         lines += ["", "[cluster]", members_table((each.node_id, each.name, each.peer, each.client) for each in nodes)]
+    if existing:
+        lines += ["# Without its data, the node waits instead of bootstrapping an empty cluster.", "existing = true"]
     return "\n".join([*lines, ""])

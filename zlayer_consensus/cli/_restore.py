@@ -119,7 +119,7 @@ def _restore(
         for folder in map(setup.folder, setup.nodes) if setup else ():
             os.makedirs(folder)
             cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
-        # The data comes first: with a configuration but no data, the nodes would bootstrap an empty cluster.
+        # The data comes first, so that a folder with a configuration is complete, even after a power failure.
         cluster_id = _write_data(plan, members, name, out)
         if setup is not None:
             setup.write()
@@ -134,7 +134,7 @@ def _restore(
         out.note(f"each node has to run the application of the old cluster{known}, with its settings")
     out.note(_MOVE_AWAY)
     if setup is not None:
-        out.text(setup.instructions(with_data=True))
+        out.text(setup.instructions())
 
 
 # The command line
@@ -225,7 +225,7 @@ def restore_command(
         raise click.UsageError("name the nodes of the new cluster, either with --node or with --member")
     if members and (clients or peer_port or client_port):
         raise click.UsageError("--token, --peer-port and --client-port need --node")
-    setup = Setup(directory, nodes, clients, peer_port, client_port) if nodes else None
+    setup = Setup(directory, nodes, clients, peer_port, client_port, restored=True) if nodes else None
     places = [
         NewMember(m.node_id, m.peer_address, m.client_address, m.name, os.path.join(directory, f"node-{m.node_id}"))
         for m in members

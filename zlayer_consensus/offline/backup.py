@@ -16,7 +16,8 @@ from typing import Annotated, BinaryIO
 import msgspec
 
 from .._encoding import _cbor
-from ..raft import MAX_INDEX, MAX_TERM, NO_LOG, Entry, EntryKind, Membership, SnapshotPoint
+from .._encoding._validation import validate
+from ..raft import MAX_TERM, NO_LOG, Entry, EntryKind, Index, Membership, NodeId, SnapshotPoint, Term
 from ..storage.interfaces import Manifest
 from ..storage.snapshots.format import FrameReader, decode_manifest, encode_manifest
 
@@ -45,7 +46,6 @@ _LENGTH = struct.Struct("<I")
 _MAX_BODY = 32 << 20
 _CHUNK_BYTES = 1 << 20
 _Id = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
-_Index = Annotated[int, msgspec.Meta(ge=0, le=MAX_INDEX)]
 
 
 class BackupDamage(ValueError):
@@ -66,12 +66,12 @@ class DirectorySummary(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     incarnation: _Id
-    term: _Index
-    last_index: _Index
-    commit_index: _Index
+    term: Term
+    last_index: Index
+    commit_index: Index
     damage: tuple[str, ...]
-    found_index: _Index
-    found_commit_index: _Index
+    found_index: Index
+    found_commit_index: Index
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ class _Body(msgspec.Struct, forbid_unknown_fields=True):
     cluster_name: str
     application: str
     manifest: bytes | None
-    stale_of: int | None
+    stale_of: NodeId | None
     directory: DirectorySummary | None
 
 
@@ -137,7 +137,7 @@ def _digest(version: int, body: bytes) -> bytes:
 
 def _header_of(body: bytes) -> BackupHeader:
     try:
-        fields = msgspec.convert(_cbor.loads(body, max_items=_cbor.FEW_ITEMS), _Body, builtin_types=(bytes,))
+        fields = validate(_cbor.loads(body, max_items=_cbor.FEW_ITEMS), _Body)
         manifest = None if fields.manifest is None else decode_manifest(fields.manifest)
     except ValueError as error:
         raise BackupDamage(f"the header cannot be read: {error}") from None
