@@ -773,12 +773,6 @@ class RecoveryInterrupted(StorageError):
         self.directory = directory
 
 
-class CannotRepair(StorageError):
-    """``zconsensus log repair`` cannot repair this directory. Nothing was changed."""
-
-    code = "cannot_repair"
-
-
 class NoLog(ConsensusError):
     """The directory has no log, and never had one."""
 

@@ -381,7 +381,7 @@ def _identities() -> list[bytes]:
 
 def _run_ids() -> list[bytes]:
     disk = SimulatedFileSystem()
-    make_run_ids(disk, "", 7)
+    make_run_ids(disk, "")
     return [disk.read(f"/{RUN_IDS_NAME}", 8192, 8192).rstrip(b"\0")]
 
 

@@ -133,11 +133,6 @@ class RealDisk(SimulatedFileSystem):
         self._begin("rename", old)
         self._real.rename(self.root + old, self.root + new)
 
-    def link(self, old: str, new: str) -> None:
-        """See IFileSystem."""
-        self._begin("link", new)
-        self._real.link(self.root + old, self.root + new)
-
     def free(self, path: str) -> int:
         """See IFileSystem."""
         return self._real.free(self.root + path)

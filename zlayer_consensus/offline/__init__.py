@@ -2,11 +2,7 @@
 
 - :mod:`~zlayer_consensus.offline.inspect_log`, :mod:`~zlayer_consensus.offline.inspect_snapshots`: read a directory
   without changing it.
-- :mod:`~zlayer_consensus.offline.repair`: remove damage from the log of one node.
 - :mod:`~zlayer_consensus.offline.backup`: the format of backup files.
 - :mod:`~zlayer_consensus.offline.directory_backup`: make a backup from a directory, which may be damaged.
 - :mod:`~zlayer_consensus.offline.restore`: create the data directories of a new cluster from backups.
-
-A tool that changes a directory holds its locks (:func:`~zlayer_consensus.offline.repair.locked`). Each operation can be
-interrupted at any point and repeated.
 """

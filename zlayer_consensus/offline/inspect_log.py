@@ -49,7 +49,6 @@ __all__ = [
     "SegmentFile",
     "examine_log",
     "list_segments",
-    "list_segments_in",
     "scan_records",
     "start_of",
 ]
@@ -107,10 +106,6 @@ class ReadOnlyFileSystem:
     def rename(self, old: str, new: str) -> None:
         """Raise :class:`StorageFailed`."""
         raise _read_only("rename", old)
-
-    def link(self, old: str, new: str) -> None:
-        """Raise :class:`StorageFailed`."""
-        raise _read_only("link", new)
 
     def remove(self, path: str) -> None:
         """Raise :class:`StorageFailed`."""
@@ -174,15 +169,11 @@ class SegmentFile:
 
 
 def list_segments(files: IFileSystem, directory: str) -> list[SegmentFile]:
-    """Return every segment file of a log, ordered by sequence number, with its header and seal."""
-    return list_segments_in(files, Layout(directory).wal)
-
-
-def list_segments_in(files: IFileSystem, wal: str) -> list[SegmentFile]:
-    """Return every segment file in a directory; see :func:`list_segments`.
+    """Return every segment file of a log, ordered by sequence number, with its header and seal.
 
     The position of a seal is taken from the header of the next segment.
     """
+    wal = Layout(directory).wal
     found: list[SegmentFile] = []
     for name in files.list(wal) if files.exists(wal) else ():
         parsed = parse_name(name)

@@ -124,14 +124,8 @@ class IFileSystem(Interface):
     def rename(old: str, new: str) -> None:
         """Rename a file or directory within its directory, and replace a file that has the new name. Atomic."""
 
-    def link(old: str, new: str) -> None:
-        """Give a file a second name (a hard link), possibly in another directory. The new name must not exist yet.
-
-        Durable after ``sync_dir`` of the new name's directory.
-        """
-
     def remove(path: str) -> None:
-        """Delete an empty directory, or one name of a file. A file's data is freed with its last name."""
+        """Delete an empty directory, or a file."""
 
     def free(path: str) -> int:
         """Return the approximate free space for new files in a directory, in bytes."""
@@ -395,11 +389,6 @@ class RealFileSystem:
         """See :meth:`IFileSystem.rename`."""
         with _translated("rename", old):
             os.replace(old, new)
-
-    def link(self, old: str, new: str) -> None:
-        """See :meth:`IFileSystem.link`. Fails on file systems without hard links, and between two file systems."""
-        with _translated("link", new):
-            os.link(old, new, follow_symlinks=False)
 
     def free(self, path: str) -> int:
         """See :meth:`IFileSystem.free`."""

@@ -185,16 +185,15 @@ class SimulatedFileSystem:
         return sorted(found)
 
     def used(self) -> int:
-        """Return the total size of all files in bytes. A file with several names counts once."""
-        sizes: dict[int, int] = {}
-        pending = [self._root]
+        """Return the total size of all files in bytes."""
+        used, pending = 0, [self._root]
         while pending:
             for inode in pending.pop().names.values():
                 if isinstance(inode, Directory):
                     pending.append(inode)
                 else:
-                    sizes[id(inode)] = len(inode.cached)
-        return sum(sizes.values())
+                    used += len(inode.cached)
+        return used
 
     def peek(self, path: str, offset: int, size: int) -> bytes:
         """Read bytes directly. This is not recorded as an operation, and no fault applies to it."""
@@ -316,15 +315,6 @@ class SimulatedFileSystem:
         if name not in directory.names:
             raise StorageFailed("rename", old, "No such file or directory")
         directory.change({new_name: directory.names[name], name: None}, self._changed())
-
-    def link(self, old: str, new: str) -> None:
-        """See :meth:`~zlayer_consensus.storage.IFileSystem.link`."""
-        self._begin("link", new)
-        content = self._file("link", old)
-        directory, name = self._place("link", new)
-        if name in directory.names:
-            raise StorageFailed("link", new, "File exists")
-        directory.change({name: content}, self._changed())
 
     def free(self, path: str) -> int:
         """See :meth:`~zlayer_consensus.storage.IFileSystem.free`. Without a capacity it is a very large number."""

@@ -9,8 +9,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import StorageCorrupt
 from zlayer_consensus.offline.inspect_log import examine_log
-from zlayer_consensus.offline.repair import execute
-from zlayer_consensus.offline.repair_plan import plan_repair
 from zlayer_consensus.raft import NO_RUN_ID, HardState, RunId
 from zlayer_consensus.storage import FileLogStore, InlineExecutor
 from zlayer_consensus.testing import SimulatedFileSystem
@@ -72,19 +70,6 @@ class RunIdFileTests(SynchronousTestCase):
         files.remove(RUN_IDS)
         error = self.failureResultOf(self.store(files).open(), StorageCorrupt).value
         self.assertEqual(RUN_IDS, error.path)
-
-    def test_a_repair_makes_a_count_that_is_greater_than_any(self) -> None:
-        """What the others know of this directory is older then, and its lives are accepted."""
-        files = SimulatedFileSystem()
-        known = [self.start(files).run_id for _ in range(5)][-1]
-        files.corrupt(RUN_IDS, 0, bytes(2 * COPY))
-        files.mkdir(f"{DIRECTORY}/snap")
-        plan = plan_repair(files, DIRECTORY, DIRECTORY, b"c" * 16)
-        self.assertEqual([RUN_IDS], [getattr(damage, "path", "") for damage in plan.damage])
-        self.assertFalse(plan.marks or plan.rewrites_log)
-        execute(files, DIRECTORY, DIRECTORY, plan, self.random.randbytes)
-        self.assertTrue(self.start(files).run_id.continues(known))
-        self.assertFalse(plan_repair(files, DIRECTORY, DIRECTORY).needed)
 
     def test_a_full_disk_does_not_hinder_a_life(self) -> None:
         """S-10: the space for it was taken when the directory was made."""

@@ -44,7 +44,7 @@ class LifeCycleTests(SynchronousTestCase):
             result(log.adopt(Identity(1, b"", b"c" * 16)))
             append(log, 1, 300)
         move(self.disk, b"d" * 16)
-        marked = replace(log.identity, cluster_id=b"d" * 16, former=(b"c" * 16,), repair=b"r" * 16)
+        marked = replace(log.identity, cluster_id=b"d" * 16, former=(b"c" * 16,))
         write_identity(self.disk, DIRECTORY, marked)
         again, start = opened(self.disk)
         self.assertEqual((marked, 300), (again.identity, start.last.index))

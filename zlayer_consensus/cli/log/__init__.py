@@ -1,1 +1,1 @@
-"""``zconsensus log``: the commands that inspect and repair a data directory."""
+"""``zconsensus log``: the commands that inspect a data directory."""

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import fcntl
 import glob
 import os
 import pwd
 import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import TypeVar
 
 import click
 
-from ...errors import ExitCode, NoLog, StorageCorrupt, StorageError, StorageFailed
-from ...offline.inspect_log import ReadOnlyFileSystem, examine_log, list_segments
-from ...offline.inspect_snapshots import list_snapshots
+from ...errors import NoLog, StorageCorrupt, StorageError, StorageFailed
+from ...offline.inspect_log import ReadOnlyFileSystem, examine_log
 from ...storage import Identity, IFileSystem, RealFileSystem
 from ...storage.log.recovery import Findings, Layout
-from .._exit import CommandFailed
 
 _T = TypeVar("_T")
 _PAUSE = 0.05
@@ -56,19 +53,6 @@ def lock_holder(path: str, locks: str = "/proc/locks") -> int | None:
         if inode == str(found.st_ino) and (where == device or fields[4] == _holder(path)):
             return int(fields[4])
     return 0
-
-
-def _is_locked(path: str) -> bool:
-    """Return whether a file is locked, by taking a shared lock for a moment. Errors are left to the real attempt."""
-    with suppress(OSError):
-        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-        finally:
-            os.close(descriptor)
-    return False
 
 
 def _holder(path: str) -> str:
@@ -144,12 +128,6 @@ class DataDirectory:
         prefix = f"{self.path}/"
         return path[len(prefix) :] if path.startswith(prefix) else path
 
-    def total_bytes(self) -> int:
-        """Return the size of all segments and snapshots, for a progress bar."""
-        total = sum(each.size for each in list_segments(self.files, self.path))
-        snapshots, _ = list_snapshots(self.files, self.snapshots)
-        return total + sum(each.manifest.size for each in snapshots if each.manifest is not None)
-
     def require(self) -> None:
         """Check that the directory has a log.
 
@@ -165,19 +143,6 @@ class DataDirectory:
             raise NoLog(f"{self.path} holds no log: it has neither identity nor wal{below}")
         if self.snapshots != self.path and not os.path.isdir(self.snapshots):
             raise NoLog(f"{self.snapshots}, given with --snapshots, is not a directory")
-
-    def require_stopped(self) -> None:
-        """Check that the directory has a log, and that no node is using it.
-
-        :raises NoLog: if there are no files of a log.
-        :raises CommandFailed: if the node is running.
-        """
-        self.require()
-        # The system's list of locks is missing on macOS, and does not show other containers.
-        if self.process or _is_locked(self.layout.lock):
-            process = self.process or _holder(self.layout.lock)
-            text = f"{self.path}: the node is running, as process {process}; stop it first"
-            raise CommandFailed(text, ExitCode.DATA_DIRECTORY)
 
     def examine(self) -> tuple[Identity, Findings]:
         """Return what the log store would find when opening this directory.

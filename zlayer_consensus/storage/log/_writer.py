@@ -177,7 +177,7 @@ class LogWriter:
         """Set node id, cluster, origin and name; see ``ILogStore.adopt``."""
         mine = self._identity
         path = f"{self._layout.directory}/{IDENTITY_NAME}"
-        adopted = replace(identity, incarnation=mine.incarnation, repair=mine.repair, former=mine.former)
+        adopted = replace(identity, incarnation=mine.incarnation, former=mine.former)
         if adopted == mine:
             return mine
         if mine.cluster_id:

@@ -41,24 +41,14 @@ __all__ = [
 
 
 class Layout:
-    """The paths in a log directory.
+    """The paths in a log directory."""
 
-    :param wal: the name of the segments' directory. A log that a repair builds beside the current one uses another
-        name, and has a lock of its own.
-    """
-
-    def __init__(self, directory: str, wal: str = "wal") -> None:
+    def __init__(self, directory: str) -> None:
         self.directory = directory
-        self.wal = f"{directory}/{wal}"
+        self.wal = f"{directory}/wal"
         self.quarantine = f"{directory}/quarantine"
         self.reserve = f"{self.wal}/reserve"
-        self.lock = f"{directory}/LOCK" if wal == "wal" else f"{self.wal}/LOCK"
-        self.repaired = f"{directory}/wal.repaired"
-        self.replaced = f"{directory}/wal.replaced"
-
-    def cut_by(self, repair_id: bytes) -> str:
-        """Return the directory to which a repair moves the data that it cuts off."""
-        return f"{self.quarantine}/repair-{repair_id.hex()[:12]}"
+        self.lock = f"{directory}/LOCK"
 
 
 def encode_seal_record(segment: Segment, summary: Summary) -> bytes:

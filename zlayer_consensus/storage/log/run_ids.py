@@ -26,7 +26,6 @@ __all__ = [
     "forget_run_ids",
     "make_run_ids",
     "read_run_ids",
-    "repair_run_ids",
 ]
 
 RUN_IDS_NAME = "run_ids"
@@ -36,7 +35,6 @@ _VERSION = 1
 _HEAD = struct.Struct("<8sHHII")
 _SLOT_BYTES = 8 << 10
 """The size of each of the two slots in bytes."""
-_REPAIRED_COUNT_BASE = 1 << 31
 _MAX_KNOWN_NODES = 80
 """Maximum number of other nodes whose run ids are kept, limited by the size of a slot."""
 
@@ -65,11 +63,8 @@ class RunIdRecord:
         return replace(self, number=self.number + 1, run_id=run_id, both_readable=True)
 
 
-def make_run_ids(file_system: IFileSystem, directory: str, count: int = 0) -> None:
-    """Create or replace the file durably, with all space allocated that it will ever need.
-
-    :param count: the number of starts so far.
-    """
+def make_run_ids(file_system: IFileSystem, directory: str) -> None:
+    """Create or replace the file durably, with all space allocated that it will ever need."""
     path = f"{directory}/{RUN_IDS_NAME}"
     temporary = f"{path}.tmp"
     if file_system.exists(temporary):
@@ -78,7 +73,7 @@ def make_run_ids(file_system: IFileSystem, directory: str, count: int = 0) -> No
     try:
         file.zero(0, 2 * _SLOT_BYTES)
         for number in range(2):
-            _write(file, RunIdRecord(number, RunId(count, b"")))
+            _write(file, RunIdRecord(number))
         file.sync()
     finally:
         file.close()
@@ -99,21 +94,6 @@ def read_run_ids(file_system: IFileSystem, directory: str) -> RunIdRecord:
     if not found:
         raise StorageCorrupt(path, 0, "both copies of the run ids are damaged")
     return replace(max(found, key=lambda record: record.number), both_readable=len(found) == 2)
-
-
-def repair_run_ids(file_system: IFileSystem, directory: str, random_bytes: Callable[[int], bytes]) -> None:
-    """Replace an unreadable file, with a count that is higher than any number of starts.
-
-    The start count is lost, and other nodes refuse a run that is not later than the ones they know.
-    """
-    try:
-        read_run_ids(file_system, directory)
-    except StorageCorrupt:
-        make_run_ids(
-            file_system,
-            directory,
-            _REPAIRED_COUNT_BASE + int.from_bytes(random_bytes(4), "little") % _REPAIRED_COUNT_BASE,
-        )
 
 
 def forget_run_ids(file_system: IFileSystem, directory: str) -> None:

@@ -13,7 +13,7 @@ from .recovery import leads_to, summary_of
 from .scan import Tail, replay
 from .segment import BadSegment, Seal, Segment, SegmentHeader, decode_seal
 
-__all__ = ["check_end", "check_link", "full_replay", "next_written"]
+__all__ = ["full_replay", "next_written"]
 
 _CHUNK_BYTES = 1 << 20
 
@@ -35,11 +35,11 @@ def full_replay(
     index.segments.append(active)
     tail = replay(files, active, index, grows=True)
     if following is not None:
-        check_end(files, active, index, tail, following)
+        _check_end(files, active, index, tail, following)
     return index, tail
 
 
-def check_end(files: IFileSystem, segment: Segment, index: LogIndex, tail: Tail, following: SegmentHeader) -> None:
+def _check_end(files: IFileSystem, segment: Segment, index: LogIndex, tail: Tail, following: SegmentHeader) -> None:
     """Check the seal of a segment that was just replayed, and that the next segment continues it.
 
     :raises StorageCorrupt: if the seal is missing or wrong, or the next segment does not continue this one.
@@ -48,11 +48,11 @@ def check_end(files: IFileSystem, segment: Segment, index: LogIndex, tail: Tail,
     if not segment.sealed:
         reason = "a record was never finished, and a later segment exists" if tail.torn_end else "the seal is missing"
         raise StorageCorrupt(path, segment.end, reason, index.last.index + 1)
-    check_link(segment, index, following)
+    _check_link(segment, index, following)
     _check_seal(files, segment, index)
 
 
-def check_link(segment: Segment, index: LogIndex, following: SegmentHeader) -> None:
+def _check_link(segment: Segment, index: LogIndex, following: SegmentHeader) -> None:
     """Check that the next segment continues this one.
 
     :raises StorageCorrupt: if it does not.

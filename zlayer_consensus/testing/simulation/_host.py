@@ -36,7 +36,7 @@ LOG, STATE = "/log", "/state"
 START_OF_TIME = 1_700_000_000.0
 LATENESS = 0.02
 """The maximum extra delay of messages that arrived during a pause, as a fraction of the minimum election timeout."""
-_CHANGES = frozenset(("mkdir", "create", "write", "sync", "rename", "link", "remove", "sync_dir"))
+_CHANGES = frozenset(("mkdir", "create", "write", "sync", "rename", "remove", "sync_dir"))
 
 OPERATIONS = ("create", "write", "sync", "rename", "remove", "sync_dir", "mkdir", "read", "list")
 """The file operations at which a process can be killed."""
