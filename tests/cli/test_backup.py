@@ -267,8 +267,8 @@ class RestoreCommandTests(CliTestCase):
         for node_id in (1, 4):
             directory = self.out / f"node-{node_id}"
             self.assertEqual("clean", self.lines("verify", directory)[-1]["verdict"])
-            [snapshot] = self.of_kind("snapshot", "stat", directory, "--full")
-            self.assertEqual(("ok", 70), (snapshot["digest"], snapshot["index"]))
+            [snapshot] = self.of_kind("snapshot", "stat", directory)
+            self.assertEqual(70, snapshot["index"])
             self.assertEqual([1, 4], snapshot["membership"]["voters"])
         self.assertEqual(["node-1", "node-4"], sorted(os.listdir(self.out)))
 

@@ -30,19 +30,6 @@ NEW_FILE = _Named(dir_okay=False, readable=False)
 STREAM = _Named(dir_okay=False, readable=False, allow_dash=True)
 
 YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-SNAPSHOTS = click.option(
-    "--snapshots",
-    type=DIRECTORY,
-    metavar="DIRECTORY",
-    help="Directory of the snapshots, if it is not the log's.",
-)
-SNAPSHOTS_OF_EACH = click.option(
-    "--snapshots",
-    type=DIRECTORY,
-    multiple=True,
-    metavar="DIRECTORY",
-    help="Directory of the snapshots, if it is not the log's; once for each data directory, in the same order.",
-)
 
 
 def common_options(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -162,17 +162,12 @@ class DiffTests(CliTestCase):
         self.assertEqual(["apples", "pears"], [each["payload"]["item"] for each in entries])
         self.assertIn("Order(item='pears', count=3", self.run_log(*arguments, exit_code=7).output)
 
-    def test_snapshots_may_be_elsewhere(self) -> None:
+    def test_entry_in_a_snapshot_counts_as_committed(self) -> None:
         same = [put(index) for index in range(1, 5)]
         self.both([*same, put(5, 2)], [*same, put(5, 3)], (5, 4))
-        elsewhere = self.root / "snapshots-2"
-        save_snapshot(elsewhere, 5, term=3)
-        pair = (self.data, self.other)
-        self.run_log("diff", *pair, exit_code=1)
-        self.run_log("diff", *pair, "--snapshots", self.data, "--snapshots", elsewhere, exit_code=7)
-        self.run_log("diff", *pair, "--snapshots", elsewhere, exit_code=2)
-        found = self.run_log("diff", *pair, "--snapshots", self.data, "--snapshots", self.root / "no", exit_code=4)
-        self.assertIn("is not a directory", found.output)
+        self.run_log("diff", self.data, self.other, exit_code=1)
+        save_snapshot(self.other, 5, term=3)
+        self.run_log("diff", self.data, self.other, exit_code=7)
 
     def test_clusters_are_not_compared(self) -> None:
         make_log(self.data, 5)
@@ -232,7 +227,7 @@ class DocumentTests(CliTestCase):
             result(log.write(LogWrite(reset=LogId(4, 80), hard_state=HardState(4, 0, 80))))
             for index in range(81, 120):
                 write(log, put(index, 4, value=b"v" * 1000), commit=80)
-        lines = [*self.lines("dump", other), *self.lines("stat", self.data, "--full"), *self.lines("verify", self.data)]
+        lines = [*self.lines("dump", other), *self.lines("stat", self.data), *self.lines("verify", self.data)]
         lines += self.lines("diff", self.data, self.data)
         for payload in ("hex", "text", "none", "decoded"):
             lines += self.lines("dump", self.data, "--payload", payload)
@@ -271,7 +266,7 @@ class ManyEntriesTests(CliTestCase):
                 ["dump", str(self.data), "--json"],
                 ["dump", str(self.data), "--last", "3"],
                 ["verify", str(self.data)],
-                ["stat", str(self.data), "--full"],
+                ["stat", str(self.data)],
                 ["diff", str(self.data), str(other_directory)],
             ):
                 tracemalloc.start()

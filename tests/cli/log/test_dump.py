@@ -58,21 +58,19 @@ class DumpTests(CliTestCase):
         files = [line["file"] for line in self.of_kind("segment", "dump", self.data)]
         self.assertEqual([f"wal/{path.name}" for path in segments(self.data)], files)
 
-    def test_digest_entries_are_shown_and_counted(self) -> None:
+    def test_digest_entries_are_shown(self) -> None:
         make_log(self.data, 3)
         with log_in(self.data) as log:
             write(log, Entry.make(4, 1, EntryKind.DIGEST))
         [entry] = self.of_kind("entry", "dump", self.data, "--type", "digest")
         self.assertEqual((4, "digest"), (entry["index"], entry["type"]))
-        self.assertEqual(1, self.of_kind("totals", "stat", self.data, "--full")[0]["digest"])
 
-    def test_timer_entries_are_shown_and_counted(self) -> None:
+    def test_timer_entries_are_shown(self) -> None:
         make_log(self.data, 3)
         with log_in(self.data) as log:
             write(log, Entry.make(4, 1, EntryKind.TIMER, elapsed_ms=9000))
         [entry] = self.of_kind("entry", "dump", self.data, "--type", "timer")
         self.assertEqual((4, "timer", 9000), (entry["index"], entry["type"], entry["elapsed_ms"]))
-        self.assertEqual(1, self.of_kind("totals", "stat", self.data, "--full")[0]["timer"])
 
     def test_an_entry_says_all_that_is_in_it(self) -> None:
         make_log(self.data, 5)
@@ -371,7 +369,6 @@ class UsageTests(CliTestCase):
             ("polish", self.root),
             ("dump", ""),
             ("diff", self.root, ""),
-            ("stat", self.root, "--snapshots", ""),
         ):
             self.run_log(*arguments, exit_code=2)
 

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler
 from typing import Any, NamedTuple
 from unittest import mock
 
-from tests.kits.cli import CliTestCase, flip, make_log, records, segments
+from tests.kits.cli import CliTestCase, make_log
 from zlayer_consensus.cli._output import Output
 
 
@@ -58,16 +58,6 @@ class LogTests(CliTestCase):
             # It counts what is read, and not what is skipped.
             self.assertLess(found[2].length, found[0].length)
             self.assertEqual([], self.bars("dump", self.data))
-
-    def test_the_full_reading_has_bars(self) -> None:
-        labels = ["reading segments", "reading entries"]
-        bars = self.bars("stat", self.data, "--full")
-        self.assertEqual(labels, [bar.label for bar in bars])
-        self.assertGreater(len(bars[0].steps), 1)
-        self.assertEqual([], self.bars("stat", self.data))
-        path = segments(self.data)[-1]
-        flip(path, records(path)[1].position + 80)
-        self.assertEqual(labels[:1], [bar.label for bar in self.bars("stat", self.data, "--full", exit_code=5)])
 
 
 class BackupTests(CliTestCase):

@@ -131,7 +131,7 @@ class VerifyTests(CliTestCase):
             for content in (data[:-SECTOR], *ends, data + b"x", data + bytes(SECTOR), data + b"x" * SECTOR):
                 path.write_bytes(content)
                 self.rot(path, opening="refuses")
-                self.verdict("stat", "--full", exit_code=5)
+                self.verdict("stat", exit_code=5)
                 self.run_log("dump", self.data, exit_code=5)
             path.write_bytes(data)
 
@@ -154,6 +154,24 @@ class VerifyTests(CliTestCase):
         self.rot(self.segments[0], offset=records(self.segments[0])[2].position, opening="opens")
         found = self.of_kind("finding", "verify", self.data, exit_code=5)
         self.assertEqual([f"wal/{path.name}" for path in self.segments[:2]], [each["file"] for each in found])
+
+    def test_damage_in_a_record_of_truncated_entries_is_found(self) -> None:
+        """No entry of the log is in that record, so reading the entries would not find it."""
+        shutil.rmtree(self.data)
+        with log_in(self.data) as log:
+            write(log, put(1), put(2), commit=1)
+            write(log, *(put(index) for index in range(3, 6)), commit=1)
+            for index in range(3, 60):
+                write(log, put(index, 2), after=2 if index == 3 else None, commit=1)
+        path = segments(self.data)[0]
+        flip(path, records(path)[1].position + 80)
+        self.rot(path, offset=records(path)[1].position, opening="opens")
+
+    def test_data_after_a_seal_is_damage(self) -> None:
+        path = self.segments[0]
+        seal = records(path)[-1]
+        overwrite(path, seal.position + seal.size + SECTOR, b"x")
+        self.rot(path, rule="there is data after the seal", opening="opens")
 
     def test_no_segments_at_all_is_rot(self) -> None:
         shutil.rmtree(self.data / "wal")
@@ -179,7 +197,6 @@ class VerifyTests(CliTestCase):
             found = self.verdict("verify", exit_code=5)
             self.assertEqual((f"snap/{name}/{part}", opening), (found["file"], found["opening"]))
             self.assertEqual(StorageCorrupt.advice, found["advice"])
-            self.assertEqual("rot", self.verdict("stat", "--full", exit_code=5)["verdict"])
             flip(path, 40)
         (self.data / "snap" / "40-1" / "1").unlink()
         self.assertEqual("snap/40-1/1", self.verdict("verify", exit_code=5)["file"])
@@ -211,21 +228,6 @@ class VerifyTests(CliTestCase):
         found = self.verdict("verify", exit_code=4)
         self.assertEqual(("snap/50-1", "refuses"), (found["file"], found["opening"]))
         self.assertIn((b"o" * 16).hex(), found["rule"])
-
-    def test_snapshots_may_be_elsewhere(self) -> None:
-        elsewhere = self.root / "elsewhere"
-        elsewhere.mkdir()
-        shutil.move(self.data / "snap", elsewhere / "snap")
-        found = self.of_kind("snapshot", "stat", self.data, "--snapshots", elsewhere)
-        self.assertEqual([20, 40], [each["index"] for each in found])
-        flip(elsewhere / "snap" / "40-1" / "1", 20)
-        self.verdict("verify", "--snapshots", elsewhere, exit_code=5)
-
-    def test_snapshots_that_are_not_where_one_says_are_not_taken_for_none(self) -> None:
-        for wrong in (self.root / "absent", self.data / "identity"):
-            for command in ("verify", "stat"):
-                found = self.run_log(command, self.data, "--snapshots", wrong, exit_code=4)
-                self.assertIn("given with --snapshots", found.output)
 
     def test_what_may_not_be_read_is_neither_damaged_nor_wrong_usage(self) -> None:
         with mock.patch("os.access", return_value=False):
@@ -317,7 +319,7 @@ class RunningTests(CliTestCase):
             entries = self.of_kind("entry", "dump", self.data, "--last", 1)
             self.assertEqual([index], [each["index"] for each in entries])
         self.verdict("verify")
-        self.verdict("stat", "--full")
+        self.verdict("stat")
         result(self.log.purge(LogId(1, 30)))
         save_snapshot(self.data, 35)
         self.verdict("verify")
@@ -398,7 +400,7 @@ class RunningTests(CliTestCase):
         other = DataDirectory(str(self.data))
         commands: list[Callable[[DataDirectory, Output], ExitCode]] = [
             lambda directory, out: dump(directory, out, Payloads("none", None), Selection()),
-            lambda directory, out: stat(directory, out, True),
+            stat,
             verify,
             lambda directory, out: diff(directory, other, out, Payloads(None, None)),
         ]

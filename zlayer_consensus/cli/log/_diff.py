@@ -103,10 +103,10 @@ def _different_clusters(one: _Side, other: _Side) -> bool:
 def _side(name: str, directory: DataDirectory) -> _Side:
     try:
         identity, found = directory.examine()
-        snapshots, _ = list_snapshots(directory.files, directory.snapshots)
+        snapshots, _ = list_snapshots(directory.files, directory.path)
     except StorageError as error:
         raise CommandFailed(
-            f"{name} cannot be compared: {error}. For details: {directory.command('verify')}", error.exit_code
+            f"{name} cannot be compared: {error}. For details: {directory.verify_command}", error.exit_code
         ) from error
     taken = max((each.position.index for each in snapshots if each.position is not None and each.manifest), default=0)
     return _Side(name, directory, identity, found.index, max(found.index.committed, taken))

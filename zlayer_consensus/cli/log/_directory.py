@@ -7,11 +7,9 @@ import os
 import pwd
 import shlex
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
-
-import click
 
 from ...errors import NoLog, StorageCorrupt, StorageError, StorageFailed
 from ...offline.inspect_log import ReadOnlyFileSystem, examine_log
@@ -94,23 +92,16 @@ def logs_in(directory: str) -> list[str]:
 
 
 class DataDirectory:
-    """The directories of a node's log and snapshots, usually the same one.
+    """The directory with a node's log and snapshots.
 
-    :param path: the log store's directory.
-    :param snapshots: the directory of the snapshots, if it is another.
+    :param path: its path.
     :param sleep: blocks for a number of seconds.
     """
 
     def __init__(
-        self,
-        path: str,
-        snapshots: str | None = None,
-        *,
-        files: IFileSystem | None = None,
-        sleep: Callable[[float], None] = time.sleep,
+        self, path: str, *, files: IFileSystem | None = None, sleep: Callable[[float], None] = time.sleep
     ) -> None:
         self.path = path.rstrip("/") or "/"
-        self.snapshots = (snapshots or path).rstrip("/") or "/"
         self.files: IFileSystem = ReadOnlyFileSystem(RealFileSystem() if files is None else files)
         self.layout = Layout(self.path)
         self.process = lock_holder(self.layout.lock)
@@ -118,10 +109,10 @@ class DataDirectory:
         self._sleep = sleep
         self._spot = (-1, 0)
 
-    def command(self, name: str) -> str:
-        """Return the command line of ``zconsensus log NAME`` for this directory, for messages."""
-        elsewhere = [] if self.snapshots == self.path else ["--snapshots", self.snapshots]
-        return shlex.join(["zconsensus", "log", name, self.path, *elsewhere])
+    @property
+    def verify_command(self) -> str:
+        """The command line that verifies this directory, for messages."""
+        return shlex.join(["zconsensus", "log", "verify", self.path])
 
     def name(self, path: str) -> str:
         """Return a path relative to the directory, for messages."""
@@ -141,8 +132,6 @@ class DataDirectory:
         if not files.exists(f"{self.path}/identity") and not files.exists(self.layout.wal):
             below = f"; did you mean {' or '.join(found)}?" if (found := logs_in(self.path)) else ""
             raise NoLog(f"{self.path} holds no log: it has neither identity nor wal{below}")
-        if self.snapshots != self.path and not os.path.isdir(self.snapshots):
-            raise NoLog(f"{self.snapshots}, given with --snapshots, is not a directory")
 
     def examine(self) -> tuple[Identity, Findings]:
         """Return what the log store would find when opening this directory.
@@ -212,17 +201,3 @@ class DataDirectory:
                     raise
             self._sleep(_PAUSE)
         raise AssertionError("the last try returns or raises")
-
-
-def with_snapshots(directories: Sequence[str], snapshots: Sequence[str]) -> list[DataDirectory]:
-    """Combine data directories with their snapshot directories.
-
-    :raises click.UsageError: if there are snapshot directories, but not one for each data directory.
-    """
-    if not snapshots:
-        return [DataDirectory(each) for each in directories]
-    if len(snapshots) != len(directories):
-        raise click.UsageError(
-            f"--snapshots is given {len(snapshots)} times for {len(directories)} directories; give it once for each"
-        )
-    return [DataDirectory(*each) for each in zip(directories, snapshots, strict=True)]

@@ -15,13 +15,14 @@ from ...storage.log.segment import SEGMENT_HEADER, Segment, decode_seal
 from .._output import Output, amount, at_time, passed
 from ._directory import DataDirectory
 from ._payload import Payloads, kind_name
-from ._reading import counted
 from ._verdict import Verdict, judge, refusal, show_verdict
 
 ENTRY_TYPES = ("noop", "command", "config", "session", "timer", "digest", "initial")
 TYPES = (*ENTRY_TYPES, "state", "truncate", "reset", "purge", "mark", "seal")
 _RECORDS = {BATCH: "batch", MARK: "mark", SEAL: "seal"}
 _STRIPED = 1
+_STEP = 1 << 20
+"""Bytes between two updates of the progress bar."""
 _LONG = 16 << 20
 """A progress bar is shown if more bytes than this are read."""
 
@@ -121,7 +122,7 @@ def dump(directory: DataDirectory, out: Output, payloads: Payloads, selection: S
     unread = [each for each in damage if not _is_in_tail(directory, verdict, each)]
     if unread and verdict.exit_code in (ExitCode.OK, ExitCode.HARMLESS):
         # A start does not read sealed segments in full.
-        details = directory.command("verify")
+        details = directory.verify_command
         out.note(f"a start of the node does not read the damaged part. For details: {details}")
         verdict = replace(refusal(directory, unread[0]), opening=verdict.opening)
     if verdict.exit_code is not ExitCode.OK:
@@ -178,7 +179,7 @@ class _Dump:
         files, again = self._directory.files, self._directory.should_reread
         records = scan_records(files, each.path, each.header, start, again)
         try:
-            for record in counted(records, start, each.size, advance):
+            for record in _counted(records, start, each.size, advance):
                 self._record(name, record, head)
         except StorageFailed:
             if not self._directory.is_gone(each.path):
@@ -356,3 +357,16 @@ def record_text(out: Output, record: ScannedRecord) -> str:
         f"  @{record.offset:<9} {_RECORDS[header.type]:<6} {record.size} bytes{striped}, {held}"
         f"log ends at {header.last}, chain {header.chain:08x}, CRC {check}"
     )
+
+
+def _counted(
+    records: Iterator[ScannedRecord], start: int, size: int, advance: Callable[[int], None]
+) -> Iterator[ScannedRecord]:
+    """Yield the records of a segment, and report the bytes that were read."""
+    behind = start
+    for record in records:
+        if record.offset - behind >= _STEP:
+            advance(record.offset - behind)
+            behind = record.offset
+        yield record
+    advance(size - behind)

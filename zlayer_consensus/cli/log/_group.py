@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
-from .._options import DIRECTORY, SNAPSHOTS, SNAPSHOTS_OF_EACH, common_options
+from .._options import DIRECTORY, common_options
 from .._output import Output
 from ._diff import diff
-from ._directory import DataDirectory, with_snapshots
+from ._directory import DataDirectory
 from ._dump import TYPES, Selection, dump, first_of_newest
 from ._payload import MODES, Payloads
 from ._stat import stat
@@ -94,41 +94,27 @@ def dump_command(
 
 @log_command.command("verify")
 @_DIRECTORY
-@SNAPSHOTS
 @common_options
 @click.pass_context
-def verify_command(ctx: click.Context, directory: str, snapshots: str | None, out: Output) -> None:
+def verify_command(ctx: click.Context, directory: str, out: Output) -> None:
     """Check every record and every snapshot, and show whether the node would start."""
 
-    ctx.exit(verify(DataDirectory(directory, snapshots), out))
+    ctx.exit(verify(DataDirectory(directory), out))
 
 
 @log_command.command("stat")
 @_DIRECTORY
-@SNAPSHOTS
-@click.option("--full", is_flag=True, help="Read all entries and snapshots, and show totals by type and digests.")
-@click.option("--to", "upto", type=click.IntRange(1), metavar="INDEX", help="With --full, stop at this entry.")
 @common_options
 @click.pass_context
-def stat_command(
-    ctx: click.Context,
-    directory: str,
-    snapshots: str | None,
-    full: bool,
-    upto: int | None,
-    out: Output,
-) -> None:
+def stat_command(ctx: click.Context, directory: str, out: Output) -> None:
     """Show identity, term, vote, segments and snapshots."""
 
-    if upto is not None and not full:
-        raise click.UsageError("--to needs --full")
-    ctx.exit(stat(DataDirectory(directory, snapshots), out, full, upto))
+    ctx.exit(stat(DataDirectory(directory), out))
 
 
 @log_command.command("diff")
 @click.argument("first", metavar="A", type=DIRECTORY)
 @click.argument("second", metavar="B", type=DIRECTORY)
-@SNAPSHOTS_OF_EACH
 @_PAYLOAD
 @_APPLICATION
 @common_options
@@ -137,7 +123,6 @@ def diff_command(
     ctx: click.Context,
     first: str,
     second: str,
-    snapshots: tuple[str, ...],
     payload: str | None,
     application: str | None,
     out: Output,
@@ -149,5 +134,4 @@ def diff_command(
     """
 
     payloads = _payloads(payload, application)
-    a, b = with_snapshots((first, second), snapshots)
-    ctx.exit(diff(a, b, out, payloads))
+    ctx.exit(diff(DataDirectory(first), DataDirectory(second), out, payloads))

@@ -1,18 +1,16 @@
-"""``zconsensus log stat``: summarises a data directory. Without ``--full``, it reads only headers and seals."""
+"""``zconsensus log stat``: summarises a data directory. It reads little more than headers and seals."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from hashlib import sha256
 from itertools import pairwise
 from typing import Any
 
 from ...errors import ExitCode, StorageCorrupt, StorageError, StorageFailed, WrongIdentity
 from ...offline.inspect_log import list_segments, scan_records
-from ...offline.inspect_snapshots import SnapshotFile, list_snapshots, verify_parts
-from ...raft import ENTRY_OVERHEAD, Entry, EntryKind
+from ...offline.inspect_snapshots import SnapshotFile, list_snapshots
+from ...raft import Entry
 from ...storage import Identity
 from ...storage.log.identity import IDENTITY_NAME, read_identity
 from ...storage.log.index import LogIndex
@@ -20,38 +18,33 @@ from ...storage.log.record import SetState, walk_payload
 from ...storage.log.recovery import Findings
 from ...storage.log.scan import walk_entries
 from ...storage.log.segment import FORMAT_VERSION, Segment
-from .._exit import CommandFailed
 from .._output import Output, amount, at_time, passed, printable
 from ._directory import DataDirectory
 from ._dump import segment_fields, segment_text
-from ._payload import describe_membership, kind_name, plain_membership
-from ._reading import Reading, Stretch, read_segments
+from ._payload import describe_membership, plain_membership
 from ._verdict import Verdict, fit, judge, refusal, show_verdict
 
 _HARD_STATE_AT = 120
 """Offset of term, vote and commit in a segment's header."""
 _RUNS_SHOWN = 8
-_REPORT_EVERY = 4096
 
 
-def stat(directory: DataDirectory, out: Output, full: bool, upto: int | None = None) -> ExitCode:
+def stat(directory: DataDirectory, out: Output) -> ExitCode:
     """Print the summary; return the exit code for the directory's condition.
 
-    :param full: whether to read every entry and snapshot.
-    :param upto: with ``full``, the last entry to read.
     :raises NoLog: if there is no log.
     """
     directory.require()
     identity, found, verdict = judge(directory)
     _identity(directory, out, identity)
     if found is not None:
-        damage = _contents(directory, out, found, full, upto)
+        damage = _contents(directory, out, found)
         if damage is not None:
             # A start of the node does not read this part.
             verdict = replace(refusal(directory, damage), opening=verdict.opening)
     else:
-        _show_bare_segments(directory, out, full)
-    broken = _snapshots(directory, out, full)
+        _show_bare_segments(directory, out)
+    broken = _snapshots(directory, out)
     if broken is not None and verdict.exit_code in (ExitCode.OK, ExitCode.HARMLESS):
         verdict = broken
     elif identity is not None and found is not None:
@@ -64,22 +57,12 @@ def stat(directory: DataDirectory, out: Output, full: bool, upto: int | None = N
     return verdict.exit_code
 
 
-def _contents(
-    directory: DataDirectory, out: Output, found: Findings, full: bool, upto: int | None
-) -> StorageCorrupt | None:
+def _contents(directory: DataDirectory, out: Output, found: Findings) -> StorageCorrupt | None:
     """Print the content of a log that can be opened; return the first damage that this finds."""
     with directory.purging(out.note):
         _hard_state(directory, out, found.index)
     damage = _log(directory, out, found.index)
-    readings = _read_found(directory, out, found) if full else {}
-    _show_segments(directory, out, found, readings)
-    damage = damage or next((each.damage for each in readings.values() if each.damage is not None), None)
-    if full:
-        try:
-            # A running node may purge the oldest entries while they are read.
-            directory.again(lambda: _totals(directory, out, directory.examine()[1].index, upto, readings))
-        except StorageCorrupt as error:
-            damage = damage or error
+    _show_segments(directory, out, found)
     return damage
 
 
@@ -186,24 +169,8 @@ def _log(directory: DataDirectory, out: Output, index: LogIndex) -> StorageCorru
     return damage
 
 
-def _read_found(directory: DataDirectory, out: Output, found: Findings) -> dict[str, Reading]:
-    """Read all segments of a log that can be opened."""
-    stretches = []
-    for each in found.index.segments:
-        is_active = each is found.index.active
-        torn = found.tail.torn_end if is_active else 0
-        if found.unsealed is not None and each is found.unsealed[0]:
-            torn = found.unsealed[1].torn_end
-        # Nothing may follow a seal, so a sealed segment is read to the end of its file.
-        stretches.append(Stretch(each.path, each.header, None if each.sealed else each.end, torn != 0))
-    return read_segments(directory, out, stretches)
-
-
-def _show_segments(directory: DataDirectory, out: Output, found: Findings, readings: Mapping[str, Reading]) -> None:
-    """Print the segments of a log that can be opened, one per line.
-
-    :param readings: the results for segments that were read in full.
-    """
+def _show_segments(directory: DataDirectory, out: Output, found: Findings) -> None:
+    """Print the segments of a log that can be opened, one per line."""
     segments = found.index.segments
     gaps = dict(_gaps([each.header.seq for each in segments]))
     out.text(f"{out.heading('segments')}  {amount(len(segments), 'file')}{'' if gaps else ', no gap between them'}")
@@ -212,7 +179,7 @@ def _show_segments(directory: DataDirectory, out: Output, found: Findings, readi
         _show_gap(out, gaps.get(each.header.seq))
         first, last, used = each.first, each.last, each.end + each.seal_bytes
         count = max(0, last - first + 1)
-        name, reading = directory.name(each.path), readings.get(each.path)
+        name = directory.name(each.path)
         fields = {
             "file": name,
             "seq": each.header.seq,
@@ -224,30 +191,23 @@ def _show_segments(directory: DataDirectory, out: Output, found: Findings, readi
             "sealed": each.sealed,
             "chain": f"{each.header.chain:08x}",
             "chain_end": f"{each.chain:08x}",
-            "crc": reading.crc if reading is not None else None,
         }
         shown = (first, last) if count else ("-", "-")
         sealed = "sealed" if each.sealed else "active" if each is found.index.active else "seal missing"
         line = f"  {name:<46} {shown[0]:>9} {shown[1]:>9} {count:>9} {used:>11} {each.header.size:>11}  {sealed}"
-        out.put("segment", fields, f"{line}{_crc_text(out, reading)}")
+        out.put("segment", fields, line)
 
 
-def _show_bare_segments(directory: DataDirectory, out: Output, full: bool) -> None:
-    """Print the segments of a log that cannot be opened, from their headers.
-
-    :param full: whether to read them in full.
-    """
+def _show_bare_segments(directory: DataDirectory, out: Output) -> None:
+    """Print the segments of a log that cannot be opened, from their headers."""
     segments = list_segments(directory.files, directory.path)
     gaps = dict(_gaps([each.seq for each in segments]))
-    stretches = [Stretch(each.path, each.header) for each in segments if each.header is not None] if full else []
-    readings = read_segments(directory, out, stretches)
     for each in segments:
         _show_gap(out, gaps.get(each.seq))
-        name, reading = directory.name(each.path), readings.get(each.path)
-        crc = reading.crc if reading is not None else "bad" if full and each.header is None else None
-        fields = {**segment_fields(each, name), "problem": each.problem, "crc": crc}
+        name = directory.name(each.path)
+        fields = {**segment_fields(each, name), "problem": each.problem}
         problem = f"  {out.bad(each.problem)}" if each.problem else ""
-        out.put("segment_file", fields, f"{segment_text(out, each, name)}{_crc_text(out, reading)}{problem}")
+        out.put("segment_file", fields, f"{segment_text(out, each, name)}{problem}")
 
 
 def _gaps(numbers: Sequence[int]) -> Iterator[tuple[int, tuple[int, int]]]:
@@ -265,99 +225,26 @@ def _show_gap(out: Output, gap: tuple[int, int] | None) -> None:
     out.put("gap", {"first_seq": first, "last_seq": last}, f"  {out.bad('GAP')}  {text}")
 
 
-def _crc_text(out: Output, reading: Reading | None) -> str:
-    if reading is None:
-        return ""
-    style = {"ok": out.good, "torn": out.warning}.get(reading.crc, out.bad)
-    return f", CRC {style(reading.crc.upper())}"
-
-
-def _totals(
-    directory: DataDirectory, out: Output, index: LogIndex, upto: int | None, readings: Mapping[str, Reading]
-) -> None:
-    first, last = index.purged.index + 1, index.last.index
-    if upto is not None:
-        if not first <= upto <= last:
-            raise CommandFailed(
-                f"entry {upto} is not in the log, which has entries {first} to {last}", ExitCode.CONFIGURATION
-            )
-        last = upto
-    kinds: Counter[str] = Counter()
-    payload_bytes = largest = sessions = 0
-    digest = sha256()
-    with out.progress(max(0, last - first + 1), "reading entries") as advance:
-        entry: Entry
-        for number, entry in enumerate(walk_entries(directory.files, index, first, last), 1):
-            kinds[kind_name(entry)] += 1
-            size = len(entry.raw) - ENTRY_OVERHEAD
-            payload_bytes += size
-            largest = max(largest, size)
-            sessions += entry.session != 0
-            digest.update(len(entry.raw).to_bytes(4, "little") + entry.raw)
-            if number % _REPORT_EVERY == 0:
-                advance(_REPORT_EVERY)
-    removals = {
-        "truncations": sum(each.truncations for each in readings.values()),
-        "resets": sum(each.resets for each in readings.values()),
-    }
-    by_type = {kind.name.lower(): kinds[kind.name.lower()] for kind in EntryKind}
-    fields = {
-        **by_type,
-        "in_sessions": sessions,
-        "payload_bytes": payload_bytes,
-        "largest_payload": largest,
-        **removals,
-        "first": first,
-        "last": last,
-        "sha256": digest.hexdigest(),
-    }
-    listed = ", ".join(f"{count:,} {kind}" for kind, count in by_type.items())
-    out.put(
-        "totals",
-        fields,
-        f"{out.heading('totals')}  {listed}\n  payload    {payload_bytes:,} bytes, the largest {largest:,}; "
-        f"{sessions:,} entries in client sessions\n"
-        f"  removed    {amount(removals['truncations'], 'truncation')}, {amount(removals['resets'], 'reset')}\n"
-        f"  SHA-256    of entries {first} to {last}: {digest.hexdigest()}",
-    )
-
-
-def _snapshots(directory: DataDirectory, out: Output, full: bool) -> Verdict | None:
+def _snapshots(directory: DataDirectory, out: Output) -> Verdict | None:
     """Print the snapshots; return the verdict for a damaged one, if any."""
-    snapshots, _ = list_snapshots(directory.files, directory.snapshots)
+    snapshots, _ = list_snapshots(directory.files, directory.path)
     out.text(f"{out.heading('snapshots')}  {len(snapshots) or 'none'}")
     worst: Verdict | None = None
     for each in snapshots:
-        damage, checked = each.damage, False
-        if full and each.manifest is not None:
-            damage, checked = _verified(directory, out, each), True
-        if damage is not None:
-            worst = refusal(directory, damage)
-        _snapshot(directory, out, each, damage, checked)
+        if each.damage is not None:
+            worst = refusal(directory, each.damage)
+        _snapshot(directory, out, each)
     return worst
 
 
-def _verified(directory: DataDirectory, out: Output, each: SnapshotFile) -> StorageCorrupt | None:
-    assert each.manifest is not None
-    try:
-        with out.progress(each.manifest.size, "reading snapshot") as advance:
-            for size in verify_parts(directory.files, each):
-                advance(size)
-    except StorageCorrupt as error:
-        return None if directory.is_gone(each.path) else error
-    return None
-
-
-def _snapshot(
-    directory: DataDirectory, out: Output, each: SnapshotFile, damage: StorageCorrupt | None, checked: bool
-) -> None:
-    digest = "bad" if damage is not None else "ok" if checked else "unverified"
-    fields: dict[str, Any] = {"directory": directory.name(each.path), "digest": digest}
-    if damage is not None:
-        fields["problem"] = str(damage)
+def _snapshot(directory: DataDirectory, out: Output, each: SnapshotFile) -> None:
+    fields: dict[str, Any] = {"directory": directory.name(each.path)}
+    line = f"  {printable(directory.name(each.path))}"
+    if each.damage is not None:
+        fields["problem"] = str(each.damage)
+        line += "  " + out.bad(f"BAD: {printable(str(each.damage))}")
     if each.position is not None:
         fields |= {"index": each.position.index, "term": each.position.term}
-    line = f"  {printable(directory.name(each.path))}"
     if each.manifest is not None:
         manifest, point = each.manifest, each.manifest.point
         fields |= {
@@ -370,12 +257,7 @@ def _snapshot(
         }
         line += f"  {manifest.size:,} bytes in {amount(len(manifest.parts), 'part')}, {at_time(point.time_ms)}"
         line += ", from a leader" if manifest.installed else ""
-    shown = (
-        out.bad(f"BAD: {printable(str(damage))}") if damage is not None else out.good("OK") if checked else "unverified"
-    )
-    line += f"; digest {shown}"
-    if each.manifest is not None:
-        line += f"\n    {describe_membership(each.manifest.point.membership)}"
+        line += f"\n    {describe_membership(point.membership)}"
     out.put("snapshot", fields, line)
 
 
@@ -389,7 +271,7 @@ def _other_files(directory: DataDirectory, out: Output, found: Findings | None) 
     for path in _files_below(directory, layout.quarantine):
         size, name = files.size(path), directory.name(path)
         out.put("quarantine", {"file": name, "bytes": size}, f"  {printable(name)}  {size:,} bytes")
-    leftovers = [*(found.leftovers if found is not None else ()), *list_snapshots(files, directory.snapshots)[1]]
+    leftovers = [*(found.leftovers if found is not None else ()), *list_snapshots(files, directory.path)[1]]
     if files.exists(f"{layout.directory}/{IDENTITY_NAME}.tmp"):
         leftovers.append(f"{layout.directory}/{IDENTITY_NAME}.tmp")
     for path in leftovers:

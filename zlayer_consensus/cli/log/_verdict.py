@@ -87,7 +87,7 @@ def fit(directory: DataDirectory, identity: Identity) -> tuple[bool, Manifest | 
     """
 
     def read() -> tuple[bool, Manifest | None]:
-        snapshots, _ = list_snapshots(directory.files, directory.snapshots)
+        snapshots, _ = list_snapshots(directory.files, directory.path)
         manifest = snapshots[-1].manifest if snapshots else None
         return log_needs_reset(start_of(directory.examine()[1].index), manifest, f"{directory.path}/wal"), manifest
 

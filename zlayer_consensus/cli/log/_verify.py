@@ -171,7 +171,7 @@ class _Verification:
 
     def _snapshots(self) -> None:
         """Verify all snapshots."""
-        snapshots, _ = list_snapshots(self._directory.files, self._directory.snapshots)
+        snapshots, _ = list_snapshots(self._directory.files, self._directory.path)
         for at, each in enumerate(snapshots):
             is_newest = at == len(snapshots) - 1
             damage = each.damage or self._read_parts(each)
