@@ -142,24 +142,31 @@ class DataDirectory:
         :raises StorageError: if the log store would refuse to open.
         """
         self.require()
-        for last_try in self._tries():
+        problems: list[str] = []
+        while True:
             try:
                 identity, found = examine_log(self.files, self.path)
-            except StorageError:
-                if last_try:
+            except StorageError as error:
+                if not self._should_retry(problems, str(error)):
                     raise
             else:
-                if last_try or not found.tail.torn_end:
+                active = found.index.active
+                if not found.tail.torn_end or not self._should_retry(problems, f"{active.path} ends at {active.end}"):
                     return identity, found
-            self._sleep(_PAUSE)
-        raise AssertionError("the last try returns or raises")
 
-    def _tries(self) -> Iterator[bool]:
-        # The lock of a node in another container is invisible, so there is always a second try.
-        count = _REREADS if self.running else 1
-        for _ in range(count):
-            yield False
-        yield True
+    def _should_retry(self, problems: list[str], problem: str) -> bool:
+        """Record the problem that an attempt has found. Return whether to try again, after waiting a moment.
+
+        The lock of a node in another container is invisible. So even without a lock, a problem counts only if the next
+        attempt finds it, too.
+
+        :param problems: those of the earlier attempts.
+        """
+        if len(problems) >= _REREADS or (not self.running and problems[-1:] == [problem]):
+            return False
+        problems.append(problem)
+        self._sleep(_PAUSE)
+        return True
 
     def should_reread(self, offset: int) -> bool:
         """Return whether to read bytes with a wrong checksum again, after waiting a moment for a write to finish."""
@@ -192,12 +199,12 @@ class DataDirectory:
             running node changes one after the other.
         :raises StorageError: if it fails each time.
         """
-        for last_try in self._tries():
+        problems: list[str] = []
+        while True:
             try:
                 return attempt()
             except StorageError as error:
                 gone = isinstance(error, StorageFailed) and self.is_gone(error.path)
-                if last_try or not (gone or (contradicts and isinstance(error, StorageCorrupt))):
+                may_pass = gone or (contradicts and isinstance(error, StorageCorrupt))
+                if not (may_pass and self._should_retry(problems, str(error))):
                     raise
-            self._sleep(_PAUSE)
-        raise AssertionError("the last try returns or raises")

@@ -86,12 +86,19 @@ def fit(directory: DataDirectory, identity: Identity) -> tuple[bool, Manifest | 
     :raises StorageCorrupt, WrongIdentity: if the node would refuse to start.
     """
 
-    def read() -> tuple[bool, Manifest | None]:
+    def newest() -> Manifest | None:
         snapshots, _ = list_snapshots(directory.files, directory.path)
-        manifest = snapshots[-1].manifest if snapshots else None
-        return log_needs_reset(start_of(directory.examine()[1].index), manifest, f"{directory.path}/wal"), manifest
+        return snapshots[-1].manifest if snapshots else None
 
-    # A running node may take a snapshot and purge the log between the two reads.
+    def read() -> tuple[bool, Manifest | None]:
+        before = newest()
+        start = start_of(directory.examine()[1].index)
+        after = newest()
+        if after is not None and after != before:
+            # A running node has just saved this snapshot. The log that was read may belong to either of the two.
+            return False, after
+        return log_needs_reset(start, before, f"{directory.path}/wal"), before
+
     yields, manifest = directory.again(read, contradicts=True)
     check_owner(identity, manifest)
     return yields, manifest

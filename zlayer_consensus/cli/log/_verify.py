@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from ...errors import ExitCode, StorageCorrupt, StorageError, StorageFailed, WrongIdentity
+from ...errors import ExitCode, StorageCorrupt, StorageError, WrongIdentity
 from ...offline.inspect_log import list_segments, scan_records
 from ...offline.inspect_snapshots import SnapshotFile, list_snapshots, verify_parts
 from ...raft import Membership
@@ -138,14 +138,15 @@ class _Verification:
         name = self._directory.name(part.path)
         try:
             index, tail = full_replay(self._directory.files, part.path, part.header, part.following, before)
-        except StorageCorrupt as error:
-            verdict = refusal(self._directory, error)
-            self._finding(verdict if self._refused else replace(verdict, opening="opens"))
-            return None
-        except StorageFailed:
-            if not self._directory.is_gone(part.path):
+        except StorageError as error:
+            # A purged segment may be reused as the reserve, and overwritten, while it is still being read.
+            if self._directory.is_gone(part.path):
+                self._out.note(f"{name} was purged meanwhile")
+            elif isinstance(error, StorageCorrupt):
+                verdict = refusal(self._directory, error)
+                self._finding(verdict if self._refused else replace(verdict, opening="opens"))
+            else:
                 raise
-            self._out.note(f"{name} was purged meanwhile")
             return None
         if not tail.torn_end:
             self._good("segment", name, f"all records, log ends at {index.last.index}")

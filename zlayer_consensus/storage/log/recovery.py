@@ -230,13 +230,18 @@ class _Recovery:
 
     def _check(self, index: LogIndex, active: Segment, tail: Tail) -> None:
         """Check for missing segments."""
-        if active.sealed:
+        if active.sealed and not (self._grows and self._has_successor(active)):
             reason = f"the segment is sealed, but segment {active.header.seq + 1}, which must follow, is missing"
             raise StorageCorrupt(active.path, active.end, reason, index.last.index + 1)
         if index.purged.index < index.needed:
             oldest = index.segments[0]
             reason = f"segment {oldest.header.seq - 1}, which must come before, is missing"
             raise StorageCorrupt(oldest.path, 0, reason, index.purged.index + 1, index.needed)
+
+    def _has_successor(self, segment: Segment) -> bool:
+        """Return whether a running node has started a later segment since the directory was listed."""
+        names = map(parse_name, self._file_system.list(self._layout.wal))
+        return any(name is not None and name[0] > segment.header.seq for name in names)
 
     # Repairs
 
