@@ -13,7 +13,7 @@ import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.cli._files import write_new_file
-from zlayer_consensus.cli._init import SYSTEMD_UNIT
+from zlayer_consensus.cli._init import SYSTEMD_UNITS
 from zlayer_consensus.daemon.config._effective import effective_config
 from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.tls import CertificateAuthority
@@ -22,7 +22,7 @@ from . import DOCS
 
 DEPLOY = DOCS / "deploy"
 LANGUAGES = {
-    "zconsensus.service": "ini",
+    **dict.fromkeys(SYSTEMD_UNITS, "ini"),
     "Containerfile": "dockerfile",
     "compose.yaml": "yaml",
     "kubernetes.yaml": "yaml",
@@ -35,10 +35,7 @@ class DeployTests(SynchronousTestCase):
     def test_the_pages_show_each_file(self) -> None:
         names = ("deploy.rst", "metrics.rst", "postgresql.rst")
         pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in names)
-        texts = {
-            name: (DEPLOY / name).read_text(encoding="utf-8") for name in LANGUAGES if name != "zconsensus.service"
-        }
-        texts["zconsensus.service"] = SYSTEMD_UNIT
+        texts = {name: SYSTEMD_UNITS.get(name) or (DEPLOY / name).read_text(encoding="utf-8") for name in LANGUAGES}
         for name, text in texts.items():
             self.assertIn(f".. code-block:: {LANGUAGES[name]}\n\n{textwrap.indent(text, '   ')}", pages, name)
 

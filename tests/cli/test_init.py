@@ -6,13 +6,14 @@ import re
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 from unittest import SkipTest
 
 import pytest
 
 from tests import DOCS
 from tests.kits.cli import CliTestCase
-from zlayer_consensus.cli._init import SYSTEMD_UNIT
+from zlayer_consensus.cli._init import SYSTEMD_UNITS
 from zlayer_consensus.daemon.config._effective import effective_config
 from zlayer_consensus.daemon.config._model import NodeConfig
 from zlayer_consensus.daemon.config._parser import load_config
@@ -159,17 +160,19 @@ class InitTests(CliTestCase):
 
     def test_the_unit_allows_the_documented_directory_for_backups(self) -> None:
         [directory] = re.findall(r'directory = "(.*)"', (DOCS / "backup.rst").read_text(encoding="utf-8"))
-        self.assertIn(f"ReadWritePaths=-{directory}", SYSTEMD_UNIT.splitlines())
+        self.assertIn(f"ReadWritePaths=-{directory}", SYSTEMD_UNITS["zconsensus.service"].splitlines())
 
     @pytest.mark.slow
-    def test_systemd_reads_the_unit(self) -> None:
+    def test_systemd_accepts_the_units(self) -> None:
         if shutil.which("systemd-analyze") is None:
             raise SkipTest("needs systemd-analyze; on Debian: apt install systemd")
-        unit = self.root / "zconsensus.service"
-        text = SYSTEMD_UNIT.replace("/srv/zconsensus/bin/twistd", sys.executable)
-        unit.write_text(text)
-        found = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+        self.init("a=10.0.0.1")
+        units = [self.root / "cluster" / "a" / name for name in SYSTEMD_UNITS]
+        for unit in units:  # systemd checks that the programs exist
+            unit.write_text(unit.read_text().replace("/srv/zconsensus/bin", str(Path(sys.executable).parent)))
+        command = ["systemd-analyze", "verify", *map(str, units)]
+        found = subprocess.run(command, capture_output=True, text=True, check=False)
         self.assertEqual((found.returncode, found.stderr), (0, ""))
-        unit.write_text(text.replace("PrivateTmp=yes", "PrivateTemp=yes"))
-        found = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+        units[0].write_text(units[0].read_text().replace("PrivateTmp=yes", "PrivateTemp=yes"))
+        found = subprocess.run(command, capture_output=True, text=True, check=False)
         self.assertIn("PrivateTemp", found.stderr)

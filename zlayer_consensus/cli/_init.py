@@ -33,7 +33,7 @@ _CONTAINER_USER = 10001
 _CLIENTS = "clients.toml"
 _ALL_RIGHTS = "read,write,administer"
 
-SYSTEMD_UNIT = f"""\
+_NODE_SERVICE = f"""\
 [Unit]
 Description=zlayer-consensus node
 Wants=network-online.target
@@ -87,11 +87,54 @@ SystemCallFilter=@system-service
 WantedBy=multi-user.target
 """
 
+_VERIFY_SERVICE = f"""\
+[Unit]
+Description=Verification of the data of the zlayer-consensus node
+After=zconsensus.service
+
+[Service]
+Type=oneshot
+User=zconsensus
+ExecStart={_PROGRAMS}/zconsensus log verify {_DATA}
+IOSchedulingPriority=7
+
+# The command only reads the data.
+CapabilityBoundingSet=
+NoNewPrivileges=yes
+PrivateDevices=yes
+PrivateNetwork=yes
+ProtectHome=yes
+ProtectSystem=strict
+"""
+
+_VERIFY_TIMER = """\
+[Unit]
+Description=Daily verification of the data of the zlayer-consensus node
+
+[Timer]
+OnCalendar=daily
+# So that the members do not all read their disks at the same time.
+RandomizedDelaySec=6h
+Persistent=true
+
+[Install]
+WantedBy=timers.target
+"""
+
+SYSTEMD_UNITS = {
+    "zconsensus.service": _NODE_SERVICE,
+    "zconsensus-verify.service": _VERIFY_SERVICE,
+    "zconsensus-verify.timer": _VERIFY_TIMER,
+}
+"""The systemd units of a node, by file name."""
+
 # The node's user may read the files, but not change them. It cannot write Twisted's plugin cache either, so the command
 # runs twistd once as root.
 _START = (
     f"useradd --system zconsensus; mkdir -p {_FILES} && cd {_FILES} && tar -xo && chgrp -R zconsensus . && "
-    f"chmod -R g+rX . && {_PROGRAMS}/twistd --help >/dev/null && systemctl enable --now {_FILES}/zconsensus.service"
+    f"chmod -R g+rX . && {_PROGRAMS}/twistd --help >/dev/null && "
+    f"systemctl link {_FILES}/zconsensus-verify.service && "
+    f"systemctl enable --now {_FILES}/zconsensus.service {_FILES}/zconsensus-verify.timer"
 )
 # mkdir fails if the data directory of an old node is still there.
 _LOAD = f"mkdir -m 700 {_DATA} && tar -C {_DATA} -xo && sync -f {_DATA}"
@@ -222,7 +265,7 @@ def init_command(
 ) -> None:
     """Write the files of a cluster.
 
-    DIRECTORY gets a folder for each node, with its configuration, its certificate and a systemd unit. HOST is the
+    DIRECTORY gets a folder for each node, with its configuration, its certificate and systemd units. HOST is the
     address of the node's machine. Without HOST, all nodes run on this machine.
 
     \b
@@ -317,7 +360,7 @@ class Setup:
                 shutil.copytree(tokens, os.path.join(self.folder(node), "tokens"))
             files = {"node.toml": _configuration(node, self.nodes, tables, self._join, self._restored)}
             if not is_loopback(node.peer) and not self._compose:
-                files["zconsensus.service"] = SYSTEMD_UNIT
+                files |= SYSTEMD_UNITS
             for name, text in files.items():
                 write_new_file(os.path.join(self.folder(node), name), text.encode(), 0o644)
 
