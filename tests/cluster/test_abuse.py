@@ -120,6 +120,7 @@ class AbuseTests(SynchronousTestCase):
         # Long enough that nobody campaigns on a busy machine, because terms are compared.
         raft = {"election_timeout_min_ms": 1000, "election_timeout_max_ms": 1500, "heartbeat_interval_ms": 50}
         raft["max_pending_proposals"] = PENDING
+        raft["digest_interval"] = 0  # so that only writes change the log
         # A chunk behind a gap waits for half of rpc_timeout. That must end before the next election.
         cls.cluster = ForkedCluster(directory.name, reactor, raft={**raft, "rpc_timeout": 0.4}, token=TOKENS["demo"])
         cls.addClassCleanup(cls.cluster.stop)

@@ -20,7 +20,7 @@ from zlayer_consensus.storage import MemStateMachine
 
 class OverloadTests(SynchronousTestCase):
     def setUp(self) -> None:
-        cluster = self.cluster = NodeCluster(self)
+        cluster = self.cluster = NodeCluster(self, digest_interval=0)  # so that only writes change the log
         clock = cluster.clock
 
         class SlowMachine(KeyValueMachine):
