@@ -760,19 +760,6 @@ class CannotRestore(StorageError):
     code = "cannot_restore"
 
 
-class RecoveryInterrupted(StorageError):
-    """``zconsensus recover`` was interrupted in this data directory. Its plan has to be applied again first."""
-
-    code = "recovery_interrupted"
-
-    def __init__(self, directory: str) -> None:
-        super().__init__(
-            f"{directory}: the recovery from the loss of a majority was interrupted here; complete it with "
-            f"zconsensus recover apply PLAN {directory}"
-        )
-        self.directory = directory
-
-
 class NoLog(ConsensusError):
     """The directory has no log, and never had one."""
 

@@ -375,7 +375,7 @@ def _small_file(name: str, read: Callable[[SimulatedFileSystem, str], object], d
 
 def _identities() -> list[bytes]:
     disk = SimulatedFileSystem()
-    write_identity(disk, "", Identity(3, b"3" * 16, b"c" * 16, former=(b"f" * 16,), name="n3"))
+    write_identity(disk, "", Identity(3, b"3" * 16, b"c" * 16, name="n3"))
     return [disk.read(f"/{IDENTITY_NAME}", 0, 1 << 20)]
 
 

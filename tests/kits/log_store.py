@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 from twisted.internet.defer import Deferred
@@ -15,9 +14,7 @@ from zope.interface import implementer
 
 from zlayer_consensus.raft import Entry, EntryKind, LogWrite, RecoveredState
 from zlayer_consensus.storage import FileLogStore, IFileSystem, ILogStore, InlineExecutor
-from zlayer_consensus.storage.log._writer import LogWriter
 from zlayer_consensus.storage.log.record import SECTOR, RecordHeader, mark_position, parse_header
-from zlayer_consensus.storage.log.recovery import Layout
 from zlayer_consensus.storage.log.segment import SEGMENT_HEADER, decode_header
 from zlayer_consensus.testing import SimulatedFileSystem
 
@@ -69,15 +66,6 @@ def log_on(file_system: IFileSystem, **options: Any) -> Iterator[tuple[FileLogSt
     made, start = opened(file_system, **options)
     yield made, start
     result(made.close())
-
-
-def move(disk: SimulatedFileSystem, cluster_id: bytes) -> None:
-    """Moves a log to a new cluster, as a recovery from the loss of a majority does."""
-    writer = LogWriter(disk, Layout(DIRECTORY), 1, random.Random("moved").randbytes, SMALL, SMALL, 1 << 20, 0)
-    identity, start = writer.open()
-    former = (*identity.former, identity.cluster_id)
-    writer.move(replace(identity, cluster_id=cluster_id, former=former), start.hard_state)
-    writer.close(True)
 
 
 def entry(index: int, term: int = 1, payload: bytes = b"", kind: int = EntryKind.COMMAND, time_ms: int = 0) -> Entry:

@@ -40,7 +40,6 @@ class Identity:
     :param incarnation: 16 random bytes, generated when the directory is created (in memory stores, at every start).
     :param cluster_id: 16 bytes, or empty until the node belongs to a cluster.
     :param origin: the encoded initial member list that the node bootstrapped with; empty if it joined later.
-    :param former: ids of the clusters before a recovery, to which older parts of the log belong.
     :param name: the node's name in its cluster; empty if it is in no cluster, or the name is not known.
     """
 
@@ -48,7 +47,6 @@ class Identity:
     incarnation: bytes
     cluster_id: bytes = b""
     origin: bytes = b""
-    former: tuple[bytes, ...] = ()
     name: str = ""
 
 

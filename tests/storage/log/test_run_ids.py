@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from random import Random
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import StorageCorrupt
 from zlayer_consensus.offline.inspect_log import examine_log
-from zlayer_consensus.raft import NO_RUN_ID, HardState, RunId
+from zlayer_consensus.raft import NO_RUN_ID, RunId
 from zlayer_consensus.storage import FileLogStore, InlineExecutor
 from zlayer_consensus.testing import SimulatedFileSystem
 
@@ -101,18 +100,6 @@ class RunIdFileTests(SynchronousTestCase):
             for its in other:
                 self.assertTrue(its.continues(shared))
                 self.assertFalse(mine.continues(its) or its.continues(mine), (mine, its))
-
-    def test_recovered_directory_counts_on_and_has_heard_of_nothing(self) -> None:
-        """In the new cluster it may be the one that is right, whatever was said in the old one."""
-        files = SimulatedFileSystem()
-        store = self.start(files, {b"p" * 16: RunId(3, b"i" * 8)})
-        writer = self.store(files)._writer
-        identity, _ = writer.open()
-        writer.move(replace(identity, cluster_id=b"n" * 16, former=(b"o" * 16,)), HardState())
-        writer.close(True)
-        recovered = self.start(files)
-        self.assertEqual({}, recovered.known_run_ids)
-        self.assertEqual(store.run_id.count + 1, recovered.run_id.count)
 
     def test_tools_do_not_live(self) -> None:
         """To look at a directory counts nothing."""

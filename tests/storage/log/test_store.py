@@ -17,7 +17,6 @@ from tests.kits.log_store import (
     entries,
     entry,
     log_on,
-    move,
     opened,
     result,
     store,
@@ -39,17 +38,11 @@ class LifeCycleTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.disk = SimulatedFileSystem()
 
-    def test_marks_and_former_clusters_stay_with_the_identity(self) -> None:
+    def test_segments_of_another_cluster_are_refused(self) -> None:
         with log_on(self.disk) as (log, _):
             result(log.adopt(Identity(1, b"", b"c" * 16)))
             append(log, 1, 300)
-        move(self.disk, b"d" * 16)
-        marked = replace(log.identity, cluster_id=b"d" * 16, former=(b"c" * 16,))
-        write_identity(self.disk, DIRECTORY, marked)
-        again, start = opened(self.disk)
-        self.assertEqual((marked, 300), (again.identity, start.last.index))
-        result(again.close())
-        write_identity(self.disk, DIRECTORY, replace(marked, former=()))
+        write_identity(self.disk, DIRECTORY, replace(log.identity, cluster_id=b"d" * 16))
         error = self.assertRaises(WrongIdentity, result, store(self.disk).open())
         self.assertEqual("cluster", error.field)
 

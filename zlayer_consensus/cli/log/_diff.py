@@ -89,15 +89,9 @@ def _compared(
 
 
 def _different_clusters(one: _Side, other: _Side) -> bool:
-    """Return whether the logs belong to different clusters.
-
-    A node that has not joined a cluster yet may belong to the other's. After a recovery, the old and the new cluster
-    share the log up to the recovery.
-    """
-    mine, theirs = one.identity, other.identity
-    if not mine.cluster_id or not theirs.cluster_id:
-        return False
-    return mine.cluster_id not in (theirs.cluster_id, *theirs.former) and theirs.cluster_id not in mine.former
+    """Return whether the logs belong to different clusters. A node that has not joined one may be in the other's."""
+    mine, theirs = one.identity.cluster_id, other.identity.cluster_id
+    return bool(mine and theirs) and mine != theirs
 
 
 def _side(name: str, directory: DataDirectory) -> _Side:
@@ -196,10 +190,6 @@ def _judged(out: Output, sides: tuple[_Side, _Side], index: int, text: str, *, s
     """
     committed = [side.name for side in sides if index <= side.committed]
     fields = {"index": index, "committed_at": committed, "same_term": same_term}
-    one, other = (side.identity for side in sides)
-    if one.cluster_id in other.former or other.cluster_id in one.former:
-        why = "a recovery separated the two clusters, and each has had its own entries since"
-        return _result(out, ExitCode.HARMLESS, "separated", f"{text}; {why}", fields)
     if len(committed) == 2:
         return _result(out, ExitCode.BROKEN_INVARIANT, "divergence", f"{text}, which is committed on both", fields)
     if same_term:

@@ -82,7 +82,6 @@ def _identity(directory: DataDirectory, out: Output, identity: Identity | None) 
         out.put("identity", {**fields, "identity": state}, f"{out.heading('identity')}  {text}, {running}")
         return
     cluster, incarnation = identity.cluster_id.hex(), identity.incarnation.hex()
-    former = [each.hex() for each in identity.former]
     fields |= {
         "identity": "ok",
         "node_id": identity.node_id,
@@ -94,11 +93,10 @@ def _identity(directory: DataDirectory, out: Output, identity: Identity | None) 
     lines = [
         f"{out.heading('identity')}  node {identity.node_id}{called}, {running}",
         f"  cluster      {cluster or 'none yet'}",
-        *(f"  formerly     {each}, until a recovery" for each in reversed(former)),
         f"  incarnation  {incarnation}",
         f"  format       {FORMAT_VERSION}",
     ]
-    out.put("identity", {**fields, "format": FORMAT_VERSION, "former": former}, "\n".join(lines))
+    out.put("identity", {**fields, "format": FORMAT_VERSION}, "\n".join(lines))
 
 
 def _hard_state(directory: DataDirectory, out: Output, index: LogIndex) -> None:

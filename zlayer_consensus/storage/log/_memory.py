@@ -78,7 +78,7 @@ class MemLogStore:
         if refusal is not None:
             return fail(refusal)
         mine = self.identity
-        adopted = replace(identity, incarnation=mine.incarnation, former=mine.former)
+        adopted = replace(identity, incarnation=mine.incarnation)
         if adopted == mine:
             return succeed(None)
         if mine.cluster_id:

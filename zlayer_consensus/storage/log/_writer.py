@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Concatenate, ParamSpec, TypeVar
 
-from ...errors import InvariantBroken, LogCompacted, RecoveryInterrupted, WrongIdentity
+from ...errors import InvariantBroken, LogCompacted, WrongIdentity
 from ...raft import NO_LOG, Entry, HardState, LogWrite, RecoveredState, RunId
 from ..files import DiskSpace, IFile, IFileLock, IFileSystem
 from ..interfaces import Identity
@@ -17,7 +17,7 @@ from .identity import IDENTITY_NAME, read_identity, write_identity
 from .index import LogIndex, Summary
 from .record import BATCH, MARK, PAGE, SECTOR, Purge, encode_record, mark_position, record_bound
 from .recovery import Layout, encode_seal_record, leftover_segments, recover
-from .run_ids import RunIdFile, RunIdRecord, forget_run_ids, make_run_ids, read_run_ids
+from .run_ids import RunIdFile, RunIdRecord, make_run_ids, read_run_ids
 from .scan import read_entries
 from .segment import SEGMENT_HEADER, Segment, SegmentHeader, seal_bound
 
@@ -102,9 +102,6 @@ class LogWriter:
         """Recover or create the log, and start a new run of the node; see ``ILogStore.open``."""
         identity, start = self.open()
         try:
-            if identity.former and self._index.active.header.cluster_id != identity.cluster_id:
-                # Its term and vote are still those of the former cluster.
-                raise RecoveryInterrupted(self._layout.directory)
             self._run_ids = RunIdFile(self._file_system, self._layout.directory)
             self._run_ids.start_run(self._random_bytes)
         except BaseException:
@@ -177,7 +174,7 @@ class LogWriter:
         """Set node id, cluster, origin and name; see ``ILogStore.adopt``."""
         mine = self._identity
         path = f"{self._layout.directory}/{IDENTITY_NAME}"
-        adopted = replace(identity, incarnation=mine.incarnation, former=mine.former)
+        adopted = replace(identity, incarnation=mine.incarnation)
         if adopted == mine:
             return mine
         if mine.cluster_id:
@@ -189,29 +186,6 @@ class LogWriter:
         write_identity(self._file_system, self._layout.directory, adopted)
         self._identity = adopted
         return adopted
-
-    @_final
-    def move(self, identity: Identity, state: HardState) -> None:
-        """Move the log to another cluster, durably, in a recovery from the loss of a majority.
-
-        Node id and incarnation stay the same. ``former`` must list the clusters of the existing segments. The log
-        continues in a segment with the new cluster's id, so that the identity can also be restored from the segments.
-
-        :param state: the state with which the log begins in the new cluster. Its term may be lower than the current
-            one, because no message of the old cluster counts any more.
-        """
-        if identity != self._identity:
-            forget_run_ids(self._file_system, self._layout.directory)
-            write_identity(self._file_system, self._layout.directory, identity)
-            self._identity = identity
-        if self._index.active.header.cluster_id != identity.cluster_id:
-            self._index.state = state
-            self._rotate(PAGE)
-
-    @property
-    def cluster_id(self) -> bytes:
-        """The cluster of the newest segment. It is the identity's, unless :meth:`move` was interrupted."""
-        return self._index.active.header.cluster_id
 
     def close(self, clean: bool) -> None:
         """Release the files and the lock. With ``clean``, write an empty record first, if one is missing."""

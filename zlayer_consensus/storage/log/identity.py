@@ -31,7 +31,6 @@ def write_identity(file_system: IFileSystem, directory: str, identity: Identity)
             "incarnation": identity.incarnation,
             "cluster_id": identity.cluster_id,
             "origin": identity.origin,
-            "former": list(identity.former),
             "name": identity.name,
         }
     )
@@ -73,14 +72,11 @@ def read_identity(file_system: IFileSystem, directory: str) -> Identity | None:
 def _decode(path: str, version: int, body: bytes) -> Identity:
     try:
         fields: Any = loads(body)
-        # Older files lack the former clusters.
-        fields["former"] = tuple(fields.get("former", ()))
         identity = Identity(**fields)
         sizes = len(identity.incarnation), len(identity.cluster_id), len(identity.origin)
-        former = {len(each) for each in identity.former}
-    except (CborError, TypeError, AttributeError) as error:
+    except (CborError, TypeError) as error:
         raise StorageCorrupt(path, _HEAD.size, f"the content is not an identity: {error}", 1) from None
     wrong = sizes[0] != _INCARNATION_BYTES or sizes[1] not in (0, _CLUSTER_BYTES)
-    if version != FORMAT_VERSION or wrong or former - {_CLUSTER_BYTES}:
+    if version != FORMAT_VERSION or wrong:
         raise StorageCorrupt(path, _HEAD.size, "the content is not an identity", 1)
     return identity

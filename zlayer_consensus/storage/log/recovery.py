@@ -33,7 +33,6 @@ __all__ = [
     "Layout",
     "encode_seal_record",
     "examine",
-    "leads_to",
     "leftover_segments",
     "recover",
     "summary_of",
@@ -178,8 +177,7 @@ class _Recovery:
             if header.node_id != mine.node_id:
                 raise WrongIdentity(path, "node", str(mine.node_id), str(header.node_id))
             raise WrongIdentity(path, "incarnation", mine.incarnation.hex(), header.incarnation.hex())
-        known = (mine.cluster_id, *mine.former)
-        if header.cluster_id not in known and not (seq == 1 and not header.cluster_id):
+        if header.cluster_id != mine.cluster_id and not (seq == 1 and not header.cluster_id):
             raise WrongIdentity(path, "cluster", mine.cluster_id.hex(), header.cluster_id.hex())
         if path.rpartition("/")[2] != segment_name(header.seq, first):
             raise StorageCorrupt(
@@ -223,7 +221,7 @@ class _Recovery:
             reason = f"its records end at {segment.end}; the next segment says {following.header.previous_end}"
             first = index.last.index + 1
             raise StorageCorrupt(segment.path, segment.end, reason, first, following.header.last.index)
-        if not leads_to(index.summary, segment.header, following.header):
+        if index.summary != summary_of(following.header):
             raise StorageCorrupt(following.path, 0, "the header does not match the previous segment", index.last.index)
         self._unsealed = segment, index.summary, tail
         return True
@@ -324,17 +322,6 @@ class _Recovery:
         finally:
             file.close()
         self._file_system.sync_dir(self._layout.quarantine)
-
-
-def leads_to(ended: Summary, segment: SegmentHeader, following: SegmentHeader) -> bool:
-    """Return whether the next segment continues a segment that ended with the given state.
-
-    If a recovery from the loss of a majority has moved the log to a new cluster, term and vote start over.
-    """
-    header = summary_of(following)
-    if segment.cluster_id != following.cluster_id:
-        ended = ended._replace(state=header.state)
-    return ended == header
 
 
 def summary_of(header: SegmentHeader) -> Summary:

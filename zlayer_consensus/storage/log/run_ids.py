@@ -23,7 +23,6 @@ __all__ = [
     "RUN_IDS_NAME",
     "RunIdFile",
     "RunIdRecord",
-    "forget_run_ids",
     "make_run_ids",
     "read_run_ids",
 ]
@@ -94,15 +93,6 @@ def read_run_ids(file_system: IFileSystem, directory: str) -> RunIdRecord:
     if not found:
         raise StorageCorrupt(path, 0, "both copies of the run ids are damaged")
     return replace(max(found, key=lambda record: record.number), both_readable=len(found) == 2)
-
-
-def forget_run_ids(file_system: IFileSystem, directory: str) -> None:
-    """Delete the run ids of other nodes: the directory moves to another cluster, where they mean nothing."""
-    file = RunIdFile(file_system, directory)
-    try:
-        file.save_run_ids({})
-    finally:
-        file.close()
 
 
 class RunIdFile:

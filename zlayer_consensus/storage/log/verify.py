@@ -9,7 +9,7 @@ from ...errors import StorageCorrupt
 from ..files import IFileSystem
 from .index import LogIndex
 from .record import SECTOR, BadRecord, check_record, parse_header
-from .recovery import leads_to, summary_of
+from .recovery import summary_of
 from .scan import Tail, replay
 from .segment import BadSegment, Seal, Segment, SegmentHeader, decode_seal
 
@@ -64,7 +64,7 @@ def _check_link(segment: Segment, index: LogIndex, following: SegmentHeader) -> 
     ended = index.summary
     if ended.last.term < 0:  # the last entry was purged with its segment; the header still knows its term
         ended = ended._replace(last=following.last)
-    if not leads_to(ended, segment.header, following):
+    if ended != summary_of(following):
         reason = "its records do not lead to the state in the next segment's header"
         raise StorageCorrupt(segment.path, segment.end, reason, entries, following.last.index)
 
