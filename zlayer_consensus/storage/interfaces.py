@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 from zope.interface import Attribute, Interface
 
-from ..raft import Entry, LogId, LogWrite, RecoveredState, RunId, SnapshotPoint
+from ..raft import ClusterId, Entry, Incarnation, LogId, LogWrite, OptionalId, RecoveredState, RunId, SnapshotPoint
 from .files import DiskSpace
 
 __all__ = [
@@ -43,9 +43,9 @@ class Identity:
     :param name: the node's name in its cluster; empty if it is in no cluster, or the name is not known.
     """
 
-    node_id: int
-    incarnation: bytes
-    cluster_id: bytes = b""
+    node_id: OptionalId
+    incarnation: Incarnation
+    cluster_id: ClusterId = b""
     origin: bytes = b""
     name: str = ""
 

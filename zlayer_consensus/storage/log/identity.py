@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import struct
-from typing import Any
+from dataclasses import asdict
 from zlib import crc32
 
-from ..._encoding._cbor import CborError, dumps, loads
+from ..._encoding._cbor import dumps, loads
+from ..._encoding._validation import validate
 from ...errors import StorageCorrupt, WrongIdentity
 from ..files import IFileSystem
 from ..interfaces import Identity
@@ -19,21 +20,11 @@ IDENTITY_NAME = "identity"
 _MAGIC = b"ZLIDENT1"
 _HEAD = struct.Struct("<8sHHII")
 _MAX_SIZE = 1 << 20
-_INCARNATION_BYTES = 16
-_CLUSTER_BYTES = 16
 
 
 def write_identity(file_system: IFileSystem, directory: str, identity: Identity) -> None:
     """Write the file durably and atomically: after a crash, either the old or the new one exists."""
-    body = dumps(
-        {
-            "node_id": identity.node_id,
-            "incarnation": identity.incarnation,
-            "cluster_id": identity.cluster_id,
-            "origin": identity.origin,
-            "name": identity.name,
-        }
-    )
+    body = dumps(asdict(identity))
     head = _HEAD.pack(_MAGIC, FORMAT_VERSION, 0, len(body), crc32(body, FORMAT_VERSION))
     path, temporary = f"{directory}/{IDENTITY_NAME}", f"{directory}/{IDENTITY_NAME}.tmp"
     if file_system.exists(temporary):
@@ -66,17 +57,13 @@ def read_identity(file_system: IFileSystem, directory: str) -> Identity | None:
         raise StorageCorrupt(path, 0, "the checksum does not match", 1)
     if version > FORMAT_VERSION:
         raise WrongIdentity(path, "format version", str(FORMAT_VERSION), str(version))
-    return _decode(path, version, body)
-
-
-def _decode(path: str, version: int, body: bytes) -> Identity:
     try:
-        fields: Any = loads(body)
-        identity = Identity(**fields)
-        sizes = len(identity.incarnation), len(identity.cluster_id), len(identity.origin)
-    except (CborError, TypeError) as error:
+        if version != FORMAT_VERSION:
+            raise ValueError(f"there is no format {version}")
+        plain = loads(body)
+        identity = validate(plain, Identity)
+        if wrong := plain.keys() ^ asdict(identity).keys():  # msgspec allows both for a dataclass
+            raise ValueError(f"missing or unknown keys: {sorted(wrong)}")
+    except ValueError as error:
         raise StorageCorrupt(path, _HEAD.size, f"the content is not an identity: {error}", 1) from None
-    wrong = sizes[0] != _INCARNATION_BYTES or sizes[1] not in (0, _CLUSTER_BYTES)
-    if version != FORMAT_VERSION or wrong:
-        raise StorageCorrupt(path, _HEAD.size, "the content is not an identity", 1)
     return identity
