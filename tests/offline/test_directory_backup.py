@@ -166,6 +166,14 @@ class DamagedDirectoryTests(SynchronousTestCase):
                 self.assertEqual(commands_of(backup), list(entries(2, last)))
                 self.assertTrue(summary_of(backup).damage)
 
+    def test_log_ends_where_a_segment_file_is_cut_off(self) -> None:
+        directory = Directory(1, (1, 60))
+        path = segments(directory.disk)[1]
+        record = records(directory.disk, path)[5]
+        directory.disk.truncate(path, record.position + 100)
+        backup = directory.backup()
+        self.assertEqual((backup.end.last.index, summary_of(backup).found_index), (record.first - 1, 60))
+
     def test_older_snapshot_stands_in_for_a_damaged_one(self) -> None:
         for file, purged, last in (("0", 30, 90), ("manifest", 30, 90), ("0", 80, 30)):
             directory = Directory(1, (1, 90), commit=85)
