@@ -11,6 +11,7 @@ from tests.kits.kv_model import Model, Replica, Requests
 from zlayer_consensus import kv
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import TO_THE_END, Compare, Comparison, Delete, Put, Range, Target, Txn
+from zlayer_consensus.storage import ApplyContext
 
 
 class ModelTests(SynchronousTestCase):
@@ -97,9 +98,32 @@ class LimitTests(SynchronousTestCase):
             self.apply(Txn((), tuple(Put(b"%04d" % number) for number in range(first, first + 100))))
         compare = Compare(b"0000", Target.VERSION, Comparison.EQUAL, 1, b"0700")
         count = nested(Range(b"0700", b"1400", count_only=True), 1)
-        self.assertEqual(self.apply(Txn((compare,), (count, Delete(b"1400", b"2001")))), "too_many_keys")
-        self.assertEqual(self.apply(Txn((compare,), (count, Delete(b"1400", b"2000")))).results[1].deleted, 600)
-        self.assertEqual(len(self.replica.machine.store.history), 600, "the newest revision exceeds the window")
+        self.assertEqual(self.apply(Txn((compare,), (count, Delete(b"1400", b"1981")))), "too_many_keys")
+        self.assertEqual(self.apply(Txn((compare,), (count, Delete(b"1400", b"1980")))).results[1].deleted, 580)
+        self.assertEqual(len(self.replica.machine.store.history), 580, "the newest revision exceeds the window")
+
+    def test_empty_ranges_count_towards_the_budget_of_keys(self) -> None:
+        """Finding the start of a range is work, even if the range has no keys."""
+        for operation in (Delete(b"a", b"b"), Range(b"a", b"b")):
+            hundred = Txn((), (operation,) * 100)
+            self.assertTrue(self.apply(Txn((), (hundred, hundred, operation))).succeeded)
+            self.assertEqual(self.apply(Txn((), (hundred, hundred, operation, operation))), "too_many_keys")
+        compares = Txn((Compare(b"a", Target.VERSION, Comparison.EQUAL, 0, b"b"),) * 101)
+        self.assertEqual(self.apply(Txn((), (compares, compares))), "too_many_keys")
+
+    def test_keys_of_a_lease_count_towards_the_budget_of_bytes(self) -> None:
+        self.apply(kv.Grant(60, 1))
+        for number in range(256):
+            self.apply(Put(b"%4096d" % number, lease=1))
+        self.assertEqual(len(self.apply(kv.TimeToLive(1, keys=True)).keys), 256)
+        self.apply(Put(b"one more", lease=1))
+        self.assertEqual(self.apply(kv.TimeToLive(1, keys=True)), "result_too_large")
+        self.assertEqual(self.apply(kv.TimeToLive(1)).granted_ttl, 60)
+
+    def test_result_does_not_contain_keys_beyond_the_limit_of_a_range(self) -> None:
+        self.apply(Txn((), (Put(b"a"), Put(b"b" * 4096))))
+        result = self.replica.machine.apply(kv.encode(Range(b"a", b"c", limit=1)), ApplyContext(9, 0, 0))
+        self.assertLess(len(kv.TYPES.encode_response(result)), 100)
 
     def test_one_budget_of_bytes(self) -> None:
         self.apply(Txn((), (Put(b"large", bytes(3 << 19)), Put(b"small"))))

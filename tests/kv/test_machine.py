@@ -256,7 +256,7 @@ class TxnTests(MachineTestCase):
 
     def test_result_of_many_keys(self) -> None:
         """A transaction reads no more keys than a node can decode."""
-        for number in range(MAX_RANGE_KEYS):
+        for number in range(MAX_RANGE_KEYS - 5):  # the second range itself counts as 10 keys
             self.apply(Put(b"%x" % number, b""))
         times = MAX_VISITED_KEYS // MAX_RANGE_KEYS
         everything = Range(b"0", TO_THE_END)

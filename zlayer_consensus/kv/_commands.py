@@ -126,7 +126,7 @@ def decode_result(plain: list[Any]) -> Result:
 
     - ``[1, revision, create_revision, version, (previous pair)]`` for a put;
     - ``[2, revision, deleted, (previous pairs)]`` for a deletion or a revocation;
-    - ``[3, revision, pairs, next key or None, (count)]`` for a range;
+    - ``[3, revision, pairs, more, (count)]`` for a range;
     - ``[4, revision, succeeded, results]`` for a transaction;
     - ``[5, revision, compacted]`` for a compaction;
     - ``[6, revision, lease, granted_ttl, ttl, keys]`` for the other commands about a lease.
@@ -142,7 +142,7 @@ def decode_result(plain: list[Any]) -> Result:
         return CompactResult(revision, plain[2])
     if number == LEASE:
         return LeaseResult(revision, plain[2], plain[3], plain[4], tuple(plain[5]))
-    return RangeResult(revision, _key_values(plain[2]), plain[3] is not None, *plain[4:])
+    return RangeResult(revision, _key_values(plain[2]), *plain[3:])
 
 
 def _key_values(pairs: list[list[bytes]]) -> tuple[KeyValue, ...]:

@@ -56,6 +56,9 @@ from ._store import HISTORY_BYTES, HISTORY_CHANGES, Store
 _NUMBERS = struct.Struct("<QQQQ")
 _LEASES_PER_TIMER: Final = 256
 """Maximum number of leases that one timer entry ends."""
+_KEYS_PER_RANGE: Final = 10
+"""What it costs to find the start of a range, in visited keys. The real work depends on the leaves of the map, which
+differ between replicas, so the budget must not depend on it."""
 _INDEX_BITS: Final = 20
 """The bits of the log index in the id of a lease. The others have the wall time, as indexes repeat after a restore."""
 _MAX_SKIPPED_REVISION: Final = (1 << 53) - (1 << 48)
@@ -331,13 +334,13 @@ class KeyValueMachine:
                 key=lambda pair: pair[0] if sort is None else field_of(sort, pair[1]), reverse=request.descending
             )
         shown = pairs[: request.limit or None]
-        next_key = pairs[len(shown)][0] if len(shown) < len(pairs) else None
+        more = len(shown) < len(pairs)
         if request.keys_only:
             self._charge(len(key) + RECORD_HEAD.size for key, _ in shown)
             found = [[key, record[: RECORD_HEAD.size]] for key, record in shown]
         else:
             found = [list(pair) for pair in shown] if sort is Target.VALUE else self._read(shown)
-        return [RANGE, store.revision_so_far, found, next_key, *([count] if count != len(found) else ())]
+        return [RANGE, store.revision_so_far, found, more, *([count] if count != len(found) else ())]
 
     def _choose(self, txn: Txn) -> _Branch:
         """Evaluate the comparisons of a transaction, and of those in the branch that it takes. Nothing is changed."""
@@ -360,12 +363,15 @@ class KeyValueMachine:
         if not part.range_end:
             record = store.get(part.key, revision)
             return [] if record is None else [(part.key, record)]
-        room = max(0, MAX_VISITED_KEYS - self._visited - store.pending)
-        found = list(islice(store.walk(*bounds(part.key, part.range_end), revision), room + 1))
+        room = MAX_VISITED_KEYS - self._visited - store.pending
+        found = list(islice(store.walk(*bounds(part.key, part.range_end), revision), max(0, room + 1)))
         if len(found) > room:
-            message = f"one command visits at most {MAX_VISITED_KEYS} keys; delete or read the range in parts"
+            message = (
+                f"one command visits at most {MAX_VISITED_KEYS} keys, and each range after the first counts as "
+                f"{_KEYS_PER_RANGE} more; delete or read in parts"
+            )
             raise DomainError("too_many_keys", message, {"limit": MAX_VISITED_KEYS})
-        self._visited += len(found)
+        self._visited += len(found) + _KEYS_PER_RANGE
         return [(key, record) for key, record in found if record is not None]
 
     def _read(self, pairs: Sequence[Pair]) -> list[list[bytes]]:
@@ -392,7 +398,9 @@ class KeyValueMachine:
         if isinstance(command, TimeToLive):
             lease = self._own_lease(command.lease)
             left = max(0, lease.deadline_ms - 1 - context.elapsed_ms) // 1000
-            return [LEASE, store.revision, lease.id, lease.ttl, left, leases.keys(lease.id) if command.keys else []]
+            keys = leases.keys(lease.id) if command.keys else []
+            self._charge(map(len, keys))
+            return [LEASE, store.revision, lease.id, lease.ttl, left, keys]
         lease = self._new_lease(command, context) if isinstance(command, Grant) else self._own_lease(command.lease)
         # Cluster time is rounded, and may be ahead by 1 ms.
         leases.set(lease._replace(deadline_ms=context.elapsed_ms + 1000 * lease.ttl + 1))

@@ -24,7 +24,8 @@ MAX_TXN_TOTAL: Final = 512
 MAX_TXN_DEPTH: Final = 16
 """Maximum number of levels of nested transactions."""
 MAX_VISITED_KEYS: Final = 2000
-"""Maximum number of keys that one command deletes, reads or compares in ranges. More would block the reactor."""
+"""Maximum number of keys that one command deletes, reads or compares in ranges. More would block the reactor. Each
+range after the first counts as 10 keys, besides those that it contains."""
 MAX_RESULT_BYTES: Final = 1 << 20
 """Maximum size of the keys and values that one command reads, and of one page. A first pair that is larger is still
 read. The revisions of a key count as 48 bytes."""
@@ -237,7 +238,7 @@ class Revoke:
 class TimeToLive:
     """Ask how long a lease will last. The result is a :class:`LeaseResult`, even if the lease has ended.
 
-    :param keys: whether to return the lease's keys, too.
+    :param keys: whether to return the lease's keys, too. They count towards :data:`MAX_RESULT_BYTES`.
     """
 
     lease: int

@@ -8,7 +8,7 @@ read.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final
 
@@ -85,17 +85,14 @@ class OrderedMap:
         self, start: bytes = b"", end: bytes | None = None, *, after: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the keys and values in [start, end). With ``after``, ``start`` itself is left out."""
-        first = self._position(start)
-        for position in range(first, len(self._leaves)):
+        if after:
+            start += b"\0"
+        for position in range(self._position(start), len(self._leaves)):
             if end is not None and self._bounds[position] >= end:
                 return
             leaf = self._leaves[position]
-            keys = sorted(leaf)
-            low = 0
-            if position == first:
-                low = bisect_right(keys, start) if after else bisect_left(keys, start)
-            for number in range(low, len(keys) if end is None else bisect_left(keys, end)):
-                key = keys[number]
+            # Only keys of the range are sorted. For a short range, that takes a fraction of the comparisons.
+            for key in sorted([key for key in leaf if start <= key and (end is None or key < end)]):
                 yield key, leaf[key]
 
     def count(self, start: bytes, end: bytes | None) -> int:
@@ -103,8 +100,8 @@ class OrderedMap:
         if end is not None and end <= start:
             return 0
         first, last = self._position(start), len(self._leaves) - 1 if end is None else self._position(end)
-        before = bisect_left(sorted(self._leaves[first]), start)
-        within = len(self._leaves[last]) if end is None else bisect_left(sorted(self._leaves[last]), end)
+        before = sum(key < start for key in self._leaves[first])
+        within = len(self._leaves[last]) if end is None else sum(key < end for key in self._leaves[last])
         return sum(map(len, self._leaves[first:last])) - before + within
 
     def free_in_steps(self) -> Iterator[None]:
