@@ -161,6 +161,7 @@ class ReadTests(ServiceTestCase):
     def test_memory_of_sorted_reads(self) -> None:
         self.fill()
         self.patch(_reads, "SORT_BYTES", 2000)
+        self.patch(_reads, "_SMALL_SORT_BYTES", 0)
         request = Range(b"", TO_THE_END, sort=Target.VALUE)
         stalled = self.service.range(ANYBODY, request, on_part=lambda _: Deferred())
         self.cluster.advance(0.1)
@@ -170,6 +171,22 @@ class ReadTests(ServiceTestCase):
         stalled.cancel()
         self.failureResultOf(stalled, CancelledError)
         self.assertEqual([each.key for each in self.result(self.service.range(ANYBODY, request)).result.kvs], KEYS)
+
+    def test_small_sorted_read_succeeds_when_the_memory_for_sorting_is_used_up(self) -> None:
+        """The waiters for a lock depend on such reads."""
+        self.small_slices()
+        self.start()
+        self.execute(Txn((), tuple(Put(b"%4096d" % number) for number in range(20))))
+        request = Range(b"", TO_THE_END, descending=True)
+        stalled = self.service.range(ANYBODY, request, on_part=lambda _: Deferred())
+        self.cluster.advance(0.1)
+        self.patch(_reads, "SORT_BYTES", self.service._reader.sort_bytes)
+        self.patch(_reads, "MAX_RANGE_KEYS", kv.MAX_RANGE_KEYS)
+        self.assertRaises(Overloaded, self.result, self.service.range(ANYBODY, request))
+        last_two = Range(b"", TO_THE_END, 2, sort=Target.CREATE_REVISION, descending=True)
+        self.assertEqual(len(self.result(self.service.range(ANYBODY, last_two)).result.kvs), 2)
+        stalled.cancel()
+        self.failureResultOf(stalled, CancelledError)
 
     def test_restarted_node_catches_up_once(self) -> None:
         self.start(3)

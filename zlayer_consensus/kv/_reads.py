@@ -22,6 +22,8 @@ OnPart = Callable[[RangeResult], Awaitable[object] | None]
 
 SORT_BYTES: Final = 64 << 20
 """The memory that all sorted reads of a node may use together."""
+_SMALL_SORT_BYTES: Final = 32 << 10
+"""A read that sorts no more than this is never refused, so that large reads cannot keep a lock from its waiters."""
 _SORT_OVERHEAD: Final = 120
 """Approximate memory of a key that is being sorted, besides its bytes."""
 _UNLIMITED: Final = 1 << 63
@@ -169,7 +171,7 @@ class RangeRead:
         """
         self._reader.sort_bytes += size - self._sort_bytes
         self._sort_bytes = size
-        if size and self._reader.sort_bytes > SORT_BYTES:
+        if size > _SMALL_SORT_BYTES and self._reader.sort_bytes > SORT_BYTES:
             raise Overloaded("bytes that are being sorted", SORT_BYTES)
 
 

@@ -206,7 +206,8 @@ class KeyValueService:
             result then has only the keys after the last such part, and only its ``more`` counts. If the function
             returns an awaitable, the read waits for it.
         :raises DomainError: with the reason ``compacted`` or ``future_revision``.
-        :raises Overloaded: if the sorted reads of this node need more than 64 MiB together.
+        :raises Overloaded: if the sorted reads of this node need more than 64 MiB together, and this one more than
+            32 KiB.
         :raises NotLeader, DeadlineExceeded: as :meth:`ConsensusNode.read_state
             <zlayer_consensus.node.ConsensusNode.read_state>` does.
         """
