@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.kv_model import Model, Replica, Requests
 from zlayer_consensus import kv
-from zlayer_consensus.errors import DomainError
+from zlayer_consensus.errors import DomainError, QuotaExceeded
 from zlayer_consensus.kv import TO_THE_END, Compare, Comparison, Delete, Put, Range, Target, Txn
 from zlayer_consensus.storage import ApplyContext
 
@@ -130,3 +130,37 @@ class LimitTests(SynchronousTestCase):
         self.assertEqual(len(self.apply(Put(b"large", prev_kv=True, ignore_value=True)).prev_kv.value), 3 << 19)
         self.assertEqual(self.apply(Delete(b"", TO_THE_END, prev_kv=True)), "result_too_large")
         self.assertEqual(self.apply(Delete(b"", TO_THE_END)).deleted, 2)
+
+
+class QuotaTests(SynchronousTestCase):
+    CLEANUP: tuple[kv.Command | kv.AsClient, ...] = (
+        kv.Grant(60),
+        kv.AsClient("job", kv.Grant(60)),
+        kv.AsClient("job", Txn((), (Put(b"lock/1", bytes(1024), lease=1), Range(b"lock/", b"lock0")))),
+        Put(b"large", b"shorter"),
+        Put(b"large", bytes(100_000)),
+        Put(b"large", ignore_value=True),
+    )
+
+    def setUp(self) -> None:
+        replica = Replica()
+        replica.apply(Put(b"large", bytes(100_000)))
+        self.machine = replica.machine
+
+    def test_locks_and_shrinking_puts_are_allowed_up_to_one_percent_above_the_quota(self) -> None:
+        size = self.machine.memory_bytes
+        for command in self.CLEANUP:
+            for limit in (size, size - 900):
+                self.machine.check_quota(kv.encode(command), limit)
+            self.assertRaises(QuotaExceeded, self.machine.check_quota, kv.encode(command), size - 1100)
+
+    def test_other_puts_are_refused_at_the_quota(self) -> None:
+        size = self.machine.memory_bytes
+        for command in (
+            Put(b"new"),
+            Put(b"large", bytes(100_001)),
+            Put(b"new", bytes(1025), lease=1),
+            Txn((), (Put(b"large"),), (Put(b"new"),)),
+        ):
+            self.machine.check_quota(kv.encode(command), size + 1)
+            self.assertRaises(QuotaExceeded, self.machine.check_quota, kv.encode(command), size)

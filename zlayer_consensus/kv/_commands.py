@@ -69,13 +69,13 @@ def frees_space(command: Command) -> bool:
     """
     if not isinstance(command, Txn):
         return isinstance(command, Delete | Revoke | Compact)
-    return any(isinstance(each, Delete) for each in parts_of(command)) and not takes_space(command)
+    return any(isinstance(each, Delete) for each in parts_of(command)) and not growing_parts(command)
 
 
-def takes_space(command: Command | AsClient) -> bool:
-    """Return whether a command may grow the state: it grants a lease, or has a put in any branch."""
+def growing_parts(command: Command | AsClient) -> list[Put | Grant]:
+    """Return the parts of a command that may grow the state: the grant of a lease, or the puts of all branches."""
     inner = command.command if isinstance(command, AsClient) else command
-    return any(isinstance(each, Put | Grant) for each in parts_of(inner))
+    return [each for each in parts_of(inner) if isinstance(each, Put | Grant)]
 
 
 def encode(command: Command | AsClient) -> bytes:

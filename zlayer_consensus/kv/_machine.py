@@ -23,7 +23,7 @@ from ._commands import (
     TXN,
     AsClient,
     decode,
-    takes_space,
+    growing_parts,
 )
 from ._leases import Lease
 from ._model import (
@@ -59,6 +59,8 @@ _LEASES_PER_TIMER: Final = 256
 _KEYS_PER_RANGE: Final = 10
 """What it costs to find the start of a range, in visited keys. The real work depends on the leaves of the map, which
 differ between replicas, so the budget must not depend on it."""
+_MAX_LOCK_VALUE_BYTES: Final = 1024
+"""A put with a lease and a value up to this size may be that of a lock; see :meth:`KeyValueMachine.check_quota`."""
 _INDEX_BITS: Final = 20
 """The bits of the log index in the id of a lease. The others have the wall time, as indexes repeat after a restore."""
 _MAX_SKIPPED_REVISION: Final = (1 << 53) - (1 << 48)
@@ -153,6 +155,9 @@ class KeyValueMachine:
     def check_quota(self, command: bytes, limit: int) -> None:
         """Refuse a command that may put a key or grant a lease, if :attr:`memory_bytes` has reached ``limit``.
 
+        Up to 1 % above the limit, it allows what a job needs to clean up: new leases, puts with a lease and a value of
+        at most 1 KiB, such as those of locks, and puts that do not lengthen the value of an existing key.
+
         This is for the ``check_command`` of a :class:`~zlayer_consensus.ConsensusNode`. :meth:`apply` ignores the
         quota, because the replicas' settings may differ.
 
@@ -160,8 +165,17 @@ class KeyValueMachine:
         :raises DomainError: if it is found to be invalid.
         """
         size = self._store.memory_bytes
-        if size >= limit and takes_space(decode(command)):
-            raise QuotaExceeded(size, limit)
+        if size < limit:
+            return
+        for part in growing_parts(decode(command)):
+            if size > limit + limit // 100 or not self._may_exceed_quota(part):
+                raise QuotaExceeded(size, limit)
+
+    def _may_exceed_quota(self, part: Put | Grant) -> bool:
+        if isinstance(part, Grant) or (part.lease and len(part.value) <= _MAX_LOCK_VALUE_BYTES):
+            return True
+        old = self._store.get(part.key)
+        return old is not None and len(part.value) <= len(old) - RECORD_HEAD.size
 
     def __len__(self) -> int:
         return len(self._store)
