@@ -46,13 +46,16 @@ class InitTests(CliTestCase):
             self.assertEqual(client and client.name, "shop")
 
     def test_operator_by_default(self) -> None:
-        """A cluster that other machines reach is closed, and somebody may administer it."""
+        """A cluster that other machines reach requires tokens, and with tokens somebody must be able to administer."""
         everything = {"read": [""], "write": [""], "administer": True}
         for at, (arguments, names) in enumerate(
             (
                 (("a=10.0.0.1",), {"operator"}),
                 (("a", "--compose"), {"operator"}),
                 (("a=10.0.0.1", "--token", "prometheus:"), {"operator", "prometheus"}),
+                (("a=10.0.0.1", "--token", "shop"), {"operator", "shop"}),
+                (("a", "--token", "shop"), {"operator", "shop"}),
+                (("a", "--token", "operator"), {"operator"}),
                 (("a=10.0.0.1", "--token", "admin:administer"), {"admin"}),
             )
         ):
@@ -73,7 +76,7 @@ class InitTests(CliTestCase):
         self.assertIsNotNone(self.config("c").client_tls)
 
     def test_rights_of_clients(self) -> None:
-        self.init("a", "--token", "all", "--token", "shop:read=a%2Cb/,read=c/,write=c/", "--token", "backups:read",
+        self.init("a", "--token", "app", "--token", "shop:read=a%2Cb/,read=c/,write=c/", "--token", "backups:read",
                   "--token", "prometheus:", "--token", "operator:administer")  # fmt: skip
         clients = self.config("a").clients
         assert clients is not None
@@ -85,7 +88,7 @@ class InitTests(CliTestCase):
         self.assertEqual(
             rights,
             {
-                "all": ((b"",), (b"",), (b"",)),
+                "app": ((b"",), (b"",), ()),
                 "shop": ((b"a,b/", b"c/"), (b"c/",), ()),
                 "backups": ((b"",), (), ()),
                 "prometheus": ((), (), ()),
@@ -121,7 +124,7 @@ class InitTests(CliTestCase):
         self.init("b=10.0.0.2", *join, "--token", "new")
         clients = self.config("b").clients
         assert clients is not None
-        for name, rights in (("shop", [True, False, False]), ("new", [True, True, True])):
+        for name, rights in (("shop", [True, False, False]), ("new", [True, True, False])):
             token = (self.root / "cluster" / "tokens" / name).read_bytes().strip()
             client = clients.identify(b"Bearer " + token, str)
             self.assertEqual(client and [client.may_somewhere(right) for right in Right], rights)
@@ -149,6 +152,7 @@ class InitTests(CliTestCase):
             (("tokens",), "cannot be named tokens"),
             (("a", "--join", "10.0.0.1:7001"), "belong together"),
             (("a", "b", "--client-port", "7002"), "too close"),
+            (("a", "--token", "operator:read"), "no client may administer"),
             (("a", "--token", "shop:rw"), "'rw' is not read, write"),
             (("a", "--token", "shop:read=,write="), "'read=' of shop has no prefix"),
             (("a", "--token", "shop:read=a/,write="), "'write=' of shop has no prefix"),

@@ -31,7 +31,6 @@ _FILES = "/etc/zconsensus"
 _CONTAINER_USER = 10001
 """As in docs/deploy/Containerfile."""
 _CLIENTS = "clients.toml"
-_ALL_RIGHTS = "read,write,administer"
 
 _NODE_SERVICE = f"""\
 [Unit]
@@ -167,15 +166,18 @@ _OPERATOR = Client("operator", [""], [""], administer=True)
 
 
 def _clients(_ctx: click.Context, _param: click.Parameter, given: Sequence[str]) -> list[Client]:
-    """Parse the ``--token`` options, ``NAME:RIGHT,…``. A ``NAME`` alone has all rights."""
+    """Parse the ``--token`` options, ``NAME:RIGHT,…``. A ``NAME`` alone may read and write all keys."""
     clients: list[Client] = []
     for each in given:
         name, colon, rights = each.partition(":")
         check_name(name)
         if name in [client.name for client in clients]:
             raise click.BadParameter(f"{name} is given twice; separate its rights with commas")
+        if each == _OPERATOR.name:
+            clients.append(_OPERATOR)
+            continue
         prefixes: dict[str, list[str]] = {"read": [], "write": [], "administer": []}
-        for right in filter(None, (rights if colon else _ALL_RIGHTS).split(",")):
+        for right in filter(None, (rights if colon else "read,write").split(",")):
             kind, equals, prefix = right.partition("=")
             if kind not in prefixes or (kind == "administer" and equals):
                 raise click.BadParameter(f"{right!r} is not read, write, read=PREFIX, write=PREFIX or administer")
@@ -220,7 +222,7 @@ _SETUP_OPTIONS = (
         multiple=True,
         callback=_clients,
         metavar="NAME[:RIGHT,…]",
-        help="Create a token for a client, and require tokens. If no rights are given, the client has all of them.",
+        help="Create a token for a client, and require tokens. By default, the client may read and write all keys.",
     ),
     click.option(
         "--peer-port",
@@ -274,11 +276,11 @@ def init_command(
       zconsensus init cluster --join 10.0.0.1:7001 --first-id 4 node-4=10.0.0.4
 
     A client's rights are read and write for all keys, read=PREFIX and write=PREFIX for some keys, and administer.
-    "NAME:" has no rights, which is enough for monitoring. With HOST or --compose, a new cluster in which no client may
-    administer also gets the client "operator", which has all rights.
+    "NAME" alone may read and write, and "NAME:" has no rights, which is enough for monitoring. The nodes require tokens
+    with --token, HOST or --compose. If no client may administer, they also get "operator", which has all rights.
 
     \b
-      --token operator --token shop:read=shop/,read=prices/,write=shop/ --token backups:read --token prometheus:
+      --token shop:read=shop/,read=prices/,write=shop/ --token backups:read --token prometheus:
 
     The certificate authority (CA) is kept in DIRECTORY/authority: anyone who has its key can join the cluster. With
     --join, use the same DIRECTORY again; the ports are then by default those of the nodes in it. No file is
@@ -329,7 +331,10 @@ class Setup:
         for client in clients:
             if client.name in tomllib.loads(self._known).get("clients", {}):
                 raise click.UsageError(f"{client.name} has a token already; the nodes get it without --token")
-        if not is_loopback(self.nodes[0].peer) and _lacks_operator(clients, self._known, joins=bool(join)):
+        needs_tokens = bool(clients) or not is_loopback(self.nodes[0].peer)
+        if needs_tokens and _lacks_operator(clients, self._known, joins=bool(join)):
+            if any(client.name == _OPERATOR.name for client in clients):
+                raise click.UsageError(f"no client may administer; give that right to {_OPERATOR.name} or to another")
             clients = [*clients, _OPERATOR]
         self._clients = clients
         for folder in map(self.folder, self.nodes):
@@ -398,7 +403,7 @@ class Setup:
                     lines.append(f'  tar -C {folder} -c . | {ssh} "$start"')
         if unrestricted := [each.name for each in self._clients if each.read == each.write == [""] and each.administer]:
             tokens = ", ".join(os.path.join(self._directory, "tokens", name) for name in unrestricted)
-            lines.append(f"With these tokens, a client may do anything (--help shows how to limit it): {tokens}")
+            lines.append(f"With these tokens, a client may do anything; keep them for operators: {tokens}")
         if join:
             lines.append("Then add them to the cluster, with the configuration file of a member:")
             lines += [f"  {tool} member add {node.node_id} {node.peer} --config {config}" for node in nodes]
@@ -408,14 +413,14 @@ class Setup:
 
 
 def _lacks_operator(clients: Sequence[Client], known: str, *, joins: bool) -> bool:
-    """Return whether to add the default client, ``operator``, to nodes that other machines can reach.
+    """Return whether to add the default client, ``operator``, to nodes that require tokens.
 
     :param known: the tables of the clients that have a token already.
     :param joins: whether the nodes join an existing cluster. If that has clients, none is added.
     """
     if known or joins:
         return not (known or clients)
-    return not any(client.administer or client.name == _OPERATOR.name for client in clients)
+    return not any(client.administer for client in clients)
 
 
 def _nodes(arguments: Sequence[str], first_id: int, peer_port: int, client_port: int) -> list[_Node]:
