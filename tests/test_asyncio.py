@@ -84,7 +84,7 @@ class AsyncioTests(SynchronousTestCase):
                 await nodes[0].trigger("snapshot").asFuture(loop)
                 trust = ClientTls(f"{folders[0]}/authority.pem")
                 client = ConsensusClient(reactor, [cluster[0].client_address], tls=trust)
-                self.assertTrue((await client.status().asFuture(loop)).plain["ready"])
+                self.assertTrue((await client.status().asFuture(loop)).ready)
                 await client.close().asFuture(loop)
 
         self.run_loop(story())

@@ -37,8 +37,8 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusNoLeader": ({"etcd_server_has_leader": "1x8 0x40"}, 3, 4),
     "ZconsensusManyLeaderChanges": ({"etcd_server_leader_changes_seen_total": "0+0.25x99"}, 3, 8),
     "ZconsensusMemberLags": ({"zconsensus_peer_lag_entries": "0x8 9000+100x99"}, 7, 12),
-    "ZconsensusMemberExcluded": ({"zconsensus_peer_excluded": "0x8 1x40"}, 6, 8),
-    "ZconsensusDiskFull": ({"zconsensus_disk_full": "0x8 1x40"}, 2, 3),
+    "ZconsensusMemberExcluded": ({'zconsensus_problem{kind="peer_lost_entries"}': "_x9 1x40"}, 6, 8),
+    "ZconsensusDiskFull": ({'zconsensus_problem{kind="disk_full"}': "_x9 1x40"}, 2, 3),
     "ZconsensusDiskNearlyFull": (
         {"zconsensus_disk_free_bytes": "90x8 19x80", "zconsensus_disk_needed_bytes": "10x99"}, 11, 13,
     ),
@@ -74,9 +74,9 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusCertificateExpires": (
         {"zconsensus_certificate_expiry_timestamp_seconds": f"{15 * 86400}x8 {13 * 86400}x80"}, 2, 3,
     ),
-    "ZconsensusBackgroundTaskFails": ({"zconsensus_failing_tasks": "0x8 1x80"}, 6, 8),
-    "ZconsensusSnapshotsFail": ({"zconsensus_snapshot_problem": "0x8 1x80"}, 16, 18),
-    "ZconsensusBackupsFail": ({"zconsensus_backup_problem": "0x8 1x400"}, 60, 64),
+    "ZconsensusBackgroundTaskFails": ({'zconsensus_problem{kind="task_failed"}': "_x9 1x80"}, 6, 8),
+    "ZconsensusSnapshotsFail": ({'zconsensus_problem{kind="snapshot_failed"}': "_x9 1x80"}, 16, 18),
+    "ZconsensusBackupsFail": ({'zconsensus_problem{kind="backup_failed"}': "_x9 1x400"}, 60, 64),
     "ZconsensusBackupTooOld": (
         {"zconsensus_backup_timestamp_seconds": "600x500", "zconsensus_backup_interval_seconds": "1200x500"}, 104, 107,
     ),

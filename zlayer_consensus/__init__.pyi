@@ -63,12 +63,12 @@ from .node import CommandApplied as CommandApplied
 from .node import ConsensusNode as ConsensusNode
 from .node import InitialMember as InitialMember
 from .node import Leadership as Leadership
-from .node import Metrics as Metrics
-from .node import PeerMetrics as PeerMetrics
+from .status import Status as Status
 from .node import SnapshotRestored as SnapshotRestored
 from .node import TimerFired as TimerFired
 from .raft import Member as Member
 from .raft import Membership as Membership
+from .status import Problem as Problem
 from .storage import ApplyContext as ApplyContext
 from .storage import FileLogStore as FileLogStore
 from .storage import FileStateMachine as FileStateMachine

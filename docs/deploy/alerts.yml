@@ -43,15 +43,15 @@ groups:
           runbook: "What the log says (docs/troubleshooting.rst)"
 
       - alert: ZconsensusMemberExcluded
-        expr: zconsensus_peer_excluded == 1
+        expr: zconsensus_problem{kind="peer_lost_entries"} == 1
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "Member {{ $labels.To }} of {{ $labels.job }} has lost entries, and does not count towards a quorum"
+          summary: "Member {{ $labels.subject }} of {{ $labels.job }} has lost entries, and does not count towards a quorum"
           runbook: "A node that lost its data (docs/troubleshooting.rst)"
 
       - alert: ZconsensusDiskFull
-        expr: zconsensus_disk_full == 1
+        expr: zconsensus_problem{kind="disk_full"} == 1
         labels: { severity: critical }
         annotations:
           summary: "The disk of {{ $labels.instance }} is full; the node accepts only deletions"
@@ -143,7 +143,7 @@ groups:
           runbook: "Renewal (docs/security.rst)"
 
       - alert: ZconsensusBackgroundTaskFails
-        expr: zconsensus_failing_tasks > 0
+        expr: zconsensus_problem{kind=~"task_failed|link_failing|link_slow"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -151,7 +151,7 @@ groups:
           runbook: "When a background task fails (docs/troubleshooting.rst)"
 
       - alert: ZconsensusSnapshotsFail
-        expr: zconsensus_snapshot_problem == 1
+        expr: zconsensus_problem{kind="snapshot_failed"} == 1
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -159,7 +159,7 @@ groups:
           runbook: "When the state cannot be saved (docs/troubleshooting.rst)"
 
       - alert: ZconsensusBackupsFail
-        expr: zconsensus_backup_problem == 1
+        expr: zconsensus_problem{kind="backup_failed"} == 1
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -175,7 +175,9 @@ groups:
           runbook: "Scheduled backups (docs/backup.rst)"
 
       - alert: ZconsensusStatesDiffer
-        expr: zconsensus_state_alarm == 1 or increase(zconsensus_state_alarms_total[1h]) > 0
+        expr: >-
+          max by (job, instance) (zconsensus_problem{kind="states_differ"}) == 1
+          or max by (job, instance) (increase(zconsensus_state_alarms_total[1h])) > 0
         labels: { severity: critical }
         annotations:
           summary: "The members of {{ $labels.job }} have different states"

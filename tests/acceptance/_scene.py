@@ -163,10 +163,11 @@ class Scene:
             found = {}
             for node_id in self.running if nodes is None else nodes:
                 try:
-                    digest = (await self.watch.status(node_id))["digest"] or {"index": -node_id, "value": "replaced"}
+                    status = await self.watch.status(node_id)
+                    store = status["store"]
+                    found[node_id] = (status["last_applied"], store["digest"]) if store else (-node_id, "replaced")
                 except NoAnswer as error:
-                    digest = {"index": -node_id, "value": str(error)}
-                found[node_id] = (digest["index"], digest["value"])
+                    found[node_id] = (-node_id, str(error))
             if len({index for index, _ in found.values()}) == 1:
                 break
             if time.monotonic() > end:

@@ -59,9 +59,11 @@ class Watch:
             raise Violation(
                 f"node {node_id}: {status['last_applied']} applied, {status['commit_index']} committed, {status}"
             )
-        digest = status["digest"]
+        digest = status["store"] and status["store"]["digest"]
         if digest is not None:  # else a snapshot is taking the place of its state
-            owner, value = self._digests.setdefault(digest["index"], (node_id, digest["value"]))
-            if value != digest["value"]:
-                raise Violation(f"at index {digest['index']} nodes {owner} and {node_id} have different contents")
+            owner, value = self._digests.setdefault(status["last_applied"], (node_id, digest))
+            if value != digest:
+                raise Violation(
+                    f"at index {status['last_applied']} nodes {owner} and {node_id} have different contents"
+                )
         self._terms[node_id] = max(self._terms.get(node_id, 0), status["term"])

@@ -102,7 +102,7 @@ class BrokenOff:
         await scene.agree()
         end = time.monotonic() + PATIENCE
         # The log is not purged as long as somebody may need it after a snapshot that was sent just now.
-        while {each["state"] for each in (await scene.watch.status(leader))["replication"]} != {"replicate"}:
+        while {each["state"] for each in (await scene.watch.status(leader))["replication"].values()} != {"replicate"}:
             if time.monotonic() > end:
                 raise ClusterFailed(f"node {leader} does not replicate to all")
             await scene.sleep(0.1)

@@ -113,7 +113,7 @@ class CatchUp:
         while True:
             leading = await scene.watch.status(await scene.leader())
             goal = goal or leading["commit_index"]
-            states |= {peer["state"] for peer in leading["replication"] if peer["id"] == node_id}
+            states |= {peer["state"] for key, peer in leading["replication"].items() if int(key) == node_id}
             await self._write(10)
             scene.all_well()
             try:

@@ -166,7 +166,7 @@ class SnapshotLoad:
             loop = (await self._scene.watch.status(phase.node_id))["loop"]
             phase.stalls += loop["stalls"]
             phase.own_stalls += loop["own_stalls"]
-            phase.longest_ms, phase.work_ms = loop["longest_ms"], loop["longest_work_ms"]
+            phase.longest_ms, phase.work_ms = (round(1000 * loop[name], 1) for name in ("longest", "longest_work"))
             clean = clean and not phase.stalls
         seconds, idle = time.monotonic() - began, self._noise.longest(noise)
         self._scene.say(f"{what} in {seconds:.1f} s; an idle process was late by up to {idle} ms")

@@ -79,7 +79,7 @@ def snapshot_and_stalls(cluster: ZLayer) -> Row:
         raise ConnectionError("the leader took no snapshot")
     seconds = time.monotonic() - began
     loop = cluster.status(leader)["loop"]
-    return {"snapshot_s": seconds, "stall_ms": loop["longest_ms"], "longest_work_ms": loop["longest_work_ms"]}
+    return {"snapshot_s": seconds, "stall_ms": 1000 * loop["longest"], "longest_work_ms": 1000 * loop["longest_work"]}
 
 
 def _put(cluster: ZLayer, numbers: range) -> None:

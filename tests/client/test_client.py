@@ -17,6 +17,7 @@ from zope.interface import implementer
 from tests.kits.fake_node import FakeNode
 from zlayer_consensus.client import ConsensusClient, LogPosition
 from zlayer_consensus.daemon._assembly import Recovering
+from zlayer_consensus.daemon.api import _admin
 from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.errors import (
@@ -140,17 +141,27 @@ class ClientTestCase(SynchronousTestCase):
 class ClusterTests(ClientTestCase):
     def test_status_and_snapshot_of_one_member(self) -> None:
         two = self.client.at(TWO)
-        self.assertEqual(self.result(two.status()).id, 2)
+        self.assertEqual(self.result(two.status()).node_id, 2)
         self.assertEqual(self.error(RequestRefused, two.snapshot(3)).reason, "target_mismatch")
         status = self.result(self.client.status())
-        self.assertEqual((status.id, status.role, status.last), (1, "leader", LogPosition(3, 0)))
-        self.assertEqual([(peer.id, peer.last_contact) for peer in status.replication], [(2, 0.25), (3, None)])
-        self.assertEqual(status.plain["members"][1]["client_address"], TWO)
+        self.assertEqual((status.node_id, status.role, status.last), (1, "leader", LogPosition(3, 0)))
+        self.assertEqual({key: peer.last_contact for key, peer in status.replication.items()}, {2: 0.25, 3: None})
+        self.assertEqual(status.members[1].client_address, TWO)
         self.assertEqual(self.result(two.snapshot(2)), LogPosition(3, 0))
         self.cluster.down = {TWO}
         error = self.error(ClusterUnreachable, two.status())
         self.assertEqual(list(error.reasons), [f"http://{TWO}"])
         self.assertEqual(set(self.addresses()), {TWO})
+
+    def test_status_of_a_later_version_is_accepted(self) -> None:
+        later = {
+            "id": 1,
+            "cluster_id": self.node.cluster_id.hex(),
+            "last": {"term": 3, "index": 7, "new": 1},
+            "new": [],
+        }
+        self.patch(_admin, "full_status", lambda *_: later)
+        self.assertEqual(self.result(self.client.status()).last, LogPosition(3, 7))
 
     def test_members(self) -> None:
         def ids(waiting: Deferred[Any]) -> list[tuple[int, str]]:

@@ -69,7 +69,7 @@ class DisasterTestCase(ProcessesTestCase):
             except ClusterFailed:  # a node that has just started speaks to the others first
                 seen = []
             if len({(each["last_applied"], each["last"]["index"]) for each in seen}) == 1:
-                self.assertEqual(1, len({each["digest"]["value"] for each in seen}))
+                self.assertEqual(1, len({each["store"]["digest"] for each in seen}))
                 return seen[0]
             self.assertLess(time.monotonic(), end, seen)
             await cluster.sleep(0.05)
@@ -266,7 +266,7 @@ class ForgottenWritesTests(DisasterTestCase):
             cluster, leader, f"node {restored} at {cluster.nodes[restored].peer_address} had entries up to"
         )
         replication = (await cluster.status(leader))["replication"]
-        self.assertEqual([restored], [each["id"] for each in replication if each["alarmed"]])
+        self.assertEqual([restored], [int(key) for key, each in replication.items() if each["alarmed"]])
         await self.agree(cluster, cluster.nodes)
         self.assertEqual([], await self.missing(cluster, restored, ["old", *keys]))
         code, _, body = await cluster.request(restored, "GET", "/ready")

@@ -47,8 +47,8 @@ class RealStrangerTests(TestCase):
         self.addCleanup(self.node.shutdown)
         await self.node.bootstrap()
         self.assertEqual(1, await self.node.propose(1))
-        mine = self.node.metrics()
-        self.envelope = Envelope(mine.cluster_id, 9, b"9" * 16, 1, mine.incarnation, RunId(1, b"s" * 8))
+        incarnation = bytes.fromhex(self.node.metrics().incarnation)
+        self.envelope = Envelope(self.node.cluster_id, 9, b"9" * 16, 1, incarnation, RunId(1, b"s" * 8))
 
     def state(self) -> tuple[object, ...]:
         mine = self.node.metrics()

@@ -90,36 +90,38 @@ class PageTests(ProcessesTestCase):
         """Checks what the page says about clusters that would take long to bring about."""
 
         def member(node_id: int, role: str = "follower", votes: bool = True, **status: Any) -> dict[str, Any]:
-            followers = [
-                {"node_id": each, "match_index": 9, "state": "replicate"} for each in (1, 2, 3, 4) if each != node_id
-            ]
+            replication = {each: {"match_index": 9, "state": "replicate"} for each in (1, 2, 3, 4) if each != node_id}
             status = {
                 "role": role,
                 "term": 5,
-                "last": 9,
-                "full": False,
-                "problem": "",
-                "followers": followers,
-                **status,
-            }
+                "last": {"index": 9},
+                "replication": replication,
+                "problems": [],
+            } | status
             return {"id": node_id, "name": f"n{node_id}", "votes": votes, "silence": None, "status": status}
 
         def silent(node_id: int) -> dict[str, Any]:
             return {**member(node_id), "silence": "no answer"}
 
+        def problem(kind: str, text: str) -> dict[str, Any]:
+            return {"full": kind == "disk_full", "problems": [{"kind": kind, "text": text, "remedy": "act"}]}
+
+        full, late = problem("disk_full", "has a full disk"), problem("not_ready", "is late")
         lead, two, three = member(1, "leader"), member(2), member(3)
         for members, health, verdict, remarks in (
             ([lead, two, three], "good", "Healthy", []),
             ([lead, two, silent(3)], "warn", "Degraded", ["n3 does not respond"]),
             ([lead, silent(2), silent(3)], "bad", "No quorum", ["n2 does not respond", "n3 does not respond"]),
             ([member(1), two, three], "warn", "Electing a leader", []),
-            ([member(1, votes=False, problem="its data directory is empty")], "warn", "Not in a cluster", []),
+            ([member(1, votes=False, **problem("no_data", "has no data"))], "warn", "Not in a cluster", []),
             ([lead, two, {**silent(3), "data_lost": True}], "warn", "Degraded",
              ["n3 runs without its data: see its log"]),
-            ([lead, two, member(3, full=True)], "warn", "Degraded", ["The disk of n3 is full"]),
-            ([lead, member(2, full=True), silent(3)], "bad", "Disks full",
-             ["The disk of n2 is full", "n3 does not respond"]),
-            ([lead, two, three, member(4, votes=False, problem="it is late")], "good", "Healthy", ["n4: it is late"]),
+            ([lead, two, member(3, **full)], "warn", "Degraded", ["n3 has a full disk. What to do: act"]),
+            ([lead, member(2, **full), silent(3)], "bad", "Disks full",
+             ["n2 has a full disk. What to do: act", "n3 does not respond"]),
+            ([lead, two, three, member(4, votes=False, **late)], "good", "Healthy",
+             ["n4 is late. What to do: act"]),
+            ([lead, two, member(3, **late)], "warn", "Degraded", ["n3 is late. What to do: act"]),
         ):  # fmt: skip
             voters = [each["id"] for each in members if each["votes"]]
             self.assertEqual(self.judge(members, *filter(None, [voters])), [health, verdict, remarks])
@@ -138,15 +140,13 @@ class PageTests(ProcessesTestCase):
 
     def counts_lag(self) -> None:
         """A new leader knows nothing of a dead member's log."""
-        followers = [
-            {"node_id": each, "match_index": 650 if each in (2, 5) else 0, "state": "probe"} for each in range(2, 7)
-        ]
+        replication = {each: {"match_index": 650 if each in (2, 5) else 0, "state": "probe"} for each in range(2, 7)}
         members = [
-            {"id": 1, "status": {"role": "leader", "last": 700, "followers": followers}},
-            {"id": 2, "status": {"last": 600}},
-            {"id": 3, "status": {"last": 10}, "silence": "refused"},
+            {"id": 1, "status": {"role": "leader", "last": {"index": 700}, "replication": replication}},
+            {"id": 2, "status": {"last": {"index": 600}}},
+            {"id": 3, "status": {"last": {"index": 10}}, "silence": "refused"},
             {"id": 4, "status": None, "silence": "refused"},
-            {"id": 5, "status": {"last": 650}, "silence": "another incarnation", "data_lost": True},
+            {"id": 5, "status": {"last": {"index": 650}}, "silence": "another incarnation", "data_lost": True},
         ]
         self.assertEqual(self.call("[...cluster.lags(given[0])]", members), [[2, 50], [3, 690], [4, None], [5, 700]])
 

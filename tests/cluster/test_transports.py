@@ -39,7 +39,7 @@ class TransportTests(ProcessesTestCase):
             while min(grown := list(map(sub, await self.traffic(cluster, leader, follower), before))) < len(VALUE):
                 self.assertLess(time.monotonic(), deadline, grown)
                 await cluster.sleep(0.2)  # a node keeps its metrics for a second
-            used = {each["transport"] for each in (await cluster.status(leader))["replication"]}
+            used = {each["transport"] for each in (await cluster.status(leader))["replication"].values()}
             self.assertIn(transport, used)
             self.assertLessEqual(used, {transport, "http"})  # a stream may still be opening
 

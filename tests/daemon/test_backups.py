@@ -7,10 +7,10 @@ import os
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from typing import Any
 from unittest import mock
 
+from msgspec.structs import astuple, replace
 from twisted.internet.defer import Deferred
 
 from tests.kits.node_cluster import START_OF_TIME, NodeTestCase, log_lines
@@ -71,7 +71,7 @@ class ScheduledBackupTests(NodeTestCase):
         with open(os.path.join(self.directory, self.names()[-1]), "rb") as file:
             backup = BackupFile(file)
             backup.verify()
-        self.assertEqual(backup.end.last, self.lead.metrics().last)
+        self.assertEqual(backup.end.last, astuple(self.lead.metrics().last))
         self.assertEqual(os.stat(self.directory).st_mode & 0o077, 0)
 
     def test_members_share_a_directory(self) -> None:
@@ -140,7 +140,7 @@ class ScheduledBackupTests(NodeTestCase):
         self.assertEqual(backups.problem, "")
         self.cluster.run(40.0, step=0.1)
         self.assertIn(f"has waited for {what}", backups.problem)
-        self.assertEqual(len([line for line in lines if line.startswith("error There is no new backup")]), 1)
+        self.assertEqual(len([line for line in lines if line.startswith("error") and "has no new backup" in line]), 1)
         patch.restore()
         gate.callback(None)
         self.cluster.run(25.0, step=0.05)

@@ -48,7 +48,7 @@ class WhoServesTests(SynchronousTestCase):
         node, clients = FakeNode(), Clients()
         clients.add(Client("somebody", {}), certificate="somebody")
         token = clients.issue_token(Client("this node", {}))
-        incarnation = node.metrics().incarnation.hex()
+        incarnation = node.metrics().incarnation
         for expected, problem in ((incarnation, ""), ("bb", "node 1 responds there")):
             agent: Any = RequestTraversalAgent(client_resource(node, node.machine, Clock(), clients=clients))
             with capturedLogs() as logs:

@@ -168,9 +168,9 @@ class ClusterTests(Case):
         trust = ClientTls(f"{folders[0]}/authority.pem")
         client = ConsensusClient(reactor, [cluster[0].client_address], tls=trust, token=TOKENS["operator"])
         self.addCleanup(client.close)
-        status = (await client.status()).plain
-        self.assertEqual((set(status["certificates"]), status["open"]), ({"peer", "client"}, False))
-        self.assertIsNotNone(status["backup"])
+        status = await client.status()
+        self.assertEqual((set(status.certificates), status.open), ({"peer", "client"}, False))
+        self.assertIsNotNone(status.backup)
 
     async def test_a_node_joins(self) -> None:
         first, second = members(2, clients=False)
@@ -464,7 +464,7 @@ class MountTests(Case):
         self.assertEqual((status, json.loads(body)["code"]), (zc.DomainError.http_status, "negative"))
         client = ConsensusClient(reactor, [f"http://{base}"])
         self.addCleanup(client.close)
-        self.assertEqual((await client.status()).plain["role"], "leader")
+        self.assertEqual((await client.status()).role, "leader")
 
     async def test_before_the_start_and_after_the_stop(self) -> None:
         service = self.service(members(1, clients=False), listen={"allow_anonymous": True})

@@ -22,7 +22,6 @@ from cryptography import x509
 from klein import Klein
 from twisted.internet.error import CannotListenError
 from twisted.internet.task import Clock
-from twisted.logger import Logger
 from twisted.python.usage import UsageError
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.test.requesthelper import DummyRequest
@@ -278,7 +277,7 @@ class CollectorTests(SynchronousTestCase):
         seconds = count()  # so that each collection is a long one
         tune_collector(CollectorStats(lambda: next(seconds)))
         clock = Clock()
-        collect_periodically(BackgroundTasks(clock, Logger()).repeat, clock.seconds)  # the loop works all the time
+        collect_periodically(BackgroundTasks(clock, mock.Mock()).repeat, clock.seconds)  # the loop works all the time
         history = deque([number] for number in range(300_000))
         looked_at = []
 
@@ -299,7 +298,7 @@ class CollectorTests(SynchronousTestCase):
         """Every round wakes the processor; as soon as there is work again, the rounds are as frequent as before."""
         clock = Clock()
         worked = 0.0
-        collect_periodically(BackgroundTasks(clock, Logger()).repeat, lambda: worked)
+        collect_periodically(BackgroundTasks(clock, mock.Mock()).repeat, lambda: worked)
         rounds = 0
 
         def note(phase: str, _info: dict[str, int]) -> None:
@@ -326,7 +325,7 @@ class CollectorTests(SynchronousTestCase):
 
     def test_frozen_cycles_are_collected_when_any_measure_of_memory_has_grown_by_half(self) -> None:
         clock, memory = Clock(), (100, 100)
-        collect_on_growth(BackgroundTasks(clock, Logger()).repeat, lambda: memory)
+        collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: memory)
         for too_little, enough in (((150, 150), (151, 100)), ((200, 150), (200, 151))):
             cycle, memory = self.frozen_cycle(), too_little
             clock.advance(2)
@@ -339,7 +338,7 @@ class CollectorTests(SynchronousTestCase):
 
     def test_memory_that_was_unknown_has_not_grown(self) -> None:
         clock, memory = Clock(), 0
-        collect_on_growth(BackgroundTasks(clock, Logger()).repeat, lambda: (memory,))
+        collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: (memory,))
         cycle, memory = self.frozen_cycle(), 100
         clock.advance(2)
         self.assertIsNotNone(cycle())

@@ -9,6 +9,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail, maybeDeferred, succeed
 from twisted.internet.task import Clock
 
+from zlayer_consensus._version import VERSION
 from zlayer_consensus.errors import (
     DomainError,
     MembershipRefused,
@@ -21,8 +22,8 @@ from zlayer_consensus.errors import (
     TransferFailed,
 )
 from zlayer_consensus.kv import KeyValueMachine
-from zlayer_consensus.network import StatusReply
-from zlayer_consensus.node import Applied, DigestMetrics, LoopMetrics, Metrics, PeerMetrics
+from zlayer_consensus.node import Applied
+from zlayer_consensus.node.health._status import members_of
 from zlayer_consensus.raft import (
     AddLearner,
     ChangeAddress,
@@ -33,6 +34,7 @@ from zlayer_consensus.raft import (
     RemoveLearner,
     ReplaceMember,
 )
+from zlayer_consensus.status import DigestStatus, LogPosition, LoopStatus, PeerStatus, Problem, Status
 from zlayer_consensus.storage import ApplyContext
 
 MAX_PROPOSAL = 1 << 20
@@ -61,18 +63,19 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
         self.membership = Membership.initial(member(each) for each in (1, 2, 3))
         self.hold = False
         self.not_ready = ""
+        self.problems: tuple[Problem, ...] = ()
         self.stopped_by: BaseException | None = None
         self.failure: BaseException | None = None
         self.applied = 0
         self.snapshot: LogId | None = None
-        self.loop: LoopMetrics | None = None
-        self.digest: DigestMetrics | None = None
+        self.loop: LoopStatus | None = None
+        self.digest: DigestStatus | None = None
         self.sessions: dict[int, dict[int, tuple[bytes, Any]]] = {}
         self.calls: list[tuple[Any, ...]] = []
         self._held: list[tuple[Deferred[Any], Callable[[], Any]]] = []
         self.cluster_id = b"c" * 16
         self.cluster_name = "fake"
-        self.statuses: dict[int, StatusReply] = {}
+        self.statuses: dict[int, Status] = {}
         """What members say, by id; others do not answer."""
         self.readers: list[Any] = []
         """What ``backup`` hands out, one after the other."""
@@ -118,27 +121,33 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
     def leader_member(self) -> Member | None:
         return None if self.leader_id is None else self.member(self.leader_id)
 
-    def metrics(self) -> Metrics:
-        return Metrics(
+    def metrics(self) -> Status:
+        leader = self.leader_member()
+        return Status(
             node_id=self.node_id,
-            cluster_id=self.cluster_id,
-            incarnation=bytes([self.node_id]) * 16,
+            version=VERSION,
+            cluster_id=self.cluster_id.hex(),
+            incarnation=(bytes([self.node_id]) * 16).hex(),
             role="leader" if self.is_leader else "follower",
             term=3,
             leader_id=self.leader_id,
+            leader_client_address=leader.client_address if leader else None,
             commit_index=self.applied,
             last_applied=self.applied,
-            last=LogId(3, self.applied),
+            last=LogPosition(3, self.applied),
             durable=self.applied,
-            snapshot=self.snapshot,
-            membership=self.membership,
+            snapshot=self.snapshot and LogPosition(*self.snapshot),
+            members=members_of(self.membership),
+            joint=self.membership.joint,
             replication={
-                2: PeerMetrics(self.applied, self.applied + 1, "replicate", 0, 0.25, transport="quic"),
-                3: PeerMetrics(0, 1, "probe", self.applied, float("inf"), transport="http"),
+                2: PeerStatus(self.applied, self.applied + 1, "replicate", 0, 0.25, transport="quic"),
+                3: PeerStatus(0, 1, "probe", self.applied, None, transport="http"),
             }
             if self.is_leader
             else {},
+            ready=not self.not_ready,
             not_ready=self.not_ready,
+            problems=self.problems,
             recovered=True,
             stopped=self.stopped_by is not None,
             loop=self.loop,
@@ -147,7 +156,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
 
     def ask_status(self, node_id: int, since_ms: int = 0) -> Deferred[Any]:
         if node_id in self.statuses:
-            return succeed(self.statuses[node_id])
+            return succeed((self.statuses[node_id], ()))
         return fail(PeerUnreachable(f"node {node_id}", "it is not there", sent=False))
 
     def propose_with_index(

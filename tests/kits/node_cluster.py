@@ -81,6 +81,16 @@ class Pieces:
         self.state = dict([_cbor.loads(chunk) async for chunk in chunks])
 
 
+def problems_of(node: ConsensusNode, kind: str) -> dict[str, str]:
+    """Return the texts of a node's problems of one kind, by their subjects."""
+    return {each.subject: each.text for each in node.metrics().problems if each.kind == kind}
+
+
+def failing_tasks(node: ConsensusNode) -> dict[str, str]:
+    """Return why each failing background task of a node fails, by its name."""
+    return {name: text.removeprefix(f"fails at {name}: ") for name, text in problems_of(node, "task_failed").items()}
+
+
 def log_lines(test: SynchronousTestCase) -> list[str]:
     """Return a list that gets what the package logs, each line with its level."""
     lines: list[str] = []

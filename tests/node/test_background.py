@@ -6,7 +6,7 @@ from typing import Any
 
 from zlayer_consensus.errors import InvariantBroken, NodeStopped
 
-from ..kits.node_cluster import NodeTestCase, log_lines, parts
+from ..kits.node_cluster import NodeTestCase, failing_tasks, log_lines, parts
 
 
 def defect(*_: object) -> Any:
@@ -20,16 +20,16 @@ class BackgroundTests(NodeTestCase):
         outcomes: list[Any] = [defect, defect, lambda: "the file is empty", lambda: None]
         call = node.repeat("counting", lambda: outcomes.pop(0)(), 1.0)
         self.cluster.run(2.5)
-        self.assertEqual(node.metrics().failing_tasks, {"counting": "KeyError: 'defect'"})
+        self.assertEqual(failing_tasks(node), {"counting": "KeyError: 'defect'"})
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
         self.cluster.run(1.0)
-        status = self.cluster.result(self.cluster.leader().ask_status(node.node_id))
-        self.assertEqual(status.problem, "counting fails: the file is empty")
+        status, _ = self.cluster.result(self.cluster.leader().ask_status(node.node_id))
+        self.assertEqual([each.text for each in status.problems], ["fails at counting: the file is empty"])
         self.assertTrue(node.metrics().ready)
         self.cluster.until(lambda: not outcomes)
         call.stop()
-        self.assertEqual(node.metrics().failing_tasks, {})
-        self.assertIn('info The background task "counting" works again', lines)
+        self.assertEqual(failing_tasks(node), {})
+        self.assertIn(f"info node {node.node_id} succeeds at counting again", lines)
 
     def test_repeated_task_ends_with_the_node(self) -> None:
         node = self.follower
@@ -42,10 +42,10 @@ class BackgroundTests(NodeTestCase):
         node = self.follower
         broken = self.patch(parts(node).self_check, "_check", defect)
         parts(node).self_check.start()
-        self.cluster.until(lambda: "checking its address" in node.metrics().failing_tasks)
+        self.cluster.until(lambda: "checking its address" in failing_tasks(node))
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
         broken.restore()
-        self.cluster.until(lambda: not node.metrics().failing_tasks)
+        self.cluster.until(lambda: not failing_tasks(node))
 
     def test_timer_of_a_part_stops_the_node(self) -> None:
         """Without its timer, the node would run on, and never be ready again."""

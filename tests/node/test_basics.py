@@ -257,10 +257,10 @@ class ElectionTests(NodeTestCase):
     def test_heartbeats_can_be_triggered(self) -> None:
         """Contact is fresher than the interval would make it."""
         self.cluster.run(1.0)
-        self.cluster.until(lambda: min(p.last_contact for p in self.lead.metrics().replication.values()) > 0.1)
+        self.cluster.until(lambda: not any(p.responded_within(0.1) for p in self.lead.metrics().replication.values()))
         self.cluster.result(self.lead.trigger("heartbeat"))
         self.cluster.run(0.02, step=0.005)
-        self.assertLess(max(p.last_contact for p in self.lead.metrics().replication.values()), 0.03)
+        self.assertTrue(all(p.responded_within(0.03) for p in self.lead.metrics().replication.values()))
         with self.assertRaises(ValueError):
             _ = self.lead.trigger("nonsense")
 

@@ -23,6 +23,7 @@ from zlayer_consensus.errors import (
     WrongIdentity,
 )
 from zlayer_consensus.raft import LogId, SnapshotPoint, VoteRequest
+from zlayer_consensus.status import LogPosition
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, IExecutor, Manifest, MemLogStore, MemStateMachine
 from zlayer_consensus.testing import SimulatedFileSystem
 
@@ -160,7 +161,8 @@ class DamageTests(SynchronousTestCase):
         cluster.dead.append(damaged)
         lead = cluster.leader()
         term = lead.metrics().term
-        vote = VoteRequest(term + 1, lead.metrics().last, 1, False, True)
+        last = lead.metrics().last
+        vote = VoteRequest(term + 1, LogId(last.term, last.index), 1, False, True)
         self.failureResultOf(damaged.handle(envelope_from(lead, damaged), vote), NodeStopped)
         cluster.run(10.0)
         cluster.propose(numbered(41, 50))
@@ -378,7 +380,7 @@ class RestartTests(SynchronousTestCase):
         """S-17, H-66: a crash came between receiving it and resetting the log; term and vote stay safe."""
         node = self.cluster.begin(1)
         self.cluster.result(node.propose_many([["set", str(n), n] for n in range(20)]))
-        membership = node.metrics().membership
+        membership = node.membership
         self.cluster.result(node.trigger("snapshot"))
         self.cluster.stop(1)
         machine = self.cluster.state_machine(1)
@@ -394,7 +396,7 @@ class RestartTests(SynchronousTestCase):
         self.successResultOf(machine.close())
         node = self.cluster.make(1)
         metrics = node.metrics()
-        self.assertEqual((metrics.last, metrics.purged, metrics.term), (LogId(7, 5000), 5000, 7))
+        self.assertEqual((metrics.last, metrics.purged, metrics.term), (LogPosition(7, 5000), 5000, 7))
         self.assertIsNone(metrics.voted_for)
         self.assertEqual(node.machine.state, {str(n): n for n in range(20)})
         self.cluster.leader()

@@ -12,6 +12,8 @@ from zlayer_consensus import Application, ConsensusNode, Leadership
 from zlayer_consensus.errors import ApplyFailed
 from zlayer_consensus.testing import Cluster
 
+from ..kits.node_cluster import failing_tasks
+
 
 class Interrupt(BaseException):
     pass
@@ -54,7 +56,7 @@ class InterruptionTests(SynchronousTestCase):
         cluster = self.start(next_timer=lambda state: interrupt() if state["n"] else None, on_timer=count)
         cluster.propose(1)
         self.assertRaises(Interrupt, cluster.advance, 1)
-        self.assertIn("running timers", cluster.node().metrics().failing_tasks)
+        self.assertIn("running timers", failing_tasks(cluster.node()))
 
     def test_a_read_or_a_condition_fails_alone(self) -> None:
         cluster = self.start()
@@ -91,4 +93,4 @@ class InterruptionTests(SynchronousTestCase):
         node = cluster.node()
         cluster.wait(node.transfer_leadership())
         loop.run_until_complete(asyncio.sleep(0))
-        self.assertEqual(node.metrics().failing_tasks, {})
+        self.assertEqual(failing_tasks(node), {})

@@ -7,7 +7,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.node_cluster import NodeCluster, NodeTestCase, log_lines
+from tests.kits.node_cluster import NodeCluster, NodeTestCase, log_lines, problems_of
 from zlayer_consensus.errors import OutcomeUnknown
 from zlayer_consensus.node import ConsensusNode
 
@@ -44,9 +44,11 @@ class LargeRequestTests(NodeTestCase):
         cluster.run(60.0, step=0.05)
         metrics = self.lead.metrics()
         self.assertEqual((metrics.role, metrics.term, metrics.ready), ("leader", term, False))
-        self.assertEqual(list(metrics.failing_tasks), [f"sending entries to node {self.follower.node_id}"])
+        self.assertEqual(
+            list(problems_of(self.lead, "link_failing")), [f"sending entries to node {self.follower.node_id}"]
+        )
         drop_large(cluster, self.lead, 0)
-        cluster.until(lambda: self.lead.metrics().ready and not self.lead.metrics().failing_tasks)
+        cluster.until(lambda: self.lead.metrics().ready and not problems_of(self.lead, "link_failing"))
 
     def test_batches_shrink_until_they_pass(self) -> None:
         drop_large(self.cluster, self.lead, 20_000)
@@ -59,18 +61,19 @@ class LargeRequestTests(NodeTestCase):
         for _ in range(2):
             cluster.error(node.propose(LARGE), OutcomeUnknown)
             cluster.run(1.0)
+        cluster.run(1.0)
         task = f"forwarding writes to node {self.lead.node_id}"
-        self.assertEqual(list(node.metrics().failing_tasks), [task])
+        self.assertEqual(list(problems_of(node, "link_failing")), [task])
         self.assertTrue([line for line in lines if line.startswith("error") and task in line])
         cluster.result(node.propose(["add", "n", 1]))
-        self.assertEqual(node.metrics().failing_tasks, {})
+        self.assertEqual(problems_of(node, "link_failing"), {})
 
     def test_member_that_is_down_is_no_failing_link(self) -> None:
         self.cluster.isolate(self.follower)
         for _ in range(30):
             self.cluster.result(self.lead.propose(LARGE))
             self.cluster.run(1.0, step=0.05)
-        self.assertEqual(self.lead.metrics().failing_tasks, {})
+        self.assertEqual(problems_of(self.lead, "link_failing"), {})
 
     def test_check_of_writes_finds_the_member_that_large_entries_do_not_reach(self) -> None:
         cluster = self.cluster
@@ -91,7 +94,7 @@ class LongLinkTests(SynchronousTestCase):
             leader = cluster.begin(1, 2, 3)
             cluster.run(30.0, step=0.05)
             self.assertEqual(len([line for line in lines if 'set profile = "wan"' in line]), warnings)
-            self.assertEqual(len(leader.metrics().failing_tasks), warnings)
+            self.assertEqual(len(problems_of(leader, "link_slow")), warnings)
 
     def test_wan_multiplies_the_timeout_of_proposals(self) -> None:
         cluster = NodeCluster(self, profile="wan")

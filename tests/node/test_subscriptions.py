@@ -18,7 +18,7 @@ from zlayer_consensus import (
     SnapshotRestored,
 )
 
-from ..kits.node_cluster import NodeCluster, NodeTestCase, Pieces, parts
+from ..kits.node_cluster import NodeCluster, NodeTestCase, Pieces, failing_tasks, parts
 
 
 def changes_at(node: ConsensusNode) -> list[Change]:
@@ -133,9 +133,9 @@ class SubscriptionTests(ReactingTestCase):
         self.assertEqual(self.cluster.result(self.lead.propose_many([["add", "n", 1]] * 6)), [1, 2, 3, 4, 5, 6])
         self.assertEqual(len(changes), 6)
         self.assertEqual(len(self.flushLoggedErrors(SystemExit)), 1, "once, and not for each entry")
-        self.assertEqual(self.lead.metrics().failing_tasks, {f"calling {faulty.__qualname__}": "SystemExit: odd"})
+        self.assertEqual(failing_tasks(self.lead), {f"calling {faulty.__qualname__}": "SystemExit: odd"})
         self.cluster.run(61.0, step=0.1)
-        self.assertEqual(self.lead.metrics().failing_tasks, {})
+        self.assertEqual(failing_tasks(self.lead), {})
 
     def test_nobody_is_called_after_unsubscribing(self) -> None:
         changes: list[Change] = []

@@ -10,6 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zlayer_consensus.errors import NodeStopped
 from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
 from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.status import LogPosition
 
 from ..kits.node_cluster import DiskCluster, Pieces, parts
 
@@ -265,7 +266,7 @@ class LeaderChangeTests(TransferCase):
         self.assertEqual(self.sent[begun].begin, 0)
         self.assertEqual({sent.sender for sent in self.sent[begun:]}, {new}, "the old leader goes on sending")
         installed = self.cluster.nodes[self.behind].metrics().snapshot
-        self.assertEqual(installed, self.manifest(new).point.last)
+        self.assertEqual(installed, LogPosition(*self.manifest(new).point.last))
         self.assertEqual(parts(self.cluster.nodes[self.behind]).snapshot_senders._tasks, {})
 
     def test_leadership_that_is_transferred(self) -> None:

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zlayer_consensus.errors import SnapshotFailed, StorageFailed
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 
-from ..kits.node_cluster import NodeCluster, apply
+from ..kits.node_cluster import NodeCluster, apply, problems_of
 
 EVERY = 50
 
@@ -50,7 +50,7 @@ class UnsavedTests(SynchronousTestCase):
             self.cluster.until(lambda node=node: node.metrics().ready)  # type: ignore[misc]
             metrics = node.metrics()
             self.assertEqual((metrics.stopped, metrics.snapshot, metrics.purged), (False, None, 0))
-            self.assertIn(self.PLACE, metrics.snapshot_problem)
+            self.assertIn(self.PLACE, problems_of(node, "snapshot_failed")[""])
 
     @pytest.mark.slow
     def test_it_is_tried_again_after_twice_as_many_entries(self) -> None:
@@ -87,7 +87,7 @@ class UnsavedTests(SynchronousTestCase):
         self.cluster.result(self.lead.propose(["mend"]))
         self.write(2 * EVERY)
         for node in self.cluster.nodes.values():
-            self.assertEqual(node.metrics().snapshot_problem, "")
+            self.assertEqual(problems_of(node, "snapshot_failed"), {})
             self.assertGreater(node.metrics().purged, EVERY)
         before = self.lead.metrics().snapshot
         self.write(EVERY)
@@ -103,7 +103,7 @@ class UnsavedTests(SynchronousTestCase):
         self.write(1)
         for node in self.cluster.nodes.values():
             self.assertFalse(node.metrics().stopped)
-            self.assertIn(self.PLACE, node.metrics().snapshot_problem)
+            self.assertIn(self.PLACE, problems_of(node, "snapshot_failed")[""])
             self.assertEqual(node.machine.state["a"], 0)
 
 

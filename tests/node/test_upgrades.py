@@ -22,7 +22,6 @@ from zlayer_consensus.errors import (
     TypesChanged,
     VersionTooOld,
 )
-from zlayer_consensus.raft import FeatureLevels
 from zlayer_consensus.storage import ApplyContext, IStateMachine, MemStateMachine
 
 from ..kits.node_cluster import NodeCluster, log_lines
@@ -98,7 +97,7 @@ class UpgradeTestCase(SynchronousTestCase):
         return cause
 
     def levels(self) -> set[str]:
-        return {str(node.metrics().membership.levels) for node in self.cluster.nodes.values()}
+        return {str(node.membership.levels) for node in self.cluster.nodes.values()}
 
 
 class UpgradeTests(UpgradeTestCase):
@@ -156,7 +155,7 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.run(5.0)
         lead = self.cluster.leader()
         self.assertEqual(lead.metrics().held_back_by, (3,))
-        self.assertEqual(lead.metrics().understands, FeatureLevels(2, 2))
+        self.assertEqual((lead.metrics().toolkit_level, lead.metrics().application_version), (2, 2))
         self.cluster.result(lead.remove_voter(3))
         self.cluster.until(lambda: self.levels() == {"2.2"})
         self.assertEqual(lead.metrics().held_back_by, ())

@@ -412,5 +412,5 @@ class NodeBackupTests(NodeTestCase):
         self.cluster.until(lambda: http.flush() or bool(body.called and not body.paused))
         backup = BackupFile(io.BytesIO(self.successResultOf(body)))
         backup.verify()
-        self.assertEqual(self.lead.metrics().cluster_id, backup.header.cluster_id)
+        self.assertEqual(self.lead.cluster_id, backup.header.cluster_id)
         self.assertEqual(self.lead.cluster_name, backup.header.cluster_name)

@@ -216,12 +216,9 @@ class FilesTests(SynchronousTestCase):
         tls = self.load()
         self.renew(days=200)
         self.take("node-1", "certificate")
-        self.assertEqual(self.lines(tls), [])
-        [(level, line)] = self.lines(tls)
-        self.assertEqual(level, LogLevel.warn)
-        self.assertIn("those before stay in use", line)
+        self.assertEqual(tls.refresh(), "")
+        self.assertIn("those before stay in use", tls.refresh())
         self.assertIn("does not belong", tls.problem)
-        self.assertEqual(self.lines(tls), [], "said once")
         self.assertGreater(tls.expires.timestamp(), self.time + 300 * DAY)
         self.take("node-1", "key")
         self.assertIn("from now on", self.lines(tls)[0][1])
@@ -232,8 +229,8 @@ class FilesTests(SynchronousTestCase):
         self.renew(days=1)
         self.take("node-1")
         self.time += 2 * DAY
-        self.assertEqual(self.lines(tls), [])
-        self.assertIn("expired on", self.lines(tls)[0][1])
+        self.assertEqual(tls.refresh(), "")
+        self.assertIn("expired on", tls.refresh())
         self.time -= 2 * DAY  # as if it had not been valid yet
         self.assertIn("from now on", self.lines(tls)[0][1])
 
@@ -250,29 +247,24 @@ class FilesTests(SynchronousTestCase):
         tls = self.load()
         self.take("node-2")
         self.lines(tls)
-        self.assertIn("belongs to node-2, and this node is node-1", self.lines(tls)[0][1])
+        self.assertIn("belongs to node-2, and this node is node-1", tls.refresh())
 
-    def test_end_is_announced_every_day(self) -> None:
+    def test_warning_begins_a_month_before_the_expiry(self) -> None:
         tls = self.load()
         self.time += 334 * DAY
-        self.assertEqual(self.lines(tls), [])
+        self.assertEqual(tls.warning, "")
         self.time += 2 * DAY
-        [(level, line)] = self.lines(tls)
-        self.assertEqual(level, LogLevel.warn)
-        self.assertIn("expires in 28 days", line)
-        self.assertEqual(self.lines(tls), [])
-        self.time += DAY
-        self.assertIn("expires in 27 days", self.lines(tls)[0][1])
-        self.time += 30 * DAY
-        [(level, line)] = self.lines(tls)
-        self.assertEqual(level, LogLevel.error)
-        self.assertIn("new connections fail", line)
+        self.assertIn("expires in 28 days", tls.warning)
+        self.assertTrue(tls.valid)
+        self.time += 31 * DAY
+        self.assertIn("new connections fail", tls.warning)
+        self.assertFalse(tls.valid)
 
     def test_clock_before_the_certificate(self) -> None:
         self.time -= DAY
-        [(level, line)] = self.lines(self.load())
-        self.assertEqual(level, LogLevel.error)
-        self.assertIn("is not valid before", line)
+        tls = self.load()
+        self.assertIn("is not valid before", tls.warning)
+        self.assertFalse(tls.valid)
 
     def test_no_secret_is_shown(self) -> None:
         with open(self.path("key.pem")) as file:

@@ -26,13 +26,11 @@ from twisted.trial.unittest import SynchronousTestCase, TestCase
 from zope.interface import implementer
 
 from tests.kits.turns import turn
-from zlayer_consensus.cli.cluster._doctor_node import member_clocks
 from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import Envelope, HttpNetwork, IRaftService, RpcReply, RpcRequest, raft_site
 from zlayer_consensus.raft import RunId
 from zlayer_consensus.testing.contracts._network import REPLIES, REQUESTS
 from zlayer_consensus.tls import CertificateAuthority, ListenerTls, PeerTls
-from zlayer_consensus.web import reason_of
 
 reactor: Any = _reactor
 
@@ -110,19 +108,6 @@ class HandshakeTests(TestCase):
         self.assertFalse(error.sent, "so that the outcome is known")
         self.assertEqual(len(self.service.callers), 1)
         self.assertIn("it expected another name", logged[0]["reason"])
-
-    async def test_what_the_doctor_learns(self) -> None:
-        """It is told what a node would be told."""
-        address = f"127.0.0.1:{self.port}"
-
-        async def ask(files: list[str], name: str) -> Any:
-            return (await member_clocks(reactor, {address: name}, PeerTls(*files)))[address]
-
-        self.assertLess(abs(await ask(self.files("node-1"), "node-2")), 60)
-        self.assertIn('"node-2" responds there, not node-3', reason_of(await ask(self.files("node-1"), "node-3")))
-        other = os.path.join(self.directory, "other")
-        CertificateAuthority(other).issue({"node-1": []})
-        self.assertIn("is none of those", reason_of(await ask(self.files("node-1", other), "node-2")))
 
     async def test_stop_after_a_connection_was_lost(self) -> None:
         await self.call("node-2")

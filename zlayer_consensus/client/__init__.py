@@ -17,17 +17,15 @@ a node in the same process. Requests and results have the types of :mod:`zlayer_
     finds the leader, chooses the member for each request, and retries.
 ``_caller``, ``_responses``
     connections, a single request to a single node, and the errors in its response.
-``_types``
-    the types for members and their status.
 """
 
+from ..status import LogPosition, Member, Membership, Status
 from ..tls import ClientTls
 from ._base import KeyValueClient
 from ._client import ConsensusClient
 from ._lease import Lease
 from ._local import LocalClient
 from ._lock import Election, Lock
-from ._types import LogPosition, Member, Membership, Peer, Status
 from ._watch import WatchStream
 
 __all__ = [
@@ -41,7 +39,6 @@ __all__ = [
     "LogPosition",
     "Member",
     "Membership",
-    "Peer",
     "Status",
     "WatchStream",
 ]

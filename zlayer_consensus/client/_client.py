@@ -9,12 +9,14 @@ from copy import copy
 from typing import Any, Final
 from urllib.parse import urlencode
 
+import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
 from ..errors import ProposalTooLarge, RequestRefused
 from ..kv import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
+from ..status import ClusterStatus, LogPosition, Membership, Status
 from ..tls import ClientTls
 from ._backend import SILENCE_TIMEOUT, OpenWatch
 from ._base import KeyValueClient
@@ -24,7 +26,6 @@ from ._members import STATUS, Members, Retry
 from ._responses import Response
 from ._sessions import Sessions
 from ._stream import HttpWatch
-from ._types import LogPosition, Membership, Status, structure
 
 _JSON: Final = {"Content-Type": "application/json"}
 _V3: Final = {**_JSON, "X-ZLayer-Errors": "native"}
@@ -151,18 +152,15 @@ class ConsensusClient(KeyValueClient):
 
         async def run() -> Status:
             response = await self._members.send(STATUS, self._seconds(timeout), Retry.NEVER)
-            value = response.json
-            status: Status = structure({**value, "plain": value}, Status)
-            return status
+            return msgspec.json.decode(response.body, type=Status)
 
         return Deferred.fromCoroutine(run())
 
-    def cluster(self, *, timeout: float | None = None) -> Deferred[Mapping[str, Any]]:
-        """Return the status of all members, as collected by one of them. :doc:`http-api` explains the fields."""
+    def cluster(self, *, timeout: float | None = None) -> Deferred[ClusterStatus]:
+        """Return the status of all members, as collected by one of them."""
 
-        async def run() -> Mapping[str, Any]:
-            state: Mapping[str, Any] = (await self._read("/v1/cluster", timeout)).json
-            return state
+        async def run() -> ClusterStatus:
+            return msgspec.json.decode((await self._read("/v1/cluster", timeout)).body, type=ClusterStatus)
 
         return Deferred.fromCoroutine(run())
 
@@ -335,5 +333,4 @@ def _query(**options: str | bytes | int | None) -> str:
 
 
 def _membership(plain: Any) -> Membership:
-    membership: Membership = structure(plain, Membership)
-    return membership
+    return msgspec.convert(plain, Membership)

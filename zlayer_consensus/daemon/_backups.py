@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -14,12 +14,14 @@ from typing import Any, Final, TypeVar
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.task import LoopingCall
-from twisted.logger import Logger
+from twisted.logger import Logger, LogLevel
 
 from .._sync import sync_file
-from ..errors import ConsensusError
+from ..errors import ConsensusError, ExitCode
 from ..node import ConsensusNode
+from ..node._problems import Found, ProblemKind
 from ..offline.backup import BackupDamage, BackupFile, BackupHeader, encode_backup_head
+from ..status import Status
 from ..storage import IExecutor, ISnapshotReader, RealFileSystem
 from .config._tables import BackupConfig
 
@@ -38,6 +40,15 @@ _STOP_SECONDS: Final = 5.0
 _STAGGER_SECONDS: Final = 30.0
 """The delay between the members' backups. If they share a directory, later members find the backup already there."""
 _TIME: Final = "%Y%m%dT%H%M%SZ"
+BACKUP_FAILED: Final = ProblemKind(
+    "backup_failed",
+    ExitCode.HARMLESS,
+    LogLevel.error,
+    "",
+    "correct this; the node tries again by itself",
+    ended="has a current backup again",
+)
+
 _log = Logger("zlayer_consensus.daemon")
 
 
@@ -49,7 +60,7 @@ def header_of(node: ConsensusNode, machine: Any, reader: ISnapshotReader, stale_
     kind = type(machine)
     is_ours = kind.__module__.startswith("zlayer_consensus.kv.")
     application = "kv" if is_ours else f"{kind.__module__}:{kind.__qualname__}"
-    return BackupHeader(node.metrics().cluster_id, node.cluster_name, application, reader.manifest, stale_of)
+    return BackupHeader(node.cluster_id, node.cluster_name, application, reader.manifest, stale_of)
 
 
 async def copy_backup(
@@ -128,7 +139,12 @@ class ScheduledBackups:
 
     def start(self) -> None:
         """Start checking periodically whether a backup is due."""
+        self._node.add_check(self._problems)
         self._ended = self._checks.start(_CHECK_SECONDS)
+
+    def _problems(self, _status: Status) -> Iterator[Found]:
+        if self.problem:
+            yield Found(BACKUP_FAILED, f"has no new backup in {self._config.directory}: {self.problem}")
 
     async def stop(self) -> None:
         """Stop. A backup in progress leaves no file behind, unless its directory is unresponsive."""
@@ -159,8 +175,6 @@ class ScheduledBackups:
             self._failed(f"{type(error).__name__}: {error}")
 
     def _failed(self, problem: str) -> None:
-        if problem != self.problem:
-            _log.error("There is no new backup in {path}: {problem}", path=self._config.directory, problem=problem)
         self.problem = problem
 
     async def _step(self, what: str, waiting: Awaitable[_T]) -> _T:
@@ -186,7 +200,7 @@ class ScheduledBackups:
         due = time // period * period
         if self.last is not None and due <= self.last.time_ms // 1000 <= time:
             return
-        cluster = metrics.cluster_id.hex()[:8]
+        cluster = metrics.cluster_id[:8]
         latest = _name(cluster, time)
         self.last = await self._run(self._newest, latest)
         if self.last is not None and self.last.time_ms >= 1000 * due:
@@ -195,7 +209,7 @@ class ScheduledBackups:
         now = self._clock.seconds()
         if due != self._due:
             self._due, self._due_since = due, now
-        turn = sorted(metrics.membership.members).index(metrics.node_id)
+        turn = [each.id for each in metrics.members].index(metrics.node_id)
         if self._skip:
             self._skip -= 1
         elif now - self._due_since >= turn * min(_STAGGER_SECONDS, period / 10):

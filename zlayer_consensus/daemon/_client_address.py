@@ -43,7 +43,7 @@ def check_client_address(config: NodeConfig, node: ConsensusNode, reactor: Any) 
 
     async def check() -> str:
         try:
-            return await _who_serves(agent, address, node.metrics().incarnation.hex(), reactor, token)
+            return await _who_serves(agent, address, node.metrics().incarnation, reactor, token)
         except CancelledError:
             raise
         except Exception:  # errors of name lookup, TCP, HTTP and JSON

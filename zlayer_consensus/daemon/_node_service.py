@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Generic, NamedTuple
 
 from twisted.application.service import Service
@@ -37,6 +38,7 @@ from ._transport import make_transport
 from .api._components import Components
 from .api._errors import ErrorResponses
 from .api._mount import MountedResource
+from .api._status import find_problems
 from .config._advertised import loopback_warning
 from .config._arguments import config_from_arguments
 from .config._clients import Clients
@@ -178,6 +180,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             store=self.store,
             quota_bytes=config.storage.quota_bytes,
         )
+        self.node.add_check(partial(find_problems, self.node.machine, self._components))
 
         self._bound: dict[str, IAddress] = {}
         self._tasks: list[Deferred[None]] = []
@@ -261,7 +264,6 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._log_settings()
         await in_thread(self._reactor, _make_directory, config.data_dir)
         for name, tls in config.certificates.items():
-            tls.refresh()
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
         # Before the node starts, because the imports take 0.1 s, which would delay heartbeats.
@@ -328,7 +330,7 @@ class NodeService(Service, Generic[Request, Response, State]):
                 return
             identity = await in_thread(self._reactor, read_identity, RealFileSystem(), path)
             metrics = self.node.metrics()
-            if not metrics.cluster_id and (identity is None or identity.incarnation != metrics.incarnation):
+            if not metrics.cluster_id and (identity is None or identity.incarnation.hex() != metrics.incarnation):
                 raise StorageFailed("use", path, "a volume was mounted there after the start; start the node again")
 
     # Stopping

@@ -180,8 +180,8 @@ class Demo:
         while True:
             digests = {}
             for node_id in self._remaining():
-                digest = (await self._cluster.status(node_id))["digest"]
-                digests[node_id] = (digest["index"], digest["value"])
+                status = await self._cluster.status(node_id)
+                digests[node_id] = (status["last_applied"], status["store"]["digest"])
             if len({index for index, _ in digests.values()}) == 1:
                 break
             if self._now() > deadline:

@@ -80,7 +80,7 @@ _ENDPOINTS = (
         messages.StatusRequest,
         messages.StatusReply,
         # A character has up to 4 bytes.
-        reply_limit=messages.MAX_EVENTS * (4 * 1024 + 32) + messages.MAX_FOLLOWERS * 32 + 2 * _SMALL,
+        reply_limit=messages.MAX_EVENTS * (4 * 1024 + 32) + messages.MAX_STATUS_BYTES + _SMALL,
     ),
     Endpoint("probe", "probe", messages.ProbeRequest, messages.ProbeReply),
 )

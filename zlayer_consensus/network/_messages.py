@@ -35,8 +35,8 @@ MAX_DIGESTS = 8
 """How many digests a node keeps and reports."""
 MAX_EVENTS = 32
 """Maximum number of events in one message."""
-MAX_FOLLOWERS = 256
-"""Maximum number of followers in one message."""
+MAX_STATUS_BYTES = 1 << 20
+"""Maximum size of the JSON of a member's status."""
 MAX_FORWARDED = 256
 """Maximum number of proposals in one message."""
 MAX_OUTCOME_BYTES = 32 << 20
@@ -297,53 +297,15 @@ class Event(NamedTuple):
     text: Text
 
 
-class FollowerStatus(NamedTuple):
-    """A member as its leader sees it.
-
-    :param match_index: index up to which its log is durable and equals the leader's.
-    :param state: ``probe``, ``replicate`` or ``snapshot``.
-    """
-
-    node_id: NodeId
-    match_index: Index
-    state: Annotated[str, matching("probe|replicate|snapshot")]
-
-
 class StatusReply(Message, frozen=True):
-    """A member's status. Fields not described here are the same as in :class:`~zlayer_consensus.node.Metrics`.
+    """A member's status.
 
-    :param leader_id: the leader that it knows, or 0.
-    :param snapshot: the index of its newest snapshot, or 0.
-    :param problem: why the member is not ready, has detected diverging states, cannot take snapshots, or has a failing
-        background task; otherwise empty.
-    :param free_bytes, needed_bytes: free disk space, and the space below which the disk counts as full. Both are 0 if
-        the stores are in memory.
-    :param writes: the number of writes that it has executed as leader since it started.
-    :param write_us: how long these took in total, each from its arrival at the leader until it was applied there.
-    :param stall_ms: the longest delay of its event loop in the last minute.
-    :param followers: the other members, if this one is the leader.
+    :param status: a :class:`~zlayer_consensus.status.Status` as JSON. Unlike a message, it can gain fields.
     :param events: its latest events that are newer than ``since_ms``, oldest first.
-    :param application_version: the version of the application that it runs.
     """
 
-    role: Annotated[str, matching("learner|follower|pre-candidate|candidate|leader")]
-    term: Term
-    leader_id: OptionalId
-    purged: Index
-    snapshot: Index
-    last_applied: Index
-    commit_index: Index
-    last: Index
-    problem: Text
-    full: bool
-    free_bytes: U64
-    needed_bytes: U64
-    writes: U64
-    write_us: U64
-    stall_ms: U64
-    followers: Annotated[tuple[FollowerStatus, ...], Meta(max_length=MAX_FOLLOWERS)]
+    status: Annotated[bytes, Meta(max_length=MAX_STATUS_BYTES)]
     events: Annotated[tuple[Event, ...], Meta(max_length=MAX_EVENTS)]
-    application_version: U64 = 1
 
 
 class ProbeRequest(Message, frozen=True):

@@ -9,10 +9,6 @@ from ._initial_members import InitialMember as InitialMember
 from ._initial_members import decode_members as decode_members
 from ._initial_members import encode_members as encode_members
 from .commands._leader_work import Leadership as Leadership
-from ._metrics import DigestMetrics as DigestMetrics
-from ._metrics import LoopMetrics as LoopMetrics
-from ._metrics import Metrics as Metrics
-from ._metrics import PeerMetrics as PeerMetrics
 from ._node import ConsensusNode as ConsensusNode
 from .commands._proposal import Applied as Applied
 from ._wait import Wait as Wait

@@ -31,12 +31,12 @@ from ..raft import (
     Role,
     schema_id,
 )
+from ..status import Status
 from . import _operations as ops
 from ._context import NodeContext, Part
 from ._deadlines import check_timeout
 from ._driver import Driver
 from ._log_limit import LogLimit
-from ._metrics import Metrics
 from ._observers import Observers
 from .commands._forward_client import ForwardClient
 from .members._address_book import GENERATION, AddressBook
@@ -354,9 +354,9 @@ class Admin(Part):
     async def _until_caught_up(self, node_id: int, budget: _Budget) -> None:
         config = self._config
 
-        def settled(metrics: Metrics) -> bool:
+        def settled(metrics: Status) -> bool:
             peer = metrics.replication.get(node_id)
-            if node_id == metrics.node_id or node_id not in metrics.membership.members:
+            if node_id == metrics.node_id or metrics.member(node_id) is None:
                 return True
             # A peer with an empty log may also lag by less than the threshold. Silent peers are not promoted.
             return (
@@ -364,7 +364,7 @@ class Admin(Part):
                 and peer.state == "replicate"
                 and peer.match_index > 0
                 and peer.lag <= config.replication_lag_threshold
-                and peer.last_contact <= config.election_timeout_max
+                and peer.responded_within(config.election_timeout_max)
             )
 
         late = MembershipRefused(
@@ -376,7 +376,7 @@ class Admin(Part):
     async def _until_promoted(self, node_id: int, budget: _Budget) -> None:
         core = self._core
 
-        def settled(_: Metrics) -> bool:
+        def settled(_: Status) -> bool:
             committed = core.committed_membership
             return node_id in committed.voters and not committed.joint
 
@@ -387,7 +387,7 @@ class Admin(Part):
         await self._until(settled, budget, late, f"node {node_id} was made a voter")
 
     async def _until(
-        self, settled: Callable[[Metrics], bool], budget: _Budget, late: ConsensusError, meanwhile: str
+        self, settled: Callable[[Status], bool], budget: _Budget, late: ConsensusError, meanwhile: str
     ) -> None:
         """Wait for this leader to finish an operation. If it loses leadership, the outcome is unknown."""
         waiting = self._observers.until(lambda metrics: metrics.role != "leader" or settled(metrics))

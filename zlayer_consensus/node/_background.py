@@ -6,10 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 from twisted.internet.task import LoopingCall
-from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ._events import one_line
+from ._problems import TASK_FAILED, Found, Problems
 
 _SHOWN_SECONDS = 60.0
 """How long a failure is reported for tasks that never report success."""
@@ -22,22 +21,11 @@ def name_of(function: object) -> str:
 
 
 class BackgroundTasks:
-    """Runs periodic tasks whose failure does not stop the node, and tracks which of them are failing."""
+    """Runs periodic tasks whose failure does not stop the node, and reports the failures of all background tasks."""
 
-    def __init__(self, clock: Any, log: Logger) -> None:
+    def __init__(self, clock: Any, problems: Problems) -> None:
         self._clock = clock
-        self._log = log
-        self._problems: dict[str, str] = {}
-        self._shown_until: dict[str, float] = {}
-
-    @property
-    def problems(self) -> dict[str, str]:
-        """The reason for the last failure of each failing task, by task name."""
-        if self._shown_until:
-            now = self._clock.seconds()
-            for name in [name for name, until in self._shown_until.items() if until <= now]:
-                self.forget(name)
-        return self._problems
+        self._problems = problems
 
     def repeat(self, name: str, work: Callable[[], str | None], seconds: float) -> LoopingCall:
         """See :meth:`ConsensusNode.repeat`."""
@@ -58,28 +46,23 @@ class BackgroundTasks:
         _ = call.start(seconds, now=False)
         return call
 
-    def failed(self, name: str, failure: Failure) -> None:
-        """Record an exception in a task that will be tried again. Only the first one of a series is logged."""
-        if name not in self.problems:
-            self._log.failure('The background task "{name}" failed, and will be tried again', failure, name=name)
-        self.report(name, f"{type(failure.value).__name__}: {failure.getErrorMessage()}")
+    def failed(self, name: str, failure: Failure, seconds: float = float("inf")) -> None:
+        """Report an exception in a task that will be tried again, for at most ``seconds``."""
+        text = f"fails at {name}: {type(failure.value).__name__}: {failure.getErrorMessage()}"
+        self._problems.report(Found(TASK_FAILED, text, name, failure=failure), seconds)
 
     def failed_once(self, name: str, failure: Failure) -> None:
         """Like :meth:`failed`, for a task that never reports success. The failure is shown for one minute."""
-        self.failed(name, failure)
-        self._shown_until[name] = self._clock.seconds() + _SHOWN_SECONDS
+        self.failed(name, failure, _SHOWN_SECONDS)
 
     def report(self, name: str, problem: str) -> None:
-        """Show a problem of a task, without logging it."""
-        self._problems[name] = one_line(problem)
-        self._shown_until.pop(name, None)
+        """Report a problem of a task that is not an exception."""
+        self._problems.report(Found(TASK_FAILED, f"fails at {name}: {problem}", name))
 
     def forget(self, name: str) -> None:
         """Stop showing the problem of a task, without logging that it works."""
-        self._problems.pop(name, None)
-        self._shown_until.pop(name, None)
+        self._problems.forget(TASK_FAILED, name)
 
     def succeeded(self, name: str) -> None:
         """Record that a task has succeeded."""
-        if self._problems.pop(name, None):
-            self._log.info('The background task "{name}" works again', name=name)
+        self._problems.resolve(TASK_FAILED, name)

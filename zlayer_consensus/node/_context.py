@@ -73,3 +73,4 @@ class Part:
         self._clock = node.clock
         self._wall_clock = node.wall_clock
         self._log = node.log
+        self._problems = node.lifecycle.problems

@@ -16,6 +16,7 @@ from ..errors import ConsensusError, InvariantBroken, NodeNotStarted, NodeStoppe
 from ._background import BackgroundTasks
 from ._clock import NodeClock
 from ._local_member import LocalMember
+from ._problems import Problems
 
 T = TypeVar("T")
 
@@ -80,7 +81,8 @@ class Lifecycle:
         self._tasks_cancelled = False
         self._thread: int | None = None
         """The reactor's thread. Until the node runs, the program may still be setting up in another one."""
-        self.background_tasks = BackgroundTasks(self.clock, log)
+        self.problems = Problems(me, self.clock, log)
+        self.background_tasks = BackgroundTasks(self.clock, self.problems)
 
     @property
     def running(self) -> bool:

@@ -15,16 +15,17 @@ class LogLimit:
 
     :param now: when the wait started, in seconds.
     :param limit: seconds before the first line.
+    :param longest: the longest pause between two lines, in seconds.
     """
 
     __slots__ = ("_logged_at", "_pause", "_pauses", "_reason", "logged", "since")
 
-    def __init__(self, now: float, limit: float) -> None:
+    def __init__(self, now: float, limit: float, longest: float = _MAX_REPEAT_SECONDS) -> None:
         self.since = self._logged_at = now
         self.logged = False
         """Whether a line was logged, in which case the end of the wait should be logged too."""
         self._pause = limit
-        self._pauses = backoff(_MIN_REPEAT_SECONDS, _MAX_REPEAT_SECONDS)
+        self._pauses = backoff(_MIN_REPEAT_SECONDS, longest)
         self._reason = ""
 
     def should_log(self, now: float, reason: str) -> bool:

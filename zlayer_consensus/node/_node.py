@@ -9,6 +9,7 @@ from functools import partial
 from random import Random
 from typing import Any, Generic, Protocol, TypeVar
 
+from msgspec.structs import replace
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred, DeferredList, fail, maybeDeferred
 from twisted.internet.interfaces import IReactorThreads, IReactorTime
@@ -17,12 +18,14 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from .._clock import monotonic
+from .._version import VERSION
 from ..admission import Turns
 from ..config import ConsensusConfig
 from ..errors import ConfigError, ConsensusError, DeadlineExceeded, NodeRemoved, NodeStopped
-from ..network import StatusReply
+from ..network import Event
 from ..network.interfaces import Envelope, INetwork, IRaftService, RpcReply, RpcRequest
 from ..raft import EntryKind, Member, Membership, NewEntry, RaftCore, Role, name_rule
+from ..status import Status
 from ..storage.interfaces import ILogStore, ISnapshotReader, IStateMachineStore
 from ..types import RaftTypes, Request, Response, State, declare_raft_types
 from . import _operations as ops
@@ -35,9 +38,9 @@ from ._events import EventLog
 from ._initial_members import InitialMember
 from ._lifecycle import Lifecycle
 from ._local_member import LocalMember
-from ._metrics import Metrics
 from ._observers import Observers
 from ._parts import Parts
+from ._problems import Check
 from ._upgrades import Release
 from ._wait import Wait, wait_at_most
 from .commands._leader_work import Leadership, LeaderWork
@@ -329,7 +332,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         the bootstrap, the node finishes it with the original list.
 
         If a cluster knows this node with another data directory, the node has lost its data. It then waits until
-        it is replaced; see :meth:`replace_member`. Meanwhile :attr:`Metrics.not_ready` says so.
+        it is replaced; see :meth:`replace_member`. Meanwhile :attr:`Status.not_ready` says so.
 
         :raises BootstrapMismatch: if the members of a new cluster do not agree, or this id belongs to another member.
         :raises NodeRemoved: if this id was removed from the cluster.
@@ -568,7 +571,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
     @property
     def has_passed_barrier(self) -> bool:
-        """Whether this node runs, and has completed one of its regular barriers (see :attr:`Metrics.ready`).
+        """Whether this node runs, and has completed one of its regular barriers (see :attr:`Status.ready`).
 
         If so, its state includes every write that was acknowledged before it started, even if it is cut off now.
         """
@@ -597,7 +600,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         The callback runs right after its change: the state is still that of ``change.index``, and a command that was
         proposed at this node, as the leader, has not received its result yet. Nothing is applied meanwhile, so it must
         be fast. It may propose and read. If it raises an exception, it stays subscribed; the exception is logged, and
-        shown in :attr:`Metrics.failing_tasks` for a minute.
+        shown in :attr:`Status.problems` for a minute.
 
         Commands and results are **not copied**, and may be parts of the state. The callback must not change them, or
         this node would differ from the others. It has to copy what it keeps, because later commands may change them.
@@ -641,7 +644,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         again only after the previous call has ended.
 
         If the work returns, it is done for this term. If it raises an exception, it starts again after a second. The
-        exception is logged, and shown in :attr:`Metrics.failing_tasks` for a minute, unless it is a ``ConsensusError``
+        exception is logged, and shown in :attr:`Status.problems` for a minute, unless it is a ``ConsensusError``
         while leadership ends or is being transferred.
 
         :param work: a coroutine function, or a function that returns a Deferred.
@@ -851,30 +854,38 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
     # The state of the node. Nothing here waits or changes anything.
 
-    def metrics(self) -> Metrics:
-        """Return the node's state at this moment."""
+    def metrics(self) -> Status:
+        """Return the node's status at this moment, with its problems."""
         self._lifecycle.check_thread()
         rest: dict[str, Any] = {
             "node_id": self._me.node_id,
             "name": self._me.name,
+            "version": VERSION,
             "stopped": self._lifecycle.over,
             "term_jumps": self._observers.term_jumps,
             "loop": self._probe.metrics(),
-            "failing_tasks": self._lifecycle.background_tasks.problems
-            | (self._parts.peers.problems() if self._parts else {}),
         }
         if self._parts is None:
-            return Metrics(not_ready=self._lifecycle.why_not_running, **rest)
-        return self._parts.metrics(**rest)
+            return Status(not_ready=self._lifecycle.why_not_running, **rest)
+        status = self._parts.metrics(**rest)
+        return replace(status, problems=tuple(each.problem() for each in self._lifecycle.problems.find(status)))
+
+    def add_check(self, check: Check) -> None:
+        """Include the problems that a function finds in the node's status and log. The daemon adds its own so.
+
+        :meta private:
+        """
+        self._lifecycle.check_thread()
+        self._lifecycle.problems.add_check(check)
 
     def repeat(self, name: str, work: Callable[[], str | None], seconds: float) -> LoopingCall:
         """Call a function every ``seconds`` from now on, until the node stops. The calls continue after an exception.
 
-        While the function fails, :attr:`Metrics.failing_tasks` and the node's status say so.
+        While the function fails, the node's log and :attr:`Status.problems` say so.
 
         :param name: what the task does, unique in this node, such as ``reloading certificates``.
-        :param work: must not block or return a Deferred. It reports a failure by raising an exception (the first of a
-            series is logged), or by returning a description of the problem (not logged).
+        :param work: must not block or return a Deferred. It reports a failure by raising an exception, or by returning
+            a description of the problem.
         :return: the call, to stop it sooner.
         :raises NodeStopped: if the node has stopped.
         """
@@ -883,7 +894,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             raise NodeStopped(self._lifecycle.cause)
         return self._lifecycle.background_tasks.repeat(name, work, seconds)
 
-    def ask_status(self, node_id: int, since_ms: int = 0) -> Deferred[StatusReply]:
+    def ask_status(self, node_id: int, since_ms: int = 0) -> Deferred[tuple[Status, tuple[Event, ...]]]:
         """Ask a member for its own status and its latest log lines.
 
         :param node_id: the member, which may be this node.
@@ -934,18 +945,23 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._parts is not None and self._parts.core.role is Role.LEADER
 
     @property
+    def membership(self) -> Membership:
+        """The effective configuration: the newest in this node's log, even if it is not committed yet."""
+        return Membership() if self._parts is None else self._parts.core.membership
+
+    @property
     def voter_ids(self) -> frozenset[int]:
         """The voters of the effective configuration; both old and new while it is joint."""
-        return frozenset() if self._parts is None else self._parts.core.membership.all_voters
+        return self.membership.all_voters
 
     @property
     def learner_ids(self) -> frozenset[int]:
         """The members without a vote."""
-        return frozenset() if self._parts is None else self._parts.core.membership.learners
+        return self.membership.learners
 
     def member(self, node_id: int) -> Member | None:
         """Return a member of the effective configuration, with its addresses."""
-        return None if self._parts is None else self._parts.core.membership.members.get(node_id)
+        return self.membership.members.get(node_id)
 
     def leader_member(self) -> Member | None:
         """Return the leader with its addresses, if it is known."""
@@ -960,7 +976,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._observers.on_leader(callback)
 
     def on_role_change(self, callback: Callable[[str], object]) -> Callable[[], None]:
-        """Call ``callback`` with each new role (see :class:`Metrics`); return a function to unsubscribe."""
+        """Call ``callback`` with each new role (see :class:`Status`); return a function to unsubscribe."""
         self._lifecycle.check_thread()
         return self._observers.on_role(callback)
 

@@ -12,11 +12,11 @@ from twisted.python.failure import Failure
 
 from ..errors import NodeStopped
 from ..raft import Role, StateChange
+from ..status import Status
 from ._background import name_of
 from ._changes import Change
 from ._context import NodeContext, Part
 from ._lifecycle import end_all
-from ._metrics import Metrics
 
 _HUGE_JUMP = 1_000_000
 """A larger increase of the term than elections can explain. Such a jump is legal, but a peer may be faulty (H-15)."""
@@ -33,7 +33,7 @@ _Waits = dict[Deferred[Any], Callable[[_T], object]]
 class Observers(Part):
     """Announces changes in order, after a step of the core and never during one."""
 
-    def __init__(self, node: NodeContext, metrics: Callable[[], Metrics]) -> None:
+    def __init__(self, node: NodeContext, metrics: Callable[[], Status]) -> None:
         super().__init__(node)
         self.metrics = metrics
         self._leader_callbacks: _Callbacks[int | None] = {}
@@ -41,7 +41,7 @@ class Observers(Part):
         self.subscribers: _Callbacks[Change] = {}
         """The subscribers to state changes. The applier creates no changes while this is empty."""
         self._changes: deque[StateChange] = deque()
-        self._waits: _Waits[Metrics] = {}
+        self._waits: _Waits[Status] = {}
         self._state_waits: _Waits[None] = {}
         self._notifying = False
         self.leader_id: int | None = None
@@ -125,7 +125,7 @@ class Observers(Part):
             except BaseException:  # as a Deferred does: even a SystemExit must not interrupt the node halfway
                 self._lifecycle.background_tasks.failed_once(f"calling {name_of(callback)}", Failure())
 
-    def until(self, predicate: Callable[[Metrics], bool]) -> Deferred[Metrics]:
+    def until(self, predicate: Callable[[Status], bool]) -> Deferred[Status]:
         """Return a Deferred that fires with the metrics as soon as ``predicate`` holds for them."""
         return self._wait(self._waits, lambda metrics: predicate(metrics) and metrics, self.metrics())
 

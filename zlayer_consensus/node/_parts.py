@@ -7,6 +7,7 @@ made further down, it is given a function that calls it.
 from __future__ import annotations
 
 from functools import partial
+from math import isfinite
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -15,6 +16,7 @@ from twisted.python.failure import Failure
 from ..errors import ConsensusError, NodeStopped, PeerUnreachable, TransferFailed, TypesChanged
 from ..network import IdentifyRequest, INetwork
 from ..raft import Membership, RaftCore, RecoveredState, Role, StateChange
+from ..status import LogPosition, PeerStatus, Status
 from ..storage.interfaces import ILogStore, IStateMachineStore, IStateTimers
 from ..types import RaftTypes
 from ._admin import Admin
@@ -23,7 +25,6 @@ from ._context import NodeContext
 from ._deadlines import Deadlines
 from ._driver import Driver, Outlets
 from ._lifecycle import end_all
-from ._metrics import Metrics, PeerMetrics
 from ._observers import Observers
 from ._peer_requests import ForwardServer, PeerRequests
 from ._replies import Replies
@@ -37,8 +38,9 @@ from .commands._proposals import Proposals
 from .commands._reads import Reads
 from .commands._timers import Timers
 from .health._announcements import Announcements
+from .health._checks import Checks
 from .health._readiness import Readiness
-from .health._status import StatusReports
+from .health._status import StatusReports, members_of
 from .members._address_book import AddressBook
 from .members._bootstrap import Bootstrap
 from .members._leader_probe import LeaderProbe
@@ -172,6 +174,7 @@ class Parts:
         self.readiness = Readiness(
             node, core, self.driver, applied, self.snapshot_receiver, self.book, self.announcements
         )
+        self.checks = Checks(node, self.book, self.announcements)
         self.self_check = SelfCheck(node, self.book)
 
         # Subscriptions.
@@ -245,6 +248,10 @@ class Parts:
         self.peers.greet()
         self.readiness.start()
         self.book.search()
+        self._node.lifecycle.background_tasks.repeat("logging problems", self._log_problems, 1.0)
+
+    def _log_problems(self) -> None:
+        self._node.lifecycle.problems.log(self.observers.metrics())
 
     def halt(self) -> None:
         """Refuse new work."""
@@ -309,48 +316,54 @@ class Parts:
         self.requests.stop()
         self.applier.stop()
 
-    # Metrics.
+    # The status.
 
-    def metrics(self, **rest: Any) -> Metrics:
-        """Return the current state of the node.
+    def metrics(self, **rest: Any) -> Status:
+        """Return the status of the node, without its problems.
 
-        :param rest: the metrics that exist before the parts do.
+        :param rest: the fields that exist before the parts do.
         """
         core, applied, identity = self.core, self.applied, self._node.me.identity
         now, newest = self._node.clock.seconds(), self.store.newest()
-        return Metrics(
-            cluster_id=identity.cluster_id,
-            incarnation=identity.incarnation,
+        not_ready, leader = self.readiness.why_not(), core.membership.members.get(core.leader_id or 0)
+        return Status(
+            cluster_id=identity.cluster_id.hex(),
+            incarnation=identity.incarnation.hex(),
             role=core.role.value,
             term=core.term,
             voted_for=core.voted_for or None,
             leader_id=core.leader_id,
+            leader_client_address=leader.client_address if leader else None,
             commit_index=core.commit_index,
             last_applied=applied.index,
-            last=core.last,
+            last=LogPosition(*core.last),
             durable=core.durable,
             purged=core.purged.index,
-            snapshot=core.snapshot.last if core.snapshot else None,
+            snapshot=LogPosition(*core.snapshot.last) if core.snapshot else None,
             snapshot_bytes=newest.size if newest else 0,
-            membership=core.membership,
+            members=members_of(core.membership),
+            joint=core.membership.joint,
             replication={
-                peer: PeerMetrics(
+                peer: PeerStatus(
                     match_index=p.match_index,
                     next_index=p.next_index,
                     state=p.state,
                     lag=p.lag,
-                    last_contact=now - p.last_contact,
+                    last_contact=now - p.last_contact if isfinite(p.last_contact) else None,
                     alarmed=p.alarmed,
                     full=p.full,
                     transport=self.peers.transport(peer),
                 )
                 for peer, p in core.progress().items()
             },
-            understands=core.levels,
+            application_version=core.levels.application,
+            cluster_version=core.membership.levels.application,
+            toolkit_level=core.levels.toolkit,
+            cluster_toolkit_level=core.membership.levels.toolkit,
             held_back_by=core.holding_back,
             leads=core.leads,
-            not_ready=self.readiness.why_not(),
-            remedy=self._node.me.remedy or self.book.remedy(),
+            ready=not not_ready,
+            not_ready=not_ready,
             recovered=applied.index >= self._commit_at_start,
             transferring=core.transferring,
             pending_proposals=self.proposals.counts.pending,
@@ -362,11 +375,10 @@ class Parts:
             write_seconds=self.appended.seconds,
             replacing=applied.replacing,
             digest=self.digests.metrics(),
-            snapshot_problem=self.snapshots.problem,
             leader_changes=self.observers.leader_changes,
             elections=self.observers.elections,
             failed_proposals=self.proposals.counts.failed,
             sessions=len(applied.sessions),
-            calls=self.peers.calls,
+            calls=dict(self.peers.calls),
             **rest,
         )

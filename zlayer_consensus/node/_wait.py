@@ -10,8 +10,8 @@ from twisted.internet.error import TimeoutError as DeferredTimeout
 from twisted.python.failure import Failure
 
 from ..errors import ConsensusError, DeadlineExceeded
+from ..status import Status
 from ._deadlines import check_timeout
-from ._metrics import Metrics
 from ._observers import Observers
 
 _T = TypeVar("_T")
@@ -36,7 +36,7 @@ def wait_at_most(timeout: float | None, clock: Any, what: str, start: Callable[[
 
 
 class Wait:
-    """``node.wait``: each method returns a Deferred that fires with the :class:`Metrics` as soon as a condition holds.
+    """``node.wait``: each method returns a Deferred that fires with the :class:`Status` as soon as a condition holds.
 
     ``timeout`` is in seconds, a day at most. When it has passed, the Deferred fails with
     :class:`~zlayer_consensus.errors.DeadlineExceeded`. If the node stops first, it fails with
@@ -48,37 +48,37 @@ class Wait:
         self._clock = clock
 
     def metrics(
-        self, predicate: Callable[[Metrics], bool], timeout: float | None = None, what: str = "a condition"
-    ) -> Deferred[Metrics]:
+        self, predicate: Callable[[Status], bool], timeout: float | None = None, what: str = "a condition"
+    ) -> Deferred[Status]:
         """Wait until ``predicate`` holds. It is called after every step of the node, so it should be fast.
 
         :param what: names the condition in the error of a timeout.
         """
         return wait_at_most(timeout, self._clock, what, lambda: self._observers.until(predicate))
 
-    def current_leader(self, leader_id: int | None = None, timeout: float | None = None) -> Deferred[Metrics]:
+    def current_leader(self, leader_id: int | None = None, timeout: float | None = None) -> Deferred[Status]:
         """Wait until this node knows a leader; with ``leader_id``, until it is that one."""
         if leader_id is None:
             return self.metrics(lambda m: m.leader_id is not None, timeout, "a leader")
         return self.metrics(lambda m: m.leader_id == leader_id, timeout, f"node {leader_id} to lead")
 
-    def applied_index_at_least(self, index: int, timeout: float | None = None) -> Deferred[Metrics]:
+    def applied_index_at_least(self, index: int, timeout: float | None = None) -> Deferred[Status]:
         """Wait until ``index`` is applied."""
         return self.metrics(lambda m: m.last_applied >= index, timeout, f"{index} to be applied")
 
-    def ready(self, timeout: float | None = None) -> Deferred[Metrics]:
-        """Wait until this node is ready (see :attr:`Metrics.ready`), so that another one may be stopped."""
+    def ready(self, timeout: float | None = None) -> Deferred[Status]:
+        """Wait until this node is ready (see :attr:`Status.ready`), so that another one may be stopped."""
         return self.metrics(lambda m: m.ready, timeout, "the node to be ready")
 
-    def state(self, role: str, timeout: float | None = None) -> Deferred[Metrics]:
+    def state(self, role: str, timeout: float | None = None) -> Deferred[Status]:
         """Wait until the node has this role."""
         return self.metrics(lambda m: m.role == role, timeout, f"the role {role}")
 
-    def voter_ids(self, ids: Iterable[int], timeout: float | None = None) -> Deferred[Metrics]:
+    def voter_ids(self, ids: Iterable[int], timeout: float | None = None) -> Deferred[Status]:
         """Wait until exactly these nodes are voters, and the configuration is not joint."""
         wanted = frozenset(ids)
 
-        def met(metrics: Metrics) -> bool:
-            return metrics.membership.voters == wanted and not metrics.membership.joint
+        def met(metrics: Status) -> bool:
+            return metrics.voter_ids == wanted and not metrics.joint
 
         return self.metrics(met, timeout, f"the voters {sorted(wanted)}")

@@ -149,9 +149,11 @@ class Cluster(Generic[Request, Response, State]):
             nodes = {node_id: node for node_id, node in self._nodes.items() if node_id in group}
             for leader_id, leader in nodes.items():
                 if leader.is_leader and (own := leader.metrics()).leads:
-                    members = [node.metrics() for node_id, node in nodes.items() if node_id in own.membership.members]
+                    members = [
+                        node.metrics() for node_id, node in nodes.items() if node_id in leader.membership.members
+                    ]
                     known = all((each.leader_id, each.term) == (leader_id, own.term) for each in members)
-                    if known and 2 * len(own.membership.voters & nodes.keys()) > len(own.membership.voters):
+                    if known and 2 * len(leader.membership.voters & nodes.keys()) > len(leader.membership.voters):
                         return leader_id
         return 0
 

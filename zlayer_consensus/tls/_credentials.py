@@ -11,7 +11,7 @@ import attrs
 from cryptography import x509
 from OpenSSL import SSL, crypto
 from twisted.internet.interfaces import IProtocolFactory, IReactorTime, IStreamClientEndpoint
-from twisted.logger import Logger, LogLevel
+from twisted.logger import Logger
 
 from ..admission import RefusalLog
 from ..errors import ConfigError
@@ -37,7 +37,6 @@ from ._revocation import Connection, Revocations
 _log = Logger("zlayer_consensus.tls")
 
 _EXPIRY_WARNING: Final = timedelta(days=30)
-_DAY: Final = timedelta(days=1)
 
 
 class ListenerTls:
@@ -81,7 +80,6 @@ class ListenerTls:
         self._with_key = with_key
         self._now = now
         self._refusals = RefusalLog(_log, seconds)
-        self._warned: datetime | None = None
         self._files = WatchedFiles((certificate, key, authority), self._load)
         # Reloaded separately: a bad certificate must not delay a revocation, nor a bad list a renewal.
         self._revocations = Revocations(
@@ -152,25 +150,19 @@ class ListenerTls:
         )
 
     def refresh(self) -> str:
-        """Reload changed files, and warn if the certificate expires soon. Call this every few seconds.
+        """Reload changed files. Call this every few seconds.
 
         New connections use a new certificate. Open connections are aborted if the other side's certificate is now
         revoked. If the new files are unusable or not currently valid, the previous ones stay in use.
 
-        :return: :attr:`problem`, which is logged when it changes.
+        :return: :attr:`problem`.
         """
-        problem, before = self.problem, self._loaded
+        before = self._loaded
         if self._files.refresh(self._check_replacement):
             self._replaced(before)
         if self._revocations.refresh():
             text = "{path} is in force for {callers} from now on; it revokes {count} certificates"
             _log.info(text, path=self.crl, callers=self.callers, count=self.revoked)
-        if self.problem not in ("", problem):
-            _log.warn("Correct the TLS files for {callers}: {problem}", callers=self.callers, problem=self.problem)
-        now = self._time()
-        if (self._warned is None or now - self._warned >= _DAY) and (warning := self.warning):
-            self._warned = now
-            _log.emit(LogLevel.error if self._loaded.invalid(now) else LogLevel.warn, "{warning}", warning=warning)
         return self.problem
 
     def listen(self, factory: IProtocolFactory, reactor: IReactorTime) -> IProtocolFactory:
@@ -237,7 +229,6 @@ class ListenerTls:
         return any(map(self._revocations.revokes, loaded.path))
 
     def _replaced(self, before: _Loaded) -> None:
-        self._warned = None
         _log.info(
             "New connections of {callers} use the certificate in {path} from now on; it expires on {expires:%Y-%m-%d}",
             callers=self.callers,

@@ -8,17 +8,17 @@ import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Callable, Mapping
-from datetime import timedelta
+from collections.abc import Mapping
 from io import StringIO
 from typing import Any
 from unittest.mock import patch
 
 import attrs
+import msgspec
 import pytest
 from treq.testing import StubTreq
 
-from tests.kits.cli import CLUSTER, CliTestCase, flip, incarnation, make_log, members, segments
+from tests.kits.cli import CliTestCase, flip, make_log, segments
 from tests.kits.node_cluster import NodeTestCase
 from zlayer_consensus.cli._output import Output
 from zlayer_consensus.cli.cluster import _doctor_node
@@ -30,9 +30,20 @@ from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.daemon.config._model import NodeConfig
 from zlayer_consensus.demo._local_cluster import free_ports
 from zlayer_consensus.errors import ClusterUnreachable, ExitCode, RequestRefused
-from zlayer_consensus.raft import Membership
+from zlayer_consensus.status import CertificateStatus, ClientRights, ClusterStatus, Problem, Status
 from zlayer_consensus.storage import MemLogStore, RealFileSystem
 from zlayer_consensus.tls import CertificateAuthority
+
+
+def status_of(response: Response) -> Status:
+    assert response.status is not None
+    return response.status
+
+
+def change(responses: dict[int, Response], node_id: int, /, **fields: Any) -> None:
+    """Change fields in the status of one node."""
+    response = responses[node_id]
+    responses[node_id] = attrs.evolve(response, status=msgspec.structs.replace(status_of(response), **fields))
 
 
 class ClusterTests(NodeTestCase):
@@ -47,8 +58,8 @@ class ClusterTests(NodeTestCase):
             http: Any = StubTreq(client_resource(self.cluster.nodes[node_id], None, clock=self.cluster.clock))
             asked = http.get("http://127.0.0.1/v1/status")
             http.flush()
-            status = json.loads(self.successResultOf(self.successResultOf(asked).content()))
-            found[node_id] = Response(f"client{node_id}:8000", status, now_ms=status["time_ms"])
+            status = msgspec.json.decode(self.successResultOf(self.successResultOf(asked).content()), type=Status)
+            found[node_id] = Response(f"client{node_id}:8000", status, now_ms=status.time_ms)
         return found
 
     def with_view_of(self, node: Any, answers: dict[int, Response]) -> dict[int, Response]:
@@ -58,19 +69,18 @@ class ClusterTests(NodeTestCase):
         http.flush()
         self.cluster.run(2.1)
         http.flush()
-        members = json.loads(self.successResultOf(self.successResultOf(asked).content()))["members"]
-        return {**answers, node.node_id: attrs.evolve(answers[node.node_id], others=members)}
+        state = msgspec.json.decode(self.successResultOf(self.successResultOf(asked).content()), type=ClusterStatus)
+        return {**answers, node.node_id: attrs.evolve(answers[node.node_id], others=state.members)}
 
     def findings(self, answers: Mapping[int, Response]) -> list[str]:
         """Returns code, subject and problem of each finding."""
-        found = examine_cluster([*answers.values()])
-        return [f"{each.exit_code.name} {each.subject} {each.problem}" for each in found]
+        found, names = examine_cluster([*answers.values()]), {int(code): code.name for code in ExitCode}
+        return [f"{names[each.exit_code]} {each.subject} {each.problem}" for each in found]
 
-    def expect(self, finding: str, change: Callable[[dict[str, Any]], object], node_id: int = 0) -> None:
-        """Changes the status of a node, by default the leader's, and expects one finding."""
+    def expect(self, finding: str, node_id: int, /, **fields: Any) -> None:
+        """Changes the status of a node, and expects one finding."""
         answers = self.answers()
-        status: Any = answers[node_id or self.lead.node_id].status
-        change(status)
+        change(answers, node_id, **fields)
         [found] = self.findings(answers)
         self.assertTrue(found.startswith(finding), found)
 
@@ -78,31 +88,12 @@ class ClusterTests(NodeTestCase):
         self.cluster.run(5)
         self.assertEqual(self.findings(self.answers()), [])
 
-    def test_a_store_near_its_quota(self) -> None:
-        self.cluster.run(5)
-
-        def takes(size: int) -> Callable[[dict[str, Any]], object]:
-            return lambda status: status.update(store={"memory_bytes": size, "quota_bytes": 10**7})
-
-        self.expect("HARMLESS", takes(9 * 10**6))
-        self.expect("HARMLESS", takes(10**7), self.follower.node_id)
-        self.expect("UNAVAILABLE", takes(10**7))
-
     def test_a_member_is_down(self) -> None:
         self.cluster.run(5)
         follower = self.follower.node_id
         [found] = examine_cluster([*self.answers(silent=(follower,)).values()])
         self.assertEqual(found.subject, f"node-{follower} (client{follower}:8000)")
         self.assertIn("If one more is lost, the cluster stops", found.consequence)
-
-    def test_a_dead_member_does_not_also_lag(self) -> None:
-        self.cluster.run(5)
-        follower = self.follower.node_id
-        answers = self.answers(silent=(follower,))
-        status: Any = answers[self.lead.node_id].status
-        for each in status["replication"]:
-            each["lag"] = 5000 if each["id"] == follower else 0
-        self.assertEqual(len(self.findings(answers)), 1)
 
     def test_a_member_at_another_address(self) -> None:
         """Waiting does not help: the others look for it where it was."""
@@ -112,25 +103,18 @@ class ClusterTests(NodeTestCase):
         self.cluster.addresses[moved] = "new:7000"
         self.cluster.make(moved)
         self.cluster.run(20)
-        [found] = examine_cluster([*self.answers().values()])
+        [found] = (each for each in examine_cluster([*self.answers().values()]) if "looks for it" in each.problem)
         self.assertEqual(found.subject, f"node-{moved} (client{moved}:8000)")
         self.assertIn(f"zconsensus member move {moved} new:7000", found.remedy)
 
-    def test_pauses(self) -> None:
-        """Only those that are longer than an election timeout matter. Members with the same problem share a finding."""
+    def test_members_with_the_same_problem_share_a_finding(self) -> None:
         self.cluster.run(5)
         answers = self.answers()
-
-        def findings(pause: int) -> list[Finding]:
-            for node_id, answer in answers.items():
-                status: Any = answer.status
-                status["loop"] = {"longest_recent_ms": pause + node_id}
-            return [*examine_cluster([*answers.values()])]
-
-        self.assertEqual(findings(1400), [])
+        for node_id in self.ids:
+            change(answers, node_id, problems=(Problem("stalled", "warning", "stalled"),))
         failure = Finding(ExitCode.UNAVAILABLE, "The cluster", "has no leader", "", "wait\nmore")
         stream = StringIO()
-        show_findings([*findings(1600), failure], Output(False, False, stream))
+        show_findings([*examine_cluster([*answers.values()]), failure], Output(False, False, stream))
         first, remedy, more, second, alike, *_ = stream.getvalue().splitlines()
         self.assertEqual(
             [first, remedy, more], ["error    The cluster has no leader", f"{'':9}-> wait", f"{'':12}more"]
@@ -165,7 +149,7 @@ class ClusterTests(NodeTestCase):
         for node_id in dead:
             self.cluster.crash(node_id)
         answers = self.answers(silent=dead)
-        self.assertTrue((answers[survivor.node_id].status or {})["ready"])
+        self.assertTrue(status_of(answers[survivor.node_id]).ready)
         self.assertFalse(works([*answers.values()]), "also if the survivor does not say whom it reaches")
         answers = self.with_view_of(survivor, answers)
         self.assertFalse(works([*answers.values()]))
@@ -205,10 +189,9 @@ class ClusterTests(NodeTestCase):
         """The tokens of the others protect nothing then."""
         self.cluster.run(5)
         answers = self.answers()
-        for node_id, answer in answers.items():
-            status: Any = answer.status
-            self.assertTrue(status["open"])
-            status["open"] = node_id == 2
+        for node_id in self.ids:
+            self.assertTrue(status_of(answers[node_id]).open)
+            change(answers, node_id, open=node_id == 2)
         [found] = self.findings(answers)
         self.assertTrue(
             found.startswith("CONFIGURATION node-2 (client2:8000) accepts requests without authentication"), found
@@ -224,10 +207,9 @@ class ClusterTests(NodeTestCase):
     def test_a_client_whose_rights_differ(self) -> None:
         self.cluster.run(5)
         answers = self.answers()
-        shop = {"read": ["shop/"], "write": [], "administer": False}
-        for node_id, answer in answers.items():
-            status: Any = answer.status
-            status["rights"] = {"shop": {**shop, "write": [""], "administer": True} if node_id == 2 else shop}
+        reader, operator = ClientRights(("shop/",), (), False), ClientRights(("shop/",), ("",), True)
+        for node_id in self.ids:
+            change(answers, node_id, rights={"shop": operator if node_id == 2 else reader})
         [found] = self.findings(answers)
         self.assertIn("CONFIGURATION The client shop does not have the same rights everywhere", found)
         self.assertIn("read=shop/,write,administer at node-2 (client2:8000)", found)
@@ -236,9 +218,8 @@ class ClusterTests(NodeTestCase):
     def test_a_revocation_list_that_has_not_reached_every_member(self) -> None:
         self.cluster.run(5)
         answers = self.answers()
-        for answer, count in zip(answers.values(), (2, 1, None), strict=True):
-            status: Any = answer.status
-            status["certificates"] = {"peer": {"expires_ms": 2 * status["time_ms"], "revoked": count}}
+        for node_id, count in zip(self.ids, (2, 1, None), strict=True):
+            change(answers, node_id, certificates={"peer": CertificateStatus(0, count)})
         found = "CONFIGURATION node-{0} (client{0}:8000) knows {1} revoked certificates in [tls.peer], and another "
         found += "member knows 2"
         self.assertEqual(self.findings(answers), [found.format(2, 1), found.format(3, 0)])
@@ -251,9 +232,9 @@ class ClusterTests(NodeTestCase):
 
     def test_a_cluster_that_waits_for_its_first_start(self) -> None:
         answers = self.answers()
-        for each in answers.values():
-            status: Any = each.status
-            status.update(members=[], leader_id=None, role="learner", not_ready="the node is not a member yet")
+        problem = Problem("not_ready", "error", "is not ready: the node is not a member yet", exit_code=14)
+        for node_id in self.ids:
+            change(answers, node_id, members=(), leader_id=None, role="learner", ready=False, problems=(problem,))
         self.assertEqual(self.findings(answers), ["UNAVAILABLE The cluster is not bootstrapped"])
 
     def test_nobody_answers(self) -> None:
@@ -268,7 +249,7 @@ class ClusterTests(NodeTestCase):
         for asked in (answers, self.answers() | answers):
             [found] = examine_cluster([*asked.values()])
             self.assertEqual(found.subject, "node-8 (client8:8000)")
-            self.assertEqual(found.problem, "is not a member yet: it waits to be added to the cluster")
+            self.assertEqual(found.problem, "is not a member: it waits to be added to the cluster")
             self.assertEqual(found.remedy, f"zconsensus member add 8 {self.cluster.address(8)}")
 
     def test_a_majority_that_has_lost_its_data(self) -> None:
@@ -284,7 +265,7 @@ class ClusterTests(NodeTestCase):
         answers = self.answers()
         first, *others = examine_cluster([*answers.values()])
         self.assertIn("zconsensus restore", first.remedy)
-        self.assertEqual([each.problem[:11] for each in others], ["has no data"] * 2)
+        self.assertEqual(["data directory is empty" in each.problem for each in others], [True, True])
         for each in (*others, *examine_cluster([answers[victims[0]]])):
             self.assertIn("mount its volume", each.remedy)
             self.assertNotIn("member replace", each.remedy)
@@ -293,90 +274,38 @@ class ClusterTests(NodeTestCase):
         self.cluster.run(5)
         for voters in (1, 2):
             answers = self.answers(ids=(self.lead.node_id,))
-            status: Any = answers[self.lead.node_id].status
-            own = [each for each in status["members"] if each["id"] == self.lead.node_id]
-            status.update(members=[*own, *[each for each in status["members"] if each not in own][: voters - 1]])
+            others = [each for each in status_of(answers[self.lead.node_id]).members if each.id != self.lead.node_id]
+            own = status_of(answers[self.lead.node_id]).member(self.lead.node_id)
+            change(answers, self.lead.node_id, members=(own, *others[: voters - 1]))
             *_, found = (each for each in examine_cluster([*answers.values()]) if each.subject == "The cluster")
             self.assertIn(f"has only {voters} voter", found.problem)
             self.assertIn("zconsensus init DIRECTORY --join", found.remedy)
 
-    def test_what_a_member_says_about_itself(self) -> None:
+    def test_problem_of_a_member_is_shown_as_it_reports_it(self) -> None:
+        node = self.follower
+        node.repeat("counting", lambda: "the file is empty", 1.0)
         self.cluster.run(5)
-        who = f"node-{self.lead.node_id} (client{self.lead.node_id}:8000)"
-        day = 86_400_000
+        [found], [problem] = examine_cluster([*self.answers().values()]), node.metrics().problems
+        who = f"node-{node.node_id} (client{node.node_id}:8000)"
+        self.assertEqual(found, Finding(1, who, "fails at counting: the file is empty", "", problem.remedy))
 
-        def ends(days: int) -> Callable[[dict[str, Any]], object]:
-            return lambda status: status["certificates"].update(
-                peer={"expires_ms": status["time_ms"] + days * day, "revoked": None}
-            )
-
-        for finding, change in (
-            (
-                f"DISK_FAILED {who} has a full disk: 10 MB",
-                lambda status: status.update(full=True, free_bytes=10**7, needed_bytes=10**8),
-            ),
-            (
-                f"HARMLESS {who} has 150 MB free",
-                lambda status: status.update(free_bytes=150 * 10**6, needed_bytes=10**8),
-            ),
-            (f"HARMLESS {who} has a certificate in [tls.peer] to replace: expires at", ends(9)),
-            (f"CONFIGURATION {who} has a certificate in [tls.peer] to replace: expired at", ends(-9)),
-            (
-                f"HARMLESS {who} has a certificate in [tls.peer] and [tls.client] to replace: expires at",
-                lambda status: status.update(
-                    certificates={
-                        kind: {"expires_ms": status["time_ms"] + 60_000, "revoked": None} for kind in ("peer", "client")
-                    }
-                ),
-            ),
-            (
-                f"HARMLESS {who} has a clock 60 s ahead",
-                lambda status: status.update(time_ms=status["time_ms"] + 60_000),
-            ),
-            (
-                f"HARMLESS {who} fails at reloading [tls.peer]: the key is too small",
-                lambda status: status.update(failing_tasks={"reloading [tls.peer]": "the key is too small"}),
-            ),
-            (f"APPLICATION_FAILED {who} cannot save its state", lambda status: status.update(snapshot_problem="a set")),
-            (
-                f"HARMLESS {who} cannot take its scheduled backup: disk full",
-                lambda status: status.update(backup={"file": None, "time_ms": None, "problem": "disk full"}),
-            ),
-            ("HARMLESS The members have different versions: ", lambda status: status.update(version="0.0.1")),
-            (
-                f"HARMLESS {who} has 470 of 480 possible client connections",
-                lambda status: status.update(clients={"connections": 470, "limit": 480, "refused": 0}),
-            ),
-            (f"UNAVAILABLE {who} is not ready: it lags", lambda status: status.update(not_ready="it lags")),
-        ):
-            self.expect(finding, change)
-
-    def test_a_follower_that_is_not_what_it_was(self) -> None:
+    def test_differences_between_members_are_found(self) -> None:
         self.cluster.run(5)
-        node_id = self.follower.node_id
-        blank = {"cluster_id": "", "role": "learner", "term": 0, "members": [], "not_ready": "it waits", "remedy": "a"}
-        lost = f"DATA_DIRECTORY node-{node_id} (client{node_id}:8000) has no data: it waits"
-        self.expect(lost, lambda status: status.update(blank), node_id)
-        foreign = f"CONFIGURATION client{node_id}:8000 belongs to another cluster"
-        self.expect(foreign, lambda status: status.update(cluster_id="00", term=0), node_id)
+        node_id, later = self.follower.node_id, status_of(self.answers()[1]).time_ms + 600_000
+        self.expect(f"HARMLESS node-{node_id} (client{node_id}:8000) has a clock ", node_id, time_ms=later)
+        self.expect("HARMLESS The members have different versions: ", node_id, version="0.0.1")
+        self.expect(f"CONFIGURATION client{node_id}:8000 belongs to another cluster", node_id, cluster_id="00", term=0)
 
-    def test_what_the_leader_says_about_the_others(self) -> None:
+    def test_node_without_data_does_not_hide_the_member_with_its_id(self) -> None:
         self.cluster.run(5)
-        peer = min(node.node_id for node in self.cluster.followers())
-        who = f"node-{peer} (client{peer}:8000)"
-        for finding, change in (
-            (
-                f"HARMLESS {who} lags behind by 5,000 entries",
-                lambda status: status["replication"][0].update(lag=5000),
-            ),
-            (f"BROKEN_INVARIANT {who} has lost entries", lambda status: status["replication"][0].update(alarmed=True)),
-            (
-                "BROKEN_INVARIANT The cluster disagrees about its state",
-                lambda status: status.update(agreement={"alarm": "node 2 differs"}),
-            ),
-            (f"HARMLESS {who} holds back", lambda status: status["feature_levels"].update(held_back_by=[peer])),
-        ):
-            self.expect(finding, change)
+        answers = self.answers()
+        change(answers, 1, problems=(Problem("stalled", "warning", "has stalled"),))
+        lost = Problem("no_data", "error", "has no data", exit_code=4)
+        blank = Status(node_id=1, name="new", problems=(lost,))
+        self.assertEqual(
+            self.findings(answers | {9: Response("new:8000", blank)}),
+            ["HARMLESS node-1 (client1:8000) has stalled", "DATA_DIRECTORY new (new:8000) has no data"],
+        )
 
 
 class NodeTests(CliTestCase):
@@ -440,10 +369,6 @@ class NodeTests(CliTestCase):
         for path in self.folder.glob("*.pem"):
             path.unlink()
         authority = CertificateAuthority(str(self.root / "other"))
-        authority.issue({"node-1": []}, lifetime=timedelta(days=9))
-        for path in (self.root / "other" / "node-1").iterdir():
-            shutil.copy(path, self.folder)
-        self.doctor("expires in 8 days", ExitCode.HARMLESS)
         authority.issue({"node-2": []})
         for path in (self.root / "other" / "node-2").iterdir():
             shutil.copy(path, self.folder)
@@ -465,10 +390,11 @@ class NodeTests(CliTestCase):
         self.assertIn(f"ss -lunp 'sport = :{self.ports['peer']}'", shown)
         self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
 
-    def test_damaged_data(self) -> None:
+    def test_node_that_does_not_start_is_referred_to_its_log(self) -> None:
         make_log(self.folder / "data")
         flip(segments(self.folder / "data")[0], 600)
-        self.doctor("is damaged", ExitCode.DATA_DAMAGED)
+        shown = self.run_program("doctor", "--config", self.config, exit_code=ExitCode.UNAVAILABLE).stdout
+        self.assertRegex(shown, "error +This node, node-1, is not running\n.* the last lines of its log say why")
 
     def test_the_data_of_another_node(self) -> None:
         make_log(self.folder / "data", node_id=2)
@@ -486,70 +412,17 @@ class NodeTests(CliTestCase):
         self.replace('data_dir = "data"', 'data_dir = "/proc/data"')
         with patch.object(_doctor_node, "_write_time", side_effect=FileNotFoundError(2, "No such file or directory")):
             self.doctor(f'{self.config}: node.data_dir = "/proc/data" cannot be used', ExitCode.DISK_FAILED)
-            [found], _ = examine_node(self.node(), lambda _: [self.answer(self.member())])
-            self.assertIn("cannot be used", found.problem, "that it has no data is the same problem")
 
-    def test_data_that_is_lost(self) -> None:
-        """The others know the node, which does not run. Perhaps its data is only somewhere else."""
-        config = self.node()
-        for ready in (False, True):
-            [found], _ = examine_node(config, lambda _, ready=ready: [self.answer(self.member(), ready=ready)])  # type: ignore[misc]
-            self.assertIn("has no data, but the cluster knows this node as node-1, with the id 1002", found.problem)
-            self.assertTrue(found.remedy.startswith("on the node's machine, correct the setting if"))
-            self.assertEqual("zconsensus member replace 1002" in found.remedy, ready, "it needs a majority")
-        make_log(self.folder / "other")
-        [found], _ = examine_node(config, lambda _: [self.answer(self.member())])
-        self.assertIn(f'data_dir = "{(self.folder / "other").absolute()}"', found.remedy)
-
-    def test_old_addresses_of_other_members(self) -> None:
-        """They mislead commands that take them from the file. The node's own address may be newer than the others'."""
-        answer = self.answer(self.member(client="127.0.0.1:3"), self.member(2, "node-2", client="127.0.0.1:4"))
-
-        def notes() -> list[Finding]:
-            return [each for each in examine_node(self.node(), lambda _: [answer])[0] if each.severity == "note"]
-
-        self.replace("members = [", 'members = [\n{ id = 2, peer = "127.0.0.1:1", client = "127.0.0.1:4" },')
-        self.assertEqual(notes(), [])
-        self.replace("127.0.0.1:4", "127.0.0.1:5")
-        [found] = notes()
-        self.assertIn("has old addresses of node-2", found.problem)
-        line = '    { id = 2, name = "node-2", peer = "127.0.0.1:1", client = "127.0.0.1:4" },'
-        self.assertIn(line, found.remedy.splitlines())
+    def test_stopped_node_without_data_is_an_error_once_its_cluster_runs(self) -> None:
+        """Before the cluster's first start, it is only a note."""
+        for responses, severity in (([], "note"), ([Response("127.0.0.1:1", Status(node_id=2))], "error")):
+            first, *_ = examine_node(self.node(), responses)
+            self.assertEqual((first.problem, first.severity), ("is not running", severity))
 
     def node(self) -> NodeConfig:
         config = load_node(str(self.config))
         assert isinstance(config, NodeConfig)
         return config
-
-    def member(self, node_id: int = 1002, name: str = "node-1", client: str = "") -> dict[str, Any]:
-        addresses = {"peer_address": "127.0.0.1:1", "client_address": client}
-        return {"id": node_id, "name": name, "incarnation": incarnation(1).hex(), **addresses}
-
-    def answer(self, *members: Mapping[str, Any], ready: bool = True, cluster: bytes = CLUSTER) -> Response:
-        rest = {"cluster_id": cluster.hex(), "role": "leader", "term": 1, "commit_index": 9}
-        return Response("127.0.0.1:1", {"id": 9, "ready": ready, "members": members, **rest})
-
-    def test_a_node_that_does_not_run(self) -> None:
-        """Its data is intact. What the cluster lacks comes after this."""
-        make_log(self.folder / "data", membership=Membership())
-        self.doctor("This node, node-1, is not running", ExitCode.UNAVAILABLE)
-
-    def test_a_node_that_was_removed(self) -> None:
-        """Its log says so, or the others do, if it did not run at that time."""
-        config, other = self.node(), self.member(2, "node-2", client="127.0.0.1:1")
-        for membership, answers in (
-            (Membership(tombstones=frozenset({1})), []),
-            (members(1, 2), [self.answer(other)]),
-        ):
-            shutil.rmtree(self.folder / "data", ignore_errors=True)
-            make_log(self.folder / "data", membership=membership)
-            found, _ = examine_node(config, lambda _, answers=answers: answers)  # type: ignore[misc]
-            self.assertEqual(
-                (found[-1].exit_code, found[-1].problem), (ExitCode.REMOVED, "was removed from the cluster")
-            )
-        for answer in (self.answer(other, ready=False), self.answer(other, cluster=b"another")):
-            found, _ = examine_node(config, lambda _, answer=answer: [answer])  # type: ignore[misc]
-            self.assertEqual(found[-1].problem, "is not running", "who says so may know too little")
 
     @pytest.mark.slow
     def test_a_node_that_does_not_answer(self) -> None:
@@ -566,11 +439,6 @@ class NodeTests(CliTestCase):
         process.send_signal(signal.SIGSTOP)
         os.waitpid(process.pid, os.WUNTRACED)
         self.assertIn(f"kill -CONT {process.pid}", silent_process(process.pid, "", "").remedy)
-
-    def test_others_that_cannot_be_reached(self) -> None:
-        absent = free_ports(1)[0]
-        self.replace("members = [", f'members = [\n{{ id = 2, peer = "127.0.0.1:{absent}", client = "127.0.0.1:1" }},')
-        self.doctor("has no majority: it reaches 0 of the 1 others", ExitCode.UNAVAILABLE)
 
 
 class CommandTests(CliTestCase):

@@ -25,6 +25,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.client.test_client import ONE, THREE, TUNNEL, TWO, Cluster
 from tests.kits.cli import CliTestCase
 from tests.kits.fake_node import FakeNode, member
+from zlayer_consensus._version import VERSION
 from zlayer_consensus.cli import program
 from zlayer_consensus.cli._exit import exit_codes
 from zlayer_consensus.cli.cluster import _lease, _member, _remote, _status
@@ -32,9 +33,8 @@ from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
 from zlayer_consensus.kv import Revoke, encode
-from zlayer_consensus.network import StatusReply
-from zlayer_consensus.node import Metrics
 from zlayer_consensus.raft import LogId, Membership
+from zlayer_consensus.status import LogPosition, Problem, Status
 from zlayer_consensus.tls import CertificateAuthority
 
 
@@ -70,13 +70,15 @@ class RemoteTestCase(CliTestCase):
     def members_report(self, leader: int) -> None:
         """Makes all members answer each other."""
         self.node.leader_id = leader
-        numbers: dict[str, Any] = {
-            name: 0 for name in StatusReply.__struct_fields__ if name not in ("role", "problem", "followers", "events")
-        }
         for node_id in (1, 2, 3):
-            role = "leader" if node_id == leader else "follower"
-            self.node.statuses[node_id] = StatusReply(
-                **{**numbers, "term": 3, "last": 9}, role=role, problem="", followers=(), events=()
+            self.node.statuses[node_id] = Status(
+                node_id=node_id,
+                version=VERSION,
+                incarnation=member(node_id).incarnation.hex(),
+                ready=True,
+                role="leader" if node_id == leader else "follower",
+                term=3,
+                last=LogPosition(3, 9),
             )
 
     def run_json(self, *arguments: object, **options: Any) -> list[dict[str, Any]]:
@@ -228,11 +230,11 @@ class ClusterCommandTests(RemoteTestCase):
         self.node.applied = 1234
         self.node.snapshot = LogId(3, 1000)
         self.cluster.down = {TWO}
-        shown = self.run_program("status").stdout
+        shown = self.run_program("status", exit_code=14).stdout
         self.assertRegex(shown, r"(?m)^1 .* leader +3 +0 +1 to 1,234 +1,000 ")
         self.assertRegex(shown, r"(?m)^2 +node-2 +\?$")
         self.assertRegex(shown, rf"(?m)^error    node-2 \({TWO}\) does not respond: .*[Rr]efused")
-        rows = [row for row in self.run_json("status") if row["kind"] == "member"]
+        rows = [row for row in self.run_json("status", exit_code=14) if row["kind"] == "member"]
         self.assertEqual([(row["id"], "term" in row) for row in rows], [(1, True), (2, False), (3, True)])
 
     def test_status_shows_how_the_leader_reaches_each_member(self) -> None:
@@ -256,17 +258,18 @@ class ClusterCommandTests(RemoteTestCase):
         self.cluster.down = {TWO, THREE}
         self.members_report(leader=2)
         shown = self.run_program("status").stdout
-        self.assertRegex(shown, r"(?m)^2 +node-2 +leader +3 .* 1 to 9 .*\?$")
+        self.assertRegex(shown, r"(?m)^2 +node-2 +leader +3 .* 1 to 9 .*\d$")
         self.assertRegex(shown, rf"(?m)^warning  node-2 \({TWO}\) cannot be reached from here: .*[Rr]efused")
         for wrong in ("error", "majority", "recover"):
             self.assertNotIn(wrong, shown)
 
     def test_status_of_a_voter_that_has_lost_its_data(self) -> None:
         self.cluster.foreign = {TWO}
-        blank = Metrics(node_id=2, incarnation=b"w" * 16, role="learner", not_ready="it waits", remedy="replace it")
+        problem = Problem("no_data", "error", "is not a member: it waits", exit_code=4)
+        blank = Status(node_id=2, incarnation="77" * 16, role="learner", not_ready="it waits", problems=(problem,))
         self.cluster.other.cluster_id = b""
         with patch.object(self.cluster.other, "metrics", lambda: blank):
-            self.assertRegex(self.run_program("status").stdout, r"(?m)^2 +node-2 +no data ")
+            self.assertRegex(self.run_program("status", exit_code=4).stdout, r"(?m)^2 +node-2 +no data ")
 
     def test_status_without_a_leader(self) -> None:
         self.node.leader_id = None
@@ -379,18 +382,21 @@ class TunnelTests(RemoteTestCase):
         self.assertEqual(len(self.run_program("status", *options).stdout.splitlines()), 5)
         self.assertEqual(self.cluster.statuses, 1)
         del self.node.statuses[3]
-        shown = self.run_program("status", *options).stdout
+        shown = self.run_program("status", *options, exit_code=14).stdout
         self.assertIn(f"node-3 ({THREE}) does not respond: the other members do not reach it", shown)
 
-    def test_member_with_a_failing_task_is_not_said_to_be_unready(self) -> None:
-        self.node.statuses[3] = structs.replace(self.node.statuses[3], problem="reloading [tls.peer] fails")
-        shown = self.run_program("status", "--endpoints", TUNNEL, "--only-endpoints").stdout
-        self.assertIn(f"node-3 ({THREE}) reports a problem: reloading [tls.peer] fails", shown)
+    def test_status_shows_problems_reported_to_a_peer_and_fails_only_for_errors(self) -> None:
+        options = "--endpoints", TUNNEL, "--only-endpoints"
+        for severity, reported, exit_code in (("warning", 1, 0), ("error", 6, 6), ("error", 99, 99)):
+            problem = Problem("new_kind", severity, "is unwell", "It limps.", "help it", exit_code=reported)
+            self.node.statuses[3] = structs.replace(self.node.statuses[3], problems=(problem,))
+            shown = self.run_program("status", *options, exit_code=exit_code).stdout
+            self.assertRegex(shown, rf"{severity} +node-3 \({THREE}\) is unwell\n +It limps.\n +-> help it")
 
     def test_cluster_id(self) -> None:
         options = "--endpoints", TUNNEL, "--cluster-id", "0" * 32
         for command in (("put", "a", "b"), ("status",), ("status", "--wait"), ("transfer",)):
-            self.assertIn("restore and recover give", self.run_program(*command, *options, exit_code=14).stderr)
+            self.assertIn("a restore gives", self.run_program(*command, *options, exit_code=14).stderr)
         self.assertEqual(self.node.applied, 0)
         self.run_program("get", "a", "--cluster-id", "", exit_code=2)
 

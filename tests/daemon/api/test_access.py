@@ -144,7 +144,7 @@ class EveryRouteTests(AccessCase):
             self.assertEqual(self.code(method, path, "monitor"), 200 if seen else 403, (method, path))
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
         status = json.loads(self.ask("GET", "/v1/status", "monitor").body)
-        self.assertEqual((status["digest"], status["open"], status["rights"]), (None, False, None))
+        self.assertEqual((status["store"]["digest"], status["open"], status["rights"]), (None, False, None))
 
     def test_store_routes_check_rights_before_404_with_another_application(self) -> None:
         self.add("writer", read=ALL, write=ALL)

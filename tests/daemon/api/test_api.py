@@ -36,8 +36,8 @@ from zlayer_consensus.errors import (
     PeerUnreachable,
 )
 from zlayer_consensus.kv import MAX_KEY_BYTES, Client, KeyValueMachine, Right
-from zlayer_consensus.node import DigestMetrics, LoopMetrics
 from zlayer_consensus.raft import Membership
+from zlayer_consensus.status import DigestStatus, LoopStatus, Problem
 from zlayer_consensus.storage import MemStateMachine
 from zlayer_consensus.web import Route
 
@@ -442,7 +442,6 @@ class StatusTests(ApiTestCase):
             "purged": 0,
             "snapshot": None,
             "joint": False,
-            "digest": {"index": 1, "value": self.node.machine.digest().hex()},
             "store": {
                 "revision": 2,
                 "compacted_revision": 1,
@@ -451,6 +450,7 @@ class StatusTests(ApiTestCase):
                 "watches": 0,
                 "memory_bytes": self.node.machine.memory_bytes,
                 "quota_bytes": 1 << 30,
+                "digest": self.node.machine.digest().hex(),
             },
         }
         self.assertEqual({name: status[name] for name in expected}, expected)
@@ -468,26 +468,28 @@ class StatusTests(ApiTestCase):
                 "incarnation": "02" * 16,
             },
         )
-        lag = [(each["id"], each["lag"], each["state"], each["last_contact"]) for each in status["replication"]]
-        self.assertEqual(lag, [(2, 0, "replicate", 0.25), (3, 1, "probe", None)])
+        lag = [(key, each["lag"], each["state"], each["last_contact"]) for key, each in status["replication"].items()]
+        self.assertEqual(lag, [("2", 0, "replicate", 0.25), ("3", 1, "probe", None)])
 
     def test_status_of_the_comparison(self) -> None:
-        self.node.digest = DigestMetrics("kind", 128, 64, "", 2)
-        expected = {"kind": "kind", "index": 128, "agreed": 64, "alarm": None, "alarms": 2}
-        self.assertEqual(self.ask("GET", "/v1/status").json["agreement"], expected)
+        self.node.digest = DigestStatus("kind", 128, 64, "", 2)
+        expected = {"kind": "kind", "index": 128, "agreed": 64, "alarm": "", "alarms": 2}
+        self.assertEqual(self.ask("GET", "/v1/status").json["digest"], expected)
 
-    def test_the_metric_of_the_alarm_lasts_as_long_as_the_alarm(self) -> None:
-        for alarm, value in (("they differ", b"1.0"), ("", b"0.0")):
-            self.clock.advance(1)  # the text is reused for a second
-            self.node.digest = DigestMetrics("kind", 128, 64, alarm, 1)
-            self.assertIn(b"\nzconsensus_state_alarm " + value, self.ask("GET", "/metrics").body)
+    def test_metric_of_a_problem_lasts_as_long_as_the_problem(self) -> None:
+        line = b'\nzconsensus_problem{kind="peer_lags",severity="warning",subject="2"} 1.0'
+        self.node.problems = (Problem("peer_lags", "warning", "finds that node 2 lags", subject="2"),)
+        self.assertIn(line, self.ask("GET", "/metrics").body)
+        self.clock.advance(1)  # the text is reused for a second
+        self.node.problems = ()
+        self.assertNotIn(b"\nzconsensus_problem{", self.ask("GET", "/metrics").body)
 
     def test_status_of_the_loop(self) -> None:
-        """The probe's figures in milliseconds, and the collector's of a process that watches it."""
+        """The probe's figures, and the collector's of a process that watches it."""
         self.assertEqual(self.ask("GET", "/v1/status").json["loop"], None)
         self.assertEqual(self.ask("GET", "/v1/status").json["collector"], None)
-        self.assertEqual(self.ask("GET", "/v1/status").json["agreement"], None)
-        self.node.loop = LoopMetrics(0.02, 0.1234, 0.05, 3, 0.0111)
+        self.assertEqual(self.ask("GET", "/v1/status").json["digest"], None)
+        self.node.loop = LoopStatus(0.02, 0.1234, 0.05, 3, 0.0111)
         collector_stats = CollectorStats(time.perf_counter)
         collector_stats.full, collector_stats.longest_full, collector_stats.longest_young = 7, 0.0456, 0.0008
         self.http = StubTreq(
@@ -495,17 +497,17 @@ class StatusTests(ApiTestCase):
         )
         status = self.ask("GET", "/v1/status").json
         expected = {
-            "interval_ms": 20.0, "longest_ms": 123.4, "longest_recent_ms": 50.0, "longest_work_ms": 11.1, "stalls": 3,
+            "interval": 0.02, "longest": 0.1234, "longest_recent": 0.05, "longest_work": 0.0111, "stalls": 3,
             "own_stalls": 0,
         }  # fmt: skip
         self.assertEqual(status["loop"], expected)
-        self.assertEqual(status["collector"], {"full": 7, "longest_full_ms": 45.6, "longest_young_ms": 0.8})
+        self.assertEqual(status["collector"], {"full": 7, "longest_full": 0.0456, "longest_young": 0.0008})
 
     def test_status_without_leader(self) -> None:
         self.node.leader_id = None
         status = self.ask("GET", "/v1/status").json
         self.assertEqual((status["leader_id"], status["leader_client_address"]), (None, None))
-        self.assertEqual(status["replication"], [])
+        self.assertEqual(status["replication"], {})
 
     def test_health(self) -> None:
         self.node.leader_id = None
@@ -537,7 +539,7 @@ class StatusTests(ApiTestCase):
         """A node with an application of its own has the admin interface, and no keys."""
         self.node = FakeNode(machine=object())
         self.serve()
-        self.assertEqual(self.ask("GET", "/v1/status").json["digest"], None)
+        self.assertEqual(self.ask("GET", "/v1/status").json["store"], None)
         for method, path in (("GET", "/v1/kv/key"), ("PUT", "/v1/kv/key"), ("GET", "/v1/kv"), ("POST", "/v3/kv/txn")):
             self.expect_error(self.ask(method, path), 404, "not_found")
 
@@ -898,7 +900,7 @@ class ClusterTests(SynchronousTestCase):
             self.ask(self.follower, "POST", "/v3/kv/txn", json.dumps({"success": [delete]}).encode()).status, 200
         )
         self.cluster.settle()
-        self.assertEqual(len({self.ask(each, "GET", "/v1/status").json["digest"]["value"] for each in self.http}), 1)
+        self.assertEqual(len({self.ask(each, "GET", "/v1/status").json["store"]["digest"] for each in self.http}), 1)
 
     def test_the_write_that_fills_the_store_can_be_repeated(self) -> None:
         self.limit(dict.fromkeys(self.cluster.nodes, 1))

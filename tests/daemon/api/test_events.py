@@ -95,10 +95,11 @@ class WatchTests(SynchronousTestCase):
         self.assertEqual([each["status"]["role"] for each in members.values()].count("leader"), 1)
         leader = members[self.leader.node_id]
         self.assertEqual(leader["status"]["role"], "leader")
-        self.assertEqual(len(leader["status"]["followers"]), 2)
+        self.assertEqual(len(leader["status"]["replication"]), 2)
         metrics = self.leader.metrics()
         self.assertEqual(
-            (leader["name"], leader["votes"], leader["status"]["last"]), (metrics.name, True, metrics.last.index)
+            (leader["name"], leader["votes"], leader["status"]["last"]["index"]),
+            (metrics.name, True, metrics.last.index),
         )
 
     def test_once(self) -> None:

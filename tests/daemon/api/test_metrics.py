@@ -5,12 +5,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from msgspec import structs
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 from twisted.internet.error import ConnectionDone
@@ -35,8 +35,7 @@ from zlayer_consensus.daemon.process._gc import CollectorStats
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import ANYBODY, Compact, Grant, KeyValueMachine, KeyValueService, Put, Watch
 from zlayer_consensus.network import Traffic
-from zlayer_consensus.node import DigestMetrics, LoopMetrics
-from zlayer_consensus.node._metrics import CallMetrics
+from zlayer_consensus.status import CallStatus, DigestStatus, LoopStatus, Problem
 
 PAGE = DOCS / "metrics.rst"
 TABLE = """\
@@ -193,15 +192,16 @@ class ClusterTests(SynchronousTestCase):
 
 def families() -> list[Metric]:
     """Return all metrics that a node can have."""
-    clock, node, times, calls = Clock(), FakeNode(), Histogram(), CallMetrics()
+    clock, node, times, calls = Clock(), FakeNode(), Histogram(), CallStatus()
     times.add(1.0)
     calls.round_trips.add(1.0)
-    present = replace(
+    present = structs.replace(
         node.metrics(),
         free_bytes=1,
+        problems=(Problem("disk_low", "warning", "has little space"),),
         calls={2: calls},
-        loop=LoopMetrics(0.02, 0.0, 0.0, 0),
-        digest=DigestMetrics("kind", 0, 0, "", 0),
+        loop=LoopStatus(0.02, 0.0, 0.0, 0),
+        digest=DigestStatus("kind", 0, 0, "", 0),
     )
     machine: Any = KeyValueMachine()
     machine.syncs = times
@@ -212,7 +212,7 @@ def families() -> list[Metric]:
     errors = ErrorResponses(None)
     errors.response(ApiError(404, "not_found", ""), None)
     collector = NodeCollector(
-        cast(Any, SimpleNamespace(metrics=lambda: present)),
+        cast(Any, SimpleNamespace(metrics=lambda: present, membership=node.membership)),
         machine,
         Components(
             collector_stats=CollectorStats(),

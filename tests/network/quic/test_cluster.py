@@ -108,7 +108,7 @@ class ProcessTests(ProcessesTestCase):
         for _ in range(int(PATIENCE * 5)):
             await self.cluster.client().put(b"key", b"value")
             status = await self.cluster.status(await self.cluster.leader(PATIENCE))
-            found = {each["id"]: each["transport"] for each in status["replication"]}
+            found = {int(key): each["transport"] for key, each in status["replication"].items()}
             if found == expected:
                 return
             await self.cluster.sleep(0.2)

@@ -18,7 +18,7 @@ from zlayer_consensus import (
     TransferInProgress,
 )
 
-from ...kits.node_cluster import NodeCluster, NodeTestCase, log_lines, parts
+from ...kits.node_cluster import NodeCluster, NodeTestCase, failing_tasks, log_lines, parts
 
 
 class Work:
@@ -233,14 +233,14 @@ class FailureTests(LeaderWorkTestCase):
         self.cluster.until(lambda: bool(work.running))
         self.assertGreaterEqual(attempts[2] - attempts[0], 2.0)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
-        status = self.cluster.result(self.follower.ask_status(self.lead.node_id))
-        self.assertIn("faulty as the leader fails: KeyError: 'defect'", status.problem)
+        status, _ = self.cluster.result(self.follower.ask_status(self.lead.node_id))
+        self.assertIn("faulty as the leader: KeyError: 'defect'", status.problems[0].text)
         self.cluster.run(61.0, step=0.1)
-        self.assertEqual(self.lead.metrics().failing_tasks, {})
+        self.assertEqual(failing_tasks(self.lead), {})
 
     def test_a_refusal_in_a_healthy_term_is_a_failure(self) -> None:
         self.lead.while_leader(lambda _, leadership: leadership.propose(["fail", "no"]))
-        self.cluster.until(lambda: bool(self.lead.metrics().failing_tasks))
+        self.cluster.until(lambda: bool(failing_tasks(self.lead)))
         self.assertEqual(len(self.flushLoggedErrors(ConsensusError)), 1)
 
     def test_errors_at_the_end_of_the_leadership_are_no_failures(self) -> None:
@@ -257,7 +257,7 @@ class FailureTests(LeaderWorkTestCase):
         self.cluster.stop(self.lead.node_id)
         self.cluster.isolate(self.cluster.leader())
         self.cluster.run(5.0)
-        self.assertEqual([node.metrics().failing_tasks for node in nodes], [{}] * 3)
+        self.assertEqual([failing_tasks(node) for node in nodes], [{}] * 3)
 
     def test_work_that_ignores_its_cancellation_is_reported_and_never_runs_twice(self) -> None:
         lines, work, gate = log_lines(self), Work(), Deferred[None]()
@@ -271,9 +271,9 @@ class FailureTests(LeaderWorkTestCase):
 
         self.lead.while_leader(stubborn)
         self.lead_again()
-        self.cluster.until(lambda: bool(self.lead.metrics().failing_tasks))
+        self.cluster.until(lambda: bool(failing_tasks(self.lead)))
         self.assertEqual(len([line for line in lines if "must not ignore CancelledError" in line]), 1)
         self.assertEqual(len(work.started), 1)
         gate.callback(None)
         self.assertEqual(work.running[self.lead.node_id].term, self.lead.metrics().term)
-        self.assertEqual(self.lead.metrics().failing_tasks, {})
+        self.assertEqual(failing_tasks(self.lead), {})

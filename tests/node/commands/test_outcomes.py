@@ -10,7 +10,7 @@ from zlayer_consensus.errors import (
     NotLeader,
     OutcomeUnknown,
 )
-from zlayer_consensus.raft import HeartbeatRequest, VoteRequest
+from zlayer_consensus.raft import HeartbeatRequest, LogId, VoteRequest
 
 from ...kits.node_cluster import NodeTestCase, envelope_from
 
@@ -131,7 +131,7 @@ class DeposedTests(NodeTestCase):
     def depose(self) -> None:
         """Have a follower ask for the leader's vote in a later term, as after a transfer."""
         node, metrics = self.follower, self.lead.metrics()
-        vote = VoteRequest(metrics.term + 1, metrics.last, 1, False, True)
+        vote = VoteRequest(metrics.term + 1, LogId(metrics.last.term, metrics.last.index), 1, False, True)
         _ = self.lead.handle(envelope_from(node, self.lead), vote).addErrback(lambda _: None)
         self.assertFalse(self.lead.is_leader)
 

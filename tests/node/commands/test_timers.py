@@ -17,7 +17,7 @@ from zlayer_consensus.storage import ApplyContext
 from zlayer_consensus.testing import StateMachineContract
 
 from ...kits.alarms import Alarms, next_alarm, ring, set_alarm
-from ...kits.node_cluster import NodeCluster, log_lines, parts
+from ...kits.node_cluster import NodeCluster, failing_tasks, log_lines, parts
 
 
 def function_machine(next_timer: Any = next_alarm, on_timer: Any = ring) -> MemStateMachine:
@@ -107,7 +107,7 @@ class FiringTests(TimersTestCase):
         self.assertEqual([each.result for each in self.fired[lead.node_id]], [f"{n:02}" for n in range(50)])
         times = timer_entries(lead)
         self.assertGreaterEqual(min(b - a for a, b in pairwise(times)), 9)
-        self.assertEqual(lead.metrics().failing_tasks, {})
+        self.assertEqual(failing_tasks(lead), {})
 
     def test_a_busy_leader_does_not_ask_after_every_entry(self) -> None:
         asked: list[None] = []
@@ -190,38 +190,38 @@ class MistakeTests(TimersTestCase):
     def test_a_timer_that_stays_due_is_reported(self) -> None:
         lines, lead = log_lines(self), self.begin(lambda: function_machine(on_timer=lambda *_: None))
         began = self.set("a", 0)
-        self.cluster.until(lambda: bool(lead.metrics().failing_tasks))
-        self.assertIn("on_timer must remove", lead.metrics().failing_tasks["running timers"])
+        self.cluster.until(lambda: bool(failing_tasks(lead)))
+        self.assertIn("on_timer must remove", failing_tasks(lead)["running timers"])
         self.cluster.run(1.0)
         self.assertLessEqual(len(timer_entries(lead)), 100 * (self.cluster.clock.seconds() - began))
-        self.assertEqual(len([line for line in lines if line.startswith("error") and "timer entries" in line]), 1)
+        self.assertEqual(len([line for line in lines if line.startswith("error") and "is still due" in line]), 1)
         self.set("a", None)
-        self.cluster.until(lambda: not lead.metrics().failing_tasks, 1.0)
+        self.cluster.until(lambda: not failing_tasks(lead), 1.0)
 
     def test_a_timer_that_is_due_again_at_once_is_reported(self) -> None:
         self.patch(_timers, "_STUCK_AFTER", 10)
         lead = self.begin(lambda: function_machine(on_timer=lambda state, context: set_alarm(state, ["a", 0], context)))
         self.set("a", 0)
-        self.cluster.until(lambda: "running timers" in lead.metrics().failing_tasks)
+        self.cluster.until(lambda: "running timers" in failing_tasks(lead))
 
     def test_a_backlog_is_not_reported(self) -> None:
         self.patch(_timers, "_STUCK_AFTER", 10)
         lines, lead = log_lines(self), self.begin()
         self.cluster.result(lead.propose_many([[str(n), n] for n in range(30)]))
         self.until_none_left()
-        self.assertEqual([line for line in lines if "timer entries" in line], [])
+        self.assertEqual([line for line in lines if "is still due" in line], [])
 
     def test_next_timer_fails_at_the_leader(self) -> None:
         """Nothing is in the log, so no node has to stop."""
         lead = self.begin(lambda: function_machine(next_timer=lambda alarms: "soon" if "a" in alarms else None))
         self.set("a", 0)
         self.cluster.run(1.0)
-        self.assertIn("TypeError", lead.metrics().failing_tasks["running timers"])
+        self.assertIn("TypeError", failing_tasks(lead)["running timers"])
         self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
         self.cluster.result(lead.transfer_leadership())
         self.cluster.run(1.0)
-        self.assertEqual(lead.metrics().failing_tasks, {})
-        self.assertIn("running timers", self.cluster.leader().metrics().failing_tasks)
+        self.assertEqual(failing_tasks(lead), {})
+        self.assertIn("running timers", failing_tasks(self.cluster.leader()))
         self.flushLoggedErrors(TypeError)
 
     def test_a_deadline_may_be_a_decimal(self) -> None:

@@ -90,15 +90,7 @@ class QuorumTests(HeadlineTests):
         self.assertEqual(len(self.told("has had no quorum")), 3)
         self.cluster.network.heal()
         self.cluster.until(lambda: all(node.metrics().ready for node in self.cluster.nodes.values()))
-        back = self.told("has a quorum again")
-        self.assertEqual(len(back), 3)
-        leader = self.cluster.leader()
-        for line in back:
-            self.assertRegex(
-                line,
-                rf"info node \d has a quorum again, after 6\d s: node {leader.node_id} at {leader.address} "
-                rf"leads in term {leader.metrics().term} and takes writes",
-            )
+        self.assertEqual(sorted(self.told("a quorum again")), [f"info node {n} has a quorum again" for n in (1, 2, 3)])
 
     def test_who_comes_back_is_no_headline(self) -> None:
         """One of the two is enough; that the other is still missing explains nothing any more."""
@@ -322,7 +314,8 @@ class WaitingTests(SynchronousTestCase):
         other = cluster.make(5)
         _ = other.join([cluster.address(1)]).addErrback(lambda _: None)
         cluster.run(5.0)
-        self.assertIn("info node 5 waits to be added to the cluster; add it at any member", self.lines)
+        waits = "info node 5 is not a member: it waits to be added to the cluster"
+        self.assertIn(f"{waits}. What to do: zconsensus member add 5 node5:7000", self.lines)
 
     def test_two_nodes_that_would_join_each_other(self) -> None:
         """Neither belongs to a cluster, so both would wait for ever without a word."""

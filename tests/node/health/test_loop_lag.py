@@ -11,8 +11,8 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from zlayer_consensus.node._clock import NodeClock
-from zlayer_consensus.node._metrics import LoopMetrics
 from zlayer_consensus.node.health._loop_lag import LoopProbe
+from zlayer_consensus.status import LoopStatus
 
 from ...kits.node_cluster import NodeCluster
 
@@ -23,20 +23,20 @@ class ProbeTests(SynchronousTestCase):
         self.probe = LoopProbe(self.clock, None, 0.5)
         self.probe.start()
 
-    def metrics(self) -> LoopMetrics:
+    def metrics(self) -> LoopStatus:
         found = self.probe.metrics()
         assert found is not None
         return found
 
     def test_a_loop_that_turns(self) -> None:
         self.clock.pump([0.25] * 8)
-        self.assertEqual(self.metrics(), LoopMetrics(0.5, 0.0, 0.0, 0))
+        self.assertEqual(self.metrics(), LoopStatus(0.5, 0.0, 0.0, 0))
 
     def test_delays(self) -> None:
         """The longest one stays, and all above 50 ms are counted."""
         for seconds in (0.53125, 0.75, 1.5, 0.5625):
             self.clock.advance(seconds)
-        self.assertEqual(self.metrics(), LoopMetrics(0.5, 1.0, 1.0, 3))
+        self.assertEqual(self.metrics(), LoopStatus(0.5, 1.0, 1.0, 3))
 
     def test_the_last_minute(self) -> None:
         self.clock.advance(2.5)
@@ -54,7 +54,7 @@ class ProbeTests(SynchronousTestCase):
         probe = LoopProbe(slow, None, 0.5)
         probe.start()
         self.clock.pump([0.5] * 4)
-        self.assertEqual(probe.metrics(), LoopMetrics(0.5, 0.0, 0.0, 0))
+        self.assertEqual(probe.metrics(), LoopStatus(0.5, 0.0, 0.0, 0))
 
     def test_own_work(self) -> None:
         """What the loop's thread did itself, from one look to the next, however long that took."""
@@ -64,7 +64,7 @@ class ProbeTests(SynchronousTestCase):
         probe.start()
         for seconds in (0.5, 10.0, 0.5):
             self.clock.advance(seconds)
-        self.assertEqual(probe.metrics(), LoopMetrics(0.5, 9.5, 9.5, 1, 0.5, 2))
+        self.assertEqual(probe.metrics(), LoopStatus(0.5, 9.5, 9.5, 1, 0.5, 2))
 
     def idle_then(self, *looks: tuple[float, float]) -> tuple[LoopProbe, list[float]]:
         """Probe a loop that is idle at first; return the seconds for which the probe waits before each of the looks."""

@@ -99,10 +99,8 @@ class ReadinessTests(NodeTestCase):
             node = self.cluster.make(node_id)
             adding = add(node_id, node.address)
             self.cluster.until(lambda node=node: node.metrics().ready)  # type: ignore[misc]
-            self.assertIn(node_id, self.lead.metrics().membership.voters)
-            self.assertFalse(
-                self.lead.metrics().membership.joint and node_id in self.lead.metrics().membership.outgoing
-            )
+            self.assertIn(node_id, self.lead.membership.voters)
+            self.assertFalse(self.lead.membership.joint and node_id in self.lead.membership.outgoing)
             self.cluster.result(adding)
 
     def _add_learner_for_promotion(self, node_id: int, address: str) -> Any:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from twisted.logger import LogLevel
 
-from zlayer_consensus.errors import NodeStopped, PeerUnreachable
+from zlayer_consensus.errors import InvalidMessage, NodeStopped, PeerUnreachable
+from zlayer_consensus.network import StatusReply
 from zlayer_consensus.node._events import EventLog
 
-from ...kits.node_cluster import NodeTestCase
+from ...kits.node_cluster import NodeTestCase, parts
 
 
 class StatusTests(NodeTestCase):
@@ -18,20 +19,32 @@ class StatusTests(NodeTestCase):
         cluster.settle()
         asking = cluster.followers()[0]
         for node_id, node in cluster.nodes.items():
-            status, metrics = cluster.result(asking.ask_status(node_id)), node.metrics()
-            self.assertEqual((status.role, status.last), (metrics.role, metrics.last.index), node_id)
-            self.assertEqual([each.node_id for each in status.followers], sorted(metrics.replication))
+            (status, _), own = cluster.result(asking.ask_status(node_id)), node.metrics()
+            self.assertEqual((status.role, status.last, status.members), (own.role, own.last, own.members), node_id)
+            self.assertEqual(sorted(status.replication), sorted(own.replication))
             self.assertEqual(status.writes, 3 if node is leader else 0)
-            self.assertEqual(status.write_us > 0, node is leader)
+            self.assertEqual(status.write_seconds > 0, node is leader)
+
+    def test_status_with_unknown_fields_is_accepted(self) -> None:
+        """A member of a later version may send more."""
+        reply = StatusReply(b'{"id": 2, "term": 7, "new": [1]}', ())
+        self.patch(parts(self.follower).status, "reply", lambda _: reply)
+        status, _ = self.cluster.result(self.lead.ask_status(self.follower.node_id))
+        self.assertEqual((status.node_id, status.term), (2, 7))
+
+    def test_invalid_status_is_refused(self) -> None:
+        for data in (b"", b"\xff", b'{"id": "two"}', b'{"new": ' + b"[" * 100_000):
+            self.patch(parts(self.follower).status, "reply", lambda _, data=data: StatusReply(data, ()))
+            self.cluster.error(self.lead.ask_status(self.follower.node_id), InvalidMessage)
 
     def test_events(self) -> None:
         """Each is asked for once."""
         cluster, leader = self.cluster, self.lead
-        before = cluster.result(leader.ask_status(leader.node_id)).events
+        _, before = cluster.result(leader.ask_status(leader.node_id))
         led = f"node {leader.node_id} is leader in term {leader.metrics().term}"
         self.assertIn(led, [each.text for each in before])
         cluster.result(leader.transfer_leadership())
-        after = cluster.result(leader.ask_status(leader.node_id, before[-1].at_ms)).events
+        _, after = cluster.result(leader.ask_status(leader.node_id, before[-1].at_ms))
         self.assertIn("no longer leads", after[0].text)
 
     def test_a_clock_that_is_put_back(self) -> None:

@@ -32,11 +32,11 @@ class AddressTests(NodeTestCase):
 
     def refused(self, node: ConsensusNode, reason: str, address: str, client_address: str = "") -> str:
         """Try to change a member's address; return why that was refused, and see that nothing has changed."""
-        before = self.lead.metrics().membership
+        before = self.lead.membership
         changing = self.follower.change_address(node.node_id, address, client_address)
         error = self.cluster.error(changing, MembershipRefused)
         self.assertEqual(error.reason, reason)
-        self.assertEqual(self.lead.metrics().membership, before)
+        self.assertEqual(self.lead.membership, before)
         return str(error.detail)
 
     def test_member_that_moved(self) -> None:
@@ -90,7 +90,7 @@ class AddressTests(NodeTestCase):
         newcomer = self.cluster.make(4)
         adding = self.lead.add_voter(4, newcomer.address, self.lead.client_address)
         self.assertEqual(self.cluster.error(adding, MembershipRefused).reason, "wrong_address")
-        self.assertNotIn(4, self.lead.metrics().membership.members)
+        self.assertNotIn(4, self.lead.membership.members)
 
     def test_clients_are_sent_to_a_voter_that_was_added_without_a_client_address(self) -> None:
         newcomer = self.cluster.make(4)

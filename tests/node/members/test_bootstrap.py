@@ -33,10 +33,10 @@ class BootstrapTests(SynchronousTestCase):
 
     def test_alone(self) -> None:
         node = self.cluster.make(1)
-        self.assertEqual((node.metrics().role, node.metrics().cluster_id), ("learner", b""))
+        self.assertEqual((node.metrics().role, node.cluster_id), ("learner", b""))
         self.cluster.result(node.bootstrap())
         self.cluster.leader()
-        self.assertEqual((node.voter_ids, len(node.metrics().cluster_id)), ({1}, 16))
+        self.assertEqual((node.voter_ids, len(node.cluster_id)), ({1}, 16))
 
     def test_a_blank_node_is_passive(self) -> None:
         node = self.cluster.make(1)
@@ -51,10 +51,10 @@ class BootstrapTests(SynchronousTestCase):
         waiting = [self.cluster.nodes[i].bootstrap(self.members(*orders[i - 1])) for i in (1, 2, 3)]
         for each in waiting:
             self.cluster.result(each)
-        ids = {node.metrics().cluster_id for node in self.cluster.nodes.values()}
+        ids = {node.cluster_id for node in self.cluster.nodes.values()}
         self.assertEqual(len(ids), 1)
         other = NodeCluster(self, seed=2)
-        self.assertNotEqual(ids, {other.begin(1, 2, 3).metrics().cluster_id})
+        self.assertNotEqual(ids, {other.begin(1, 2, 3).cluster_id})
 
     def test_nobody_writes_before_all_have_answered(self) -> None:
         """And nothing else is needed once the last one comes."""
@@ -102,7 +102,7 @@ class BootstrapTests(SynchronousTestCase):
         again = self.cluster.make(1, cluster_name="blue")
         self.cluster.result(again.bootstrap(self.members(1)))
         self.cluster.leader()
-        self.assertEqual(again.metrics().cluster_id, node.metrics().cluster_id)
+        self.assertEqual(again.cluster_id, node.cluster_id)
         self.assertEqual(again.cluster_name, "red")
 
     def test_a_cluster_does_not_grow_by_a_longer_list(self) -> None:
@@ -203,7 +203,7 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.make(1, log)
         self.cluster.network.partition([self.cluster.address(1)], [self.cluster.address(2)])
         self.cluster.result(late.bootstrap(self.members(1, 2, 3)))
-        self.assertEqual(late.metrics().cluster_id, identity.cluster_id)
+        self.assertEqual(late.cluster_id, identity.cluster_id)
         self.cluster.network.heal()
         self.cluster.settle()
 
@@ -219,13 +219,13 @@ class BootstrapTests(SynchronousTestCase):
         """The power failed between the two: it goes on with the list that it has stored, whatever it is given."""
         node = self.cluster.make(1)
         self.cluster.result(node.bootstrap())
-        cluster_id = node.metrics().cluster_id
-        blank = MemLogStore(1, random_bytes=lambda n: node.metrics().incarnation)
+        cluster_id = node.cluster_id
+        blank = MemLogStore(1, random_bytes=lambda n: bytes.fromhex(node.metrics().incarnation))
         self.successResultOf(blank.open())
         self.successResultOf(blank.adopt(self.cluster.logs[1].identity))
         self.cluster.crash(1)
         again = self.cluster.make(1, log=blank.reopened())
-        self.assertEqual(again.metrics().cluster_id, cluster_id)
+        self.assertEqual(again.cluster_id, cluster_id)
         self.cluster.result(again.bootstrap(self.members(1, 2)))
         self.cluster.leader()
         self.assertEqual(again.voter_ids, {1})
@@ -245,7 +245,7 @@ class JoinTests(NodeTestCase):
         joining = node.join(["nowhere:1", self.lead.address])
         self.cluster.run(1.0)
         self.assertNoResult(joining)
-        self.assertEqual(node.metrics().cluster_id, self.lead.metrics().cluster_id)
+        self.assertEqual(node.cluster_id, self.lead.cluster_id)
         self.cluster.result(self.lead.add_voter(4, node.address))
         self.cluster.result(joining)
         self.cluster.result(node.join(["nowhere:1"]))
@@ -255,9 +255,9 @@ class JoinTests(NodeTestCase):
         first, second = self.cluster.make(5), self.cluster.make(6)
         joining = second.join([first.address])
         self.cluster.run(1.0)
-        self.assertEqual(second.metrics().cluster_id, b"")
+        self.assertEqual(second.cluster_id, b"")
         self.cluster.result(first.bootstrap())
-        self.cluster.until(lambda: second.metrics().cluster_id == first.metrics().cluster_id)
+        self.cluster.until(lambda: second.cluster_id == first.cluster_id)
         self.cluster.until(lambda: first.metrics().leads)
         self.cluster.result(first.add_learner(6, second.address))
         self.cluster.result(joining)
@@ -272,7 +272,7 @@ class JoinTests(NodeTestCase):
         again = node.join([other.address])
         self.cluster.result(node.bootstrap())
         self.cluster.run(5.0)
-        self.assertEqual(node.metrics().cluster_id, self.lead.metrics().cluster_id)
+        self.assertEqual(node.cluster_id, self.lead.cluster_id)
         self.assertEqual(node.metrics().last.index, 0)
         self.cluster.result(self.lead.add_learner(4, node.address))
         self.cluster.result(again)
@@ -299,7 +299,12 @@ class EnvelopeTests(NodeTestCase):
         lead = self.lead.metrics()
         run_id = self.lead._log_store.run_id
         self.envelope = Envelope(
-            metrics.cluster_id, lead.node_id, lead.incarnation, metrics.node_id, metrics.incarnation, run_id
+            self.node.cluster_id,
+            lead.node_id,
+            bytes.fromhex(lead.incarnation),
+            metrics.node_id,
+            bytes.fromhex(metrics.incarnation),
+            run_id,
         )
 
     def give(self, node: ConsensusNode | None = None, request: Any = None, **changes: Any) -> Any:
@@ -323,7 +328,7 @@ class EnvelopeTests(NodeTestCase):
     def test_other_cluster(self) -> None:
         """H-30: both ids are named."""
         error = self.refused(ClusterMismatch, cluster_id=bytes(16))
-        self.assertEqual((error.expected, error.found), (self.node.metrics().cluster_id.hex(), bytes(16).hex()))
+        self.assertEqual((error.expected, error.found), (self.node.cluster_id.hex(), bytes(16).hex()))
 
     def test_other_ends(self) -> None:
         """H-28, H-29, H-31, J-11, J-12: another node, another data directory of either, or the receiver itself."""
@@ -341,7 +346,7 @@ class EnvelopeTests(NodeTestCase):
     def test_removed_sender(self) -> None:
         """H-47, J-65: once that is committed here."""
         gone = next(node for node in self.cluster.followers() if node is not self.node)
-        incarnation = gone.metrics().incarnation
+        incarnation = bytes.fromhex(gone.metrics().incarnation)
         self.cluster.result(self.lead.remove_voter(gone.node_id))
         self.cluster.result(self.lead.propose(["time"]))
         self.cluster.run(1.0)
@@ -362,16 +367,16 @@ class EnvelopeTests(NodeTestCase):
     def test_first_contact(self) -> None:
         """A blank node accepts a cluster from a leader that knows its incarnation, and from nobody else."""
         blank = self.cluster.make(4)
-        there: dict[str, Any] = {"target_id": 4, "target_incarnation": blank.metrics().incarnation}
+        there: dict[str, Any] = {"target_id": 4, "target_incarnation": bytes.fromhex(blank.metrics().incarnation)}
         vote = VoteRequest(5, LogId(5, 5), 1)
         self.failureResultOf(self.give(blank, vote, **there), ClusterMismatch)
         self.failureResultOf(self.give(blank, **{**there, "target_incarnation": bytes(16)}), IncarnationMismatch)
         self.failureResultOf(self.give(blank, **there, cluster_id=b""), InvalidMessage)
-        self.assertEqual((blank.metrics().cluster_id, blank.metrics().term), (b"", 0))
+        self.assertEqual((blank.cluster_id, blank.metrics().term), (b"", 0))
         both = [self.give(blank, HeartbeatRequest(5, 0, n), **there) for n in (1, 2)]
         for each in both:
             self.assertIsInstance(self.cluster.result(each), HeartbeatReply)
-        self.assertEqual(blank.metrics().cluster_id, self.envelope.cluster_id)
+        self.assertEqual(blank.cluster_id, self.envelope.cluster_id)
         self.assertEqual(self.cluster.logs[4].identity.cluster_id, self.envelope.cluster_id)
         self.failureResultOf(self.give(blank, **there, cluster_id=bytes(16)), ClusterMismatch)
 
@@ -380,7 +385,7 @@ class EnvelopeTests(NodeTestCase):
         blank = self.cluster.make(4)
         waiting = blank.bootstrap([self.cluster.member(4), self.cluster.member(5)])
         self.cluster.run(0.5)
-        there: dict[str, Any] = {"target_id": 4, "target_incarnation": blank.metrics().incarnation}
+        there: dict[str, Any] = {"target_id": 4, "target_incarnation": bytes.fromhex(blank.metrics().incarnation)}
         self.failureResultOf(self.give(blank, **there), ClusterMismatch)
         waiting.cancel()
         _ = waiting.addErrback(lambda _: None)

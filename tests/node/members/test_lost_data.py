@@ -34,7 +34,7 @@ class LostDataTests(LostData):
         self.cluster.run(30.0)
         self.assertNoResult(self.waiting)
         metrics = node.metrics()
-        self.assertEqual((metrics.term, metrics.role, metrics.cluster_id), (0, "learner", b""))
+        self.assertEqual((metrics.term, metrics.role, metrics.cluster_id), (0, "learner", ""))
         self.assertIn(f"knows it as node {victim} (node-{victim})", metrics.not_ready)
         self.assertEqual(len([line for line in lines if "mount its volume" in line]), 1)
         self.assertEqual(self.lead.voter_ids, set(self.ids))
@@ -55,9 +55,9 @@ class LostDataTests(LostData):
         other = next(each for each in self.cluster.followers() if each is not node)
         self.cluster.result(other.replace_member(victim))
         self.cluster.result(self.waiting)
-        self.cluster.until(lambda: node.node_id in self.lead.voter_ids and not self.lead.metrics().membership.joint)
+        self.cluster.until(lambda: node.node_id in self.lead.voter_ids and not self.lead.membership.joint)
         self.assertEqual(node.node_id, victim + 1000)
-        membership = self.lead.metrics().membership
+        membership = self.lead.membership
         self.assertEqual((membership.tombstones, len(membership.voters)), ({victim}, 3))
         self.assertEqual(membership.members[node.node_id].name, f"node-{victim}")
         self.cluster.until(lambda: node.metrics().ready)
@@ -80,7 +80,7 @@ class LostDataTests(LostData):
         self.cluster.result(self.lead.replace_member(victim, "new:7000"))
         self.cluster.result(waiting)
         self.cluster.until(lambda: victim + 1000 in self.lead.voter_ids and victim not in self.lead.voter_ids)
-        self.assertEqual(self.lead.metrics().membership.members[victim + 1000].peer_address, "new:7000")
+        self.assertEqual(self.lead.membership.members[victim + 1000].peer_address, "new:7000")
 
     def test_one_that_runs_with_its_data_is_not_replaced_by_an_empty_one(self) -> None:
         """Somebody has started a second machine with its configuration."""
@@ -141,7 +141,7 @@ class ReplaceLost(LostData):
 
     def settled(self, *ids: int) -> bool:
         """Return whether these are the voters, and no change is under way."""
-        membership = self.cluster.leader().metrics().membership
+        membership = self.cluster.leader().membership
         return membership.voters == set(ids) == set(membership.members)
 
 
@@ -154,17 +154,17 @@ class ReplaceLostTests(ReplaceLost):
             node = self.lose(victim)
             self.bootstrap(node)
             if generation == 1:
-                self.cluster.until(lambda: victim + 1000 in self.lead.metrics().membership.members)
+                self.cluster.until(lambda: victim + 1000 in self.lead.membership.members)
                 self.assertEqual(node.node_id, victim)
         self.cluster.until(lambda: self.settled(*rest, victim + 2000), 60.0)
-        self.assertEqual(self.lead.metrics().membership.tombstones, {victim, victim + 1000})
+        self.assertEqual(self.lead.membership.tombstones, {victim, victim + 1000})
 
     def test_restarts_before_it_knows_its_id(self) -> None:
         """It finds itself in the configuration by the incarnation of its directory."""
         victim = self.follower.node_id
         rest = set(self.ids) - {victim}
         self.bootstrap(self.lose(victim))
-        self.cluster.until(lambda: victim + 1000 in self.lead.metrics().membership.members)
+        self.cluster.until(lambda: victim + 1000 in self.lead.membership.members)
         self.cluster.crash(victim)
         self.bootstrap(self.cluster.make(victim))
         self.cluster.until(lambda: self.settled(*rest, victim + 1000))
@@ -227,7 +227,7 @@ class ReplaceLostTests(ReplaceLost):
     def test_a_partition_is_no_loss(self) -> None:
         self.cluster.isolate(self.follower)
         self.cluster.run(10.0)
-        self.assertEqual(self.lead.metrics().membership.tombstones, set())
+        self.assertEqual(self.lead.membership.tombstones, set())
 
 
 class SeveralLostTests(ReplaceLost):
@@ -242,7 +242,7 @@ class SeveralLostTests(ReplaceLost):
         seen: list[tuple[int, int]] = []
 
         def done() -> bool:
-            membership = self.lead.metrics().membership
+            membership = self.lead.membership
             seen.append((len(membership.auto_promote), len(membership.voters)))
             return self.settled(*rest, one + 1000, two + 1000)
 
@@ -266,7 +266,7 @@ class SeveralLostTests(ReplaceLost):
         """The next member does not wait for it for ever."""
         one, two = (node.node_id for node in self.cluster.followers()[:2])
         self.bootstrap(self.lose(one))
-        self.cluster.until(lambda: one + 1000 in self.lead.metrics().membership.members)
+        self.cluster.until(lambda: one + 1000 in self.lead.membership.members)
         self.cluster.crash(one)
         self.bootstrap(self.lose(two))
         self.cluster.until(lambda: two + 1000 in self.lead.voter_ids, 20.0)
@@ -285,7 +285,7 @@ class SeveralLostTests(ReplaceLost):
         """What it has begun is finished, or begun again, by the next one."""
         victim = self.follower.node_id
         self.bootstrap(self.lose(victim))
-        self.cluster.until(lambda: victim + 1000 in self.lead.metrics().membership.members)
+        self.cluster.until(lambda: victim + 1000 in self.lead.membership.members)
         self.cluster.isolate(self.lead)
         old = self.lead
         self.cluster.until(lambda: any(n.is_leader for n in self.cluster.nodes.values() if n is not old))

@@ -37,7 +37,7 @@ class MembershipTests(NodeTestCase):
         self.assertEqual((membership.voters, membership.learners), ({1, 2, 3}, {4}))
         self.cluster.settle()
         self.assertEqual(node.machine.state, self.lead.machine.state)
-        self.assertEqual(node.metrics().cluster_id, self.lead.metrics().cluster_id)
+        self.assertEqual(node.cluster_id, self.lead.cluster_id)
         self.assertEqual((node.metrics().role, node.learner_ids), ("learner", {4}))
         self.assertEqual(self.cluster.result(node.read_state(lambda state: len(state))), 50)
 
@@ -201,7 +201,7 @@ class MembershipTests(NodeTestCase):
         wiped = self.cluster.make(node.node_id, log=MemLogStore(node.node_id))
         self.cluster.run(10.0)
         self.assertEqual(self.lead.metrics().term, term)
-        self.assertEqual((wiped.metrics().last.index, wiped.metrics().cluster_id), (0, b""))
+        self.assertEqual((wiped.metrics().last.index, wiped.cluster_id), (0, b""))
         self.cluster.result(self.lead.propose(["set", "a", 1]))
 
     def test_forwarded_nonsense_is_refused(self) -> None:
@@ -247,7 +247,7 @@ class QuorumTests(NodeTestCase):
         self.assertIn(self.lead.node_id, self.lead.voter_ids)
         error = self.cluster.error(self.lead.remove_voter(alive), MembershipRefused)
         self.assertEqual(error.reason, "quorum_at_risk")
-        self.assertFalse(self.lead.metrics().membership.joint)
+        self.assertFalse(self.lead.membership.joint)
         self.assertEqual(self.cluster.result(self.lead.remove_voter(dead)).voters, {self.lead.node_id, alive})
         self.cluster.result(self.lead.propose(["set", "a", 1]))
 

@@ -54,7 +54,7 @@ class MoveTestCase(SynchronousTestCase):
 
     def logged(self, node_id: int) -> Member:
         """Return what the leader's log says of a member."""
-        return self.cluster.leader().metrics().membership.members[node_id]
+        return self.cluster.leader().membership.members[node_id]
 
     def until_logged(self, **addresses: str) -> None:
         wanted = {int(key[1:]): address for key, address in addresses.items()}
@@ -120,7 +120,7 @@ class AllMovedTests(MoveTestCase):
         cluster.result(lead.bootstrap([cluster.member(1), cluster.member(4)]))
         node = cluster.make(4)
         cluster.result(node.join(["nowhere:1", "new1:7000"]))
-        cluster.until(lambda: lead.metrics().membership.members[1].peer_address == "new1:7000")
+        cluster.until(lambda: lead.membership.members[1].peer_address == "new1:7000")
         cluster.settle()
         cluster.result(node.propose(["time"]))
 
@@ -151,9 +151,10 @@ class OneMovedTests(MoveTestCase):
         node = self.start(moved, self.listed(1, 2, 3))
         self.cluster.run(30.0)
         self.assertEqual((self.logged(moved).peer_address, node.leader_id), (old, None))
-        said = [line for line in self.lines if f" node {moved} has had no quorum" in line]
-        self.assertIn(f"Node {moved} is at new:7000, but its cluster looks for it at {old}", said[-1])
-        for text in (said[-1], node.metrics().remedy):
+        said = [line for line in self.lines if line.startswith(f"error node {moved} is at")]
+        self.assertIn(f"node {moved} is at new:7000, but its cluster looks for it at {old}", said[-1])
+        [remedy] = (each.remedy for each in node.metrics().problems if each.kind == "wrong_address")
+        for text in (said[-1], remedy):
             self.assertIn(f"zconsensus member move {moved} new:7000", text)
         other = next(each.node_id for each in self.cluster.followers() if each.node_id != moved)
         self.stop(other)
@@ -253,7 +254,7 @@ class OneMovedTests(MoveTestCase):
 
     def plans(self, moving: int) -> list[bool]:
         """Return what each node knows of a planned address."""
-        return [node.metrics().membership.members[moving].planned for node in self.cluster.nodes.values()]
+        return [node.membership.members[moving].planned for node in self.cluster.nodes.values()]
 
     def test_a_member_that_moved_to_another_place_than_was_planned(self) -> None:
         """The plan was wrong, or is out of date: the file of any other member is enough, as without a plan."""
@@ -350,7 +351,7 @@ class OneMovedTests(MoveTestCase):
         cluster.crash(1)
         cluster.addresses[1] = "new:7000"
         cluster.make(1)
-        cluster.until(lambda: cluster.leader().metrics().membership.members[1].peer_address == "new:7000")
+        cluster.until(lambda: cluster.leader().membership.members[1].peer_address == "new:7000")
 
 
 class ReplacedTests(MoveTestCase):
@@ -364,4 +365,4 @@ class ReplacedTests(MoveTestCase):
         self.cluster.result(lead.change_membership({lead.node_id, 4, down}, force=True))
         back = self.start(down, self.listed(lead.node_id, down, 4))
         self.cluster.until(lambda: back.voter_ids == {lead.node_id, 4, down})
-        self.assertNotIn(gone, back.metrics().membership.members)
+        self.assertNotIn(gone, back.membership.members)

@@ -62,7 +62,7 @@ class OwnAddressTests(SynchronousTestCase):
         self.cluster.dead.append(one)
         twin = self.cluster.make(1, log=MemLogStore(1, random_bytes=lambda size: b"t" * size))
         self.cluster.run(5.0)
-        self.assertTrue(twin.metrics().incarnation.startswith(b"t"))
+        self.assertTrue(twin.metrics().incarnation.startswith(b"t".hex()))
         (line,) = self.lines
         self.assertIn("a node 1 with another data directory responds at node1:7000", line)
 

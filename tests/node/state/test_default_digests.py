@@ -10,16 +10,16 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import Application, ApplyContext, ConsensusConfig, ConsensusNode
-from zlayer_consensus.node import DigestMetrics
+from zlayer_consensus.status import DigestStatus
 from zlayer_consensus.storage import MemStateMachine
 from zlayer_consensus.testing import Cluster
 
-from ...kits.node_cluster import NodeCluster, log_lines, parts
+from ...kits.node_cluster import NodeCluster, failing_tasks, log_lines, parts
 from ...kits.slow_states import SlowMachine, run_by_turns
 from ..test_upgrades import UpgradeTestCase
 
 
-def digest_of(node: ConsensusNode) -> DigestMetrics:
+def digest_of(node: ConsensusNode) -> DigestStatus:
     digest = node.metrics().digest
     assert digest is not None
     return digest
@@ -192,7 +192,8 @@ class AlarmTests(DigestCase):
         digest = digest_of(self.lead)
         self.assertIn("the members' states have different digests: node 1 ", digest.alarm)
         self.assertEqual(digest.alarms, 1)
-        self.assertEqual(self.cluster.result(wrong.ask_status(self.lead.node_id)).problem, digest.alarm)
+        [problem] = self.cluster.result(wrong.ask_status(self.lead.node_id))[0].problems
+        self.assertEqual((problem.kind, problem.text), ("states_differ", f"finds that {digest.alarm}"))
         [line] = (line for line in self.lines if line.startswith("critical"))
         self.assertIn("version does not rise", line)
         self.assertEqual({node.metrics().stopped for node in self.cluster.nodes.values()}, {False})
@@ -243,14 +244,14 @@ class AlarmTests(DigestCase):
             self.write()
             self.wait()
             self.assertEqual(bool(digest_of(self.lead).alarm), differs)
-            self.assertIn("state['jobs']", node.metrics().failing_tasks["hashing the state"])
+            self.assertIn("state['jobs']", failing_tasks(node)["hashing the state"])
         self.assertEqual(self.wait(25), 0)
-        self.assertEqual(len([line for line in self.lines if "cannot compare its state" in line]), 3)
+        self.assertEqual(len([line for line in self.lines if "fails at hashing the state" in line]), 3)
         for node in self.cluster.nodes.values():
             del node.machine.state["jobs"]
         self.write()
         self.wait()
-        self.assertEqual(self.lead.metrics().failing_tasks, {})
+        self.assertEqual(failing_tasks(self.lead), {})
 
 
 @dataclass

@@ -18,7 +18,7 @@ from zlayer_consensus.node.state._digest_comparison import FAILED, describe_diff
 from zlayer_consensus.raft import Member, Membership
 from zlayer_consensus.storage import ApplyContext, IStateDigest, IStateMachine, MemStateMachine
 
-from ...kits.node_cluster import NodeCluster, NodeTestCase, Pieces, envelope_from, log_lines, parts
+from ...kits.node_cluster import NodeCluster, NodeTestCase, Pieces, envelope_from, failing_tasks, log_lines, parts
 
 
 @implementer(IStateMachine, IStateDigest)
@@ -364,10 +364,10 @@ class TwoNodesTests(DigestCase):
         self.cluster.crash(held.node_id)
         self.cluster.make(held.node_id)
         self.cluster.run(25.0)
-        self.assertEqual((self.lead.is_leader, self.lead.metrics().membership.levels.application), (True, 1))
+        self.assertEqual((self.lead.is_leader, self.lead.membership.levels.application), (True, 1))
         self.cluster.crash(other)
         self.cluster.make(other)
-        self.cluster.until(lambda: self.cluster.leader().metrics().membership.levels.application == 2)
+        self.cluster.until(lambda: self.cluster.leader().membership.levels.application == 2)
 
     def test_learner_cannot_decide(self) -> None:
         learner = self.cluster.make(3)
@@ -420,7 +420,7 @@ class OtherApplicationsTests(DigestCase):
             self.work()
             self.compare()
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
-        self.assertIn("a bug", node.metrics().failing_tasks["hashing the state"])
+        self.assertIn("a bug", failing_tasks(node)["hashing the state"])
         self.assertIn(f"node {node.node_id} none", self.lead.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertEqual([each.metrics().stopped for each in self.cluster.nodes.values()], [False] * 3)
 
@@ -430,7 +430,7 @@ class OtherApplicationsTests(DigestCase):
             self.patch(node.machine, "state_digest", Mock(return_value=wrong))
             self.work()
             self.compare()
-            self.assertIn("1 to 64 bytes", node.metrics().failing_tasks["hashing the state"])
+            self.assertIn("1 to 64 bytes", failing_tasks(node)["hashing the state"])
             self.assertFalse(node.metrics().stopped)
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
 

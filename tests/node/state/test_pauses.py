@@ -9,6 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import SnapshotFailed
 from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.status import LogPosition
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 
 from ...kits.node_cluster import NodeCluster, apply, log_lines, parts
@@ -42,7 +43,7 @@ class PauseTests(SynchronousTestCase):
         self.cluster.result(snapshot)
         self.cluster.result(write)
         self.assertEqual((lead.is_leader, lead.metrics().term), (True, before.term))
-        self.assertEqual(lead.metrics().snapshot, (before.term, before.last_applied))
+        self.assertEqual(lead.metrics().snapshot, LogPosition(before.term, before.last_applied))
         saved = MemStateMachine({}, apply).machine
         reader = parts(lead).store.reader()
         chunks = list(iter(lambda: self.successResultOf(reader.next_chunk()), None))

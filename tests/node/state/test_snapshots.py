@@ -18,6 +18,7 @@ from zlayer_consensus.errors import (
 )
 from zlayer_consensus.network import SnapshotChunk
 from zlayer_consensus.raft import LogId, SnapshotPoint
+from zlayer_consensus.status import LogPosition
 from zlayer_consensus.storage import (
     ISnapshotReader,
     Manifest,
@@ -63,7 +64,7 @@ class SnapshotTests(NodeTestCase):
         cluster.result(lead.propose_many([["time"]] * 20))
         self.assertIsNone(lead.metrics().snapshot)
         cluster.result(lead.trigger("snapshot"))
-        self.assertEqual(lead.metrics().snapshot, LogId(1, lead.metrics().last_applied))
+        self.assertEqual(lead.metrics().snapshot, LogPosition(1, lead.metrics().last_applied))
         cluster.result(lead.trigger("snapshot"))
         self.assertLess(lead.metrics().purged, 5)
         cluster.result(lead.trigger("purge", upto=7))
@@ -153,7 +154,7 @@ class SnapshotTests(NodeTestCase):
         self.cluster.result(added)
         self.cluster.settle()
         self.assertEqual(node.machine.state, self.lead.machine.state)
-        self.assertEqual(node.metrics().membership.tombstones, {gone.node_id})
+        self.assertEqual(node.membership.tombstones, {gone.node_id})
 
     def test_a_receiver_that_is_busy_for_ever(self) -> None:
         """Given up after ``snapshot_timeout`` like one that does not answer, and tried again."""
@@ -336,7 +337,7 @@ class ReceiverTests(NodeTestCase):
             self.cluster.result(self.lead.propose(["set", "a", 1]))
         self.cluster.settle()
         self.state = dict(self.node.machine.state)
-        membership = self.lead.metrics().membership
+        membership = self.lead.membership
         self.data = b"part"
         self.point = SnapshotPoint(LogId(self.lead.metrics().term, 1000), membership)
         self.announce(self.data * 4)

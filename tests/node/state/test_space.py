@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from types import SimpleNamespace
 from typing import Any, ClassVar, cast
 
@@ -350,9 +351,10 @@ class OneRuleTests(SynchronousTestCase):
         node = c.begin(1)
         c.limit(1, room=30_000)
         c.until(lambda: node.metrics().full)
-        [told] = [each for each in events if "is full" in (each.get("log_format") or "")]
-        self.assertEqual(told["needed"] - told["free"], told["missing"])
         c.run(5.0)
+        [text] = [each["text"] for each in events if each.get("problem") == "disk_full"]
+        free, needed, logged = (int(each.replace(",", "")) for each in re.findall(r"\d[\d,]*", text))
+        self.assertEqual(needed - free, logged)
         missing = c.error(node.propose(c.put(0)), OutOfSpace).missing
         seen = node.metrics()
         self.assertEqual(missing, seen.needed_bytes - (seen.free_bytes or 0))
@@ -522,7 +524,7 @@ class GrowingLogTests(SynchronousTestCase):
         clock = Clock()
         node: Any = SimpleNamespace(
             me=None,
-            lifecycle=SimpleNamespace(sleep=lambda seconds: succeed(None), over=False),
+            lifecycle=SimpleNamespace(problems=None, sleep=lambda seconds: succeed(None), over=False),
             config=ConsensusConfig(low_space_bytes=20_000),
             clock=NodeClock(clock, lambda _what, error: self.fail(error)),
             log=None,

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-import attrs
 import click
 
 from ...client import ConsensusClient
@@ -14,7 +13,7 @@ from .._options import common_options
 from .._output import Output, amount
 from ._doctor_cluster import examine_cluster, works
 from ._doctor_node import examine_node, load_node
-from ._finding import Finding, show_findings
+from ._finding import Finding, first_error, show_findings
 from ._remote import cluster_options, remote_from
 from ._survey import Response, check_writes, query_members
 
@@ -26,9 +25,9 @@ from ._survey import Response, check_writes, query_members
 def doctor_command(ctx: click.Context, /, out: Output, config: str | None, **given: Any) -> None:
     """Diagnose a cluster or a node, and suggest fixes.
 
-    This queries all members of the cluster, and has each write an entry that changes nothing. With --config, it first
-    examines the node on this machine: whether it is running, its settings, files, disk, ports and certificates, and
-    whether it can reach the other members.
+    This shows the problems that the members report and those of the cluster as a whole, and has each member write an
+    entry that changes nothing. With --config, it first examines this machine: whether the node is running, and its
+    settings, permissions, disk and ports.
 
     \b
       zconsensus doctor --config /etc/zconsensus/node.toml
@@ -37,33 +36,25 @@ def doctor_command(ctx: click.Context, /, out: Output, config: str | None, **giv
     The exit code is that of the first error, or 1 if there are only warnings, or else 0. Notes do not change it.
     """
 
-    def ask(more: Iterable[str] = ()) -> list[Response]:
-        remote = remote_from(config=config, **given)
-        if remote.discover:
-            remote = attrs.evolve(remote, addresses=tuple(dict.fromkeys([*remote.addresses, *more])))
+    async def examine(client: ConsensusClient) -> list[Response]:
+        responses = await query_members(client, remote)
+        return await check_writes(client, remote, responses) if works(responses) else responses
 
-        async def examine(client: ConsensusClient) -> list[Response]:
-            responses = await query_members(client, remote)
-            return await check_writes(client, remote, responses) if works(responses) else responses
-
-        return remote.ask(examine)
-
-    if config is None:
-        findings = [*examine_cluster(ask())]
-    elif isinstance(node := load_node(config), Finding):
+    node = None if config is None else load_node(config)
+    if isinstance(node, Finding):
         findings = [node]
     else:
-        findings, responses = examine_node(node, ask)
-        findings += examine_cluster(responses)
+        remote = remote_from(config=config, **given)
+        responses = remote.ask(examine)
+        findings = [*examine_cluster(responses)] if node is None else examine_node(node, responses)
     show_findings(findings, out)
     ctx.exit(_verdict(findings, out))
 
 
-def _verdict(findings: Sequence[Finding], out: Output) -> ExitCode:
+def _verdict(findings: Sequence[Finding], out: Output) -> int:
     """Print how many errors and warnings there are, and return the exit code."""
-    errors = [each.exit_code for each in findings if each.severity == "error"]
-    warnings = sum(each.severity == "warning" for each in findings)
-    code = errors[0] if errors else ExitCode.HARMLESS if warnings else ExitCode.OK
-    summary = f"{amount(len(errors), 'error')}, {amount(warnings, 'warning')}" if code else out.good("nothing is wrong")
-    out.put("verdict", {"errors": len(errors), "warnings": warnings, "exit_code": code}, summary)
+    errors, warnings = (sum(each.severity == severity for each in findings) for severity in ("error", "warning"))
+    code = first_error(findings) or (ExitCode.HARMLESS if warnings else ExitCode.OK)
+    summary = f"{amount(errors, 'error')}, {amount(warnings, 'warning')}" if code else out.good("nothing is wrong")
+    out.put("verdict", {"errors": errors, "warnings": warnings, "exit_code": code}, summary)
     return code

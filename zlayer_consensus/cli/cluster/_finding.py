@@ -10,7 +10,6 @@ import attrs
 from ...errors import ExitCode
 from .._output import Output, printable
 
-NEW_MEMBER: Final = "zconsensus init DIRECTORY --join HOST:PORT --first-id ID NAME=HOST, which prints the next steps"
 _SEVERITIES: Final = ("error", "warning", "note")
 
 
@@ -26,7 +25,7 @@ class Finding:
     :param remedy: what to do about it; may have several lines.
     """
 
-    exit_code: ExitCode
+    exit_code: int
     subject: str
     problem: str
     consequence: str
@@ -35,21 +34,12 @@ class Finding:
     @property
     def severity(self) -> str:
         """``error``, ``warning`` or ``note``."""
-        return {ExitCode.HARMLESS: "warning", ExitCode.OK: "note"}.get(self.exit_code, "error")
+        return "note" if not self.exit_code else "warning" if self.exit_code == ExitCode.HARMLESS else "error"
 
 
-def clocks_differ(subject: str, seconds: float) -> Finding:
-    """Return the finding for a machine whose clock differs from this one's.
-
-    :param seconds: how far it is ahead.
-    """
-    return Finding(
-        ExitCode.HARMLESS,
-        subject,
-        f"has a clock {abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} this machine's",
-        "Certificates may count as expired or not yet valid, and the times in logs do not compare.",
-        "synchronise both clocks: timedatectl set-ntp true",
-    )
+def first_error(findings: Iterable[Finding]) -> int:
+    """Return the exit code of the first error among the findings, or 0 if there is none."""
+    return next((each.exit_code for each in findings if each.severity == "error"), ExitCode.OK)
 
 
 def show_findings(findings: Iterable[Finding], out: Output) -> None:

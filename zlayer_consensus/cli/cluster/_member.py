@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
-import attrs
 import click
+import msgspec
 from click.shell_completion import CompletionItem
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall, deferLater
@@ -85,7 +85,7 @@ def _change(remote: Remote, action: Callable[[ConsensusClient], Awaitable[_T]]) 
             raise silent[0]
         if finding := lost_majority(responses):
             problem = f"{finding.subject} {finding.problem}; this request has done nothing"
-            raise CommandFailed(f"{problem}\n{finding.remedy}", finding.exit_code)
+            raise CommandFailed(f"{problem}\n{finding.remedy}", ExitCode.UNAVAILABLE)
         return await action(client)
 
     return remote.ask(change)
@@ -100,7 +100,7 @@ def _show(membership: Membership, out: Output) -> None:
         ]
         addresses = f"members {each.peer_address}  clients {each.client_address or '?'}"
         text = f"{each.id:>3}  {printable(each.name)}  {role}  {addresses}  {out.faint('; '.join(notes))}"
-        out.put("member", attrs.asdict(each), text.rstrip())
+        out.put("member", msgspec.to_builtins(each), text.rstrip())
 
 
 async def _with_progress(
@@ -116,7 +116,7 @@ async def _with_progress(
                 status = await client.status(timeout=1)
             except ConsensusError:
                 return
-            peer = next((each for each in status.replication if each.id == wanted), None)
+            peer = status.replication.get(wanted)
             if peer is not None and status.last.index:
                 percent = min(99, 100 * peer.match_index // status.last.index)
                 advance(max(0, percent - shown))
@@ -323,7 +323,7 @@ async def _snapshot(
     client: ConsensusClient, member: Member, responses: Sequence[Response], remote: Remote, out: Output
 ) -> bool:
     """Make a member take a snapshot, at an address where it has just responded; return whether it has."""
-    address = next((each.address for each in responses if each.status and each.status["id"] == member.id), None)
+    address = next((each.address for each in responses if each.status and each.status.node_id == member.id), None)
     error = next((each.error for each in responses if each.address == member.client_address), None)
     if address is not None:
         try:
@@ -332,7 +332,7 @@ async def _snapshot(
             error = failure
         else:
             text = f"node {member.id} {out.good('has saved')} its state as of entry {position.index:,}"
-            out.put("snapshot", {"id": member.id, **attrs.asdict(position)}, text)
+            out.put("snapshot", {"id": member.id, **msgspec.to_builtins(position)}, text)
             return True
     problem = "; ".join(error.reasons.values()) if isinstance(error, ClusterUnreachable) else str(error or "")
     problem = problem or "none of the addresses leads to it; name its own in --endpoints"

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 import click
+import msgspec
 from twisted.internet.task import deferLater
 
 from ...client import ConsensusClient
-from ...errors import ConsensusError, ExitCode, RequestRefused, WrongCluster
+from ...errors import ConsensusError, RequestRefused, WrongCluster
+from ...status import Status
 from .._output import Output, printable, size
-from ._doctor_cluster import examine_cluster, works
-from ._finding import show_findings
+from ._doctor_cluster import examine_cluster
+from ._finding import first_error, show_findings
 from ._remote import Remote, cluster_command
 from ._survey import Response, best_informed, peer_reports, query_members
 
@@ -32,36 +34,37 @@ def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool,
 
     LAG is the number of committed entries that a member has not applied yet. LOG shows its first and last entry, and
     SNAPSHOT the entry up to which it has saved its state. LINK is the transport by which the leader reaches it. If this
-    machine cannot reach a member, its row shows the status that it reported to its peers, without its version.
+    machine cannot reach a member, its row shows the status that it reported to its peers.
 
-    Below are the problems that zconsensus doctor finds in the cluster.
+    Below are the problems that the members report, and those of the cluster as a whole.
 
-    Exit codes: 0 a leader and a majority of the voters respond, 14 they do not.
+    The exit code is that of the first error, such as 14 if a member does not respond, or else 0.
     """
+    code = 0
 
-    async def report(client: ConsensusClient) -> bool:
+    async def report(client: ConsensusClient) -> None:
+        nonlocal code
         if wait:
             await _all_ready(client, remote, out)
         while watch:
             try:
-                await _poll(client, remote, out, clear=out.is_terminal)
+                code = await _poll(client, remote, out, clear=out.is_terminal)
             except ConsensusError as error:
+                code = error.exit_code
                 out.note(str(error))
             await deferLater(client.clock, _POLL_INTERVAL)
-        return await _poll(client, remote, out)
+        code = await _poll(client, remote, out)
 
     try:
-        is_working = remote.ask(report)
+        remote.ask(report)
     except KeyboardInterrupt:
         if not watch:
             raise
-        return
-    if not is_working:
-        ctx.exit(ExitCode.UNAVAILABLE)
+    ctx.exit(code)
 
 
-async def _poll(client: ConsensusClient, remote: Remote, out: Output, *, clear: bool = False) -> bool:
-    """Query all members, and print their status; return whether the cluster works.
+async def _poll(client: ConsensusClient, remote: Remote, out: Output, *, clear: bool = False) -> int:
+    """Query all members, and print their status; return the exit code.
 
     :param clear: whether to clear the terminal first.
     :raises ConsensusError: if no member responds.
@@ -72,10 +75,11 @@ async def _poll(client: ConsensusClient, remote: Remote, out: Output, *, clear: 
         raise next(each.error for each in responses if each.error)
     if clear:
         out.text(_CLEAR)
-    if best["members"]:  # otherwise the cluster is not bootstrapped yet
+    if best.members:  # otherwise the cluster is not bootstrapped yet
         _show(responses, best, out)
-    show_findings(examine_cluster(responses), out)
-    return works(responses)
+    findings = [*examine_cluster(responses)]
+    show_findings(findings, out)
+    return first_error(findings)
 
 
 async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> None:
@@ -108,72 +112,61 @@ def _awaited(responses: Sequence[Response]) -> str:
     best = best_informed(responses)
     if best is None:
         return f"a response: {responses[0].error}"
-    if not best["members"]:
-        return f"{best['name']}: {best['not_ready']}"
-    problems = {node_id: status["problem"] for node_id, status in peer_reports(responses).items()}
-    problems |= {each.status["id"]: each.status["not_ready"] for each in responses if each.status is not None}
+    if not best.members:
+        return f"{best.name}: {best.not_ready}"
+    problems = {node_id: status.not_ready for node_id, status in _statuses(responses).items()}
     errors = {each.address: each.error for each in responses}
     found = {
-        member["name"]: problems.get(member["id"], errors.get(member["client_address"]) or "it does not respond")
-        for member in best["members"]
+        member.name: problems.get(member.id, errors.get(member.client_address) or "it does not respond")
+        for member in best.members
     }
     return "; ".join(f"{name}: {problem}" for name, problem in found.items() if problem)
 
 
-def _show(responses: Sequence[Response], best: Mapping[str, Any], out: Output) -> None:
+def _statuses(responses: Sequence[Response]) -> dict[int, Status]:
+    """Return the statuses by node id: those that this machine has received, and else those that a peer has."""
+    return peer_reports(responses) | {each.status.node_id: each.status for each in responses if each.status is not None}
+
+
+def _show(responses: Sequence[Response], best: Status, out: Output) -> None:
     """Print a table of the members that ``best`` lists."""
-    statuses = {node_id: _as_own(status) for node_id, status in peer_reports(responses).items()}
-    statuses |= {each.status["id"]: each.status for each in responses if each.status is not None}
-    links = {each["id"]: each["transport"] for each in best["replication"] if each["last_contact"] is not None}
+    statuses = _statuses(responses)
+    links = {node_id: peer.transport for node_id, peer in best.replication.items() if peer.last_contact is not None}
     rows = []
-    for member in best["members"]:
-        status = statuses.get(member["id"])
-        if status is not None and status.get("incarnation", member["incarnation"]) != member["incarnation"]:
-            status = {**status, "role": "no data"}  # like any non-member, it reports the role "learner"
-        out.put("member", {"id": member["id"], "name": member["name"], **(status or {})})
-        cells = _cells(status, best["commit_index"], links.get(member["id"], "?"), out)
-        rows.append([str(member["id"]), printable(member["name"]), *cells])
+    for member in best.members:
+        status = statuses.get(member.id)
+        if status is not None and status.incarnation != member.incarnation:
+            status = msgspec.structs.replace(status, role="no data")  # like any non-member, it reports "learner"
+        out.put("member", {"id": member.id, "name": member.name, **msgspec.to_builtins(status or {})})
+        cells = _cells(status, best.commit_index, links.get(member.id, "?"), out)
+        rows.append([str(member.id), printable(member.name), *cells])
     widths = [max(len(click.unstyle(row[at])) for row in [_HEAD, *rows]) for at in range(len(_HEAD))]
 
     def line(cells: Sequence[str]) -> str:
         padding = (" " * (width - len(click.unstyle(cell))) for cell, width in zip(cells, widths, strict=True))
         return "  ".join(map("".join, zip(cells, padding, strict=True))).rstrip()
 
-    out.text(f"{out.heading('cluster')}  {best['cluster_id']}, application version {best['cluster_version']}")
+    out.text(f"{out.heading('cluster')}  {best.cluster_id}, application version {best.cluster_version}")
     out.text(out.heading(line(_HEAD)))
     for row in rows:
         out.text(line(row))
 
 
-def _as_own(status: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the status that a member reports to its peers to the form of its own status."""
-    return {
-        **{
-            name: status[name]
-            for name in ("role", "term", "commit_index", "last_applied", "purged", "full", "application_version")
-        },
-        "last": {"index": status["last"]},
-        "snapshot": {"index": status["snapshot"]} if status["snapshot"] else None,
-        "free_bytes": status["free_bytes"] or None,
-        "version": "?",
-    }
-
-
-def _cells(status: Mapping[str, Any] | None, commit: int, link: str, out: Output) -> list[str]:
+def _cells(status: Status | None, commit: int, link: str, out: Output) -> list[str]:
     """Return a member's cells after its name."""
     if status is None:
         return [out.bad("?"), *[""] * 8]
-    role, lag, snapshot = status["role"], max(0, commit - status["last_applied"]), status["snapshot"]
-    first, last = status["purged"] + 1, status["last"]["index"]
-    free = "?" if status["free_bytes"] is None else size(status["free_bytes"])
+    role, lag, snapshot = status.role, max(0, commit - status.last_applied), status.snapshot
+    first, last = status.purged + 1, status.last.index
+    free = "?" if status.free_bytes is None else size(status.free_bytes)
     return [
         out.good(role) if role == "leader" else role if role in ("follower", "learner") else out.warning(role),
-        str(status["term"]),
+        str(status.term),
         str(lag) if lag < 100 else out.warning(f"{lag:,}"),
         f"{first:,} to {last:,}" if first <= last else "empty",
-        f"{snapshot['index']:,}" if snapshot else "none",
-        out.bad(free) if status["full"] else free,
+        f"{snapshot.index:,}" if snapshot else "none",
+        out.bad(free) if status.full else free,
         "-" if role == "leader" else printable(link),
-        str(status["application_version"]),
-        status["version"],
+        str(status.application_version),
+        printable(status.version),
     ]

@@ -7,14 +7,15 @@ to only one node. So one member that responds is also asked for its view of the 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 import attrs
 from twisted.internet.defer import Deferred, gatherResults
 
 from ...client import ConsensusClient
 from ...errors import ClusterUnreachable, ConsensusError, WrongCluster
+from ...status import MemberReport, Status
 from ._remote import Remote
 
 _STATUS_TIMEOUT: Final = 3.0
@@ -35,16 +36,11 @@ class Response:
     """
 
     address: str
-    status: Mapping[str, Any] | None = None
+    status: Status | None = None
     error: ConsensusError | None = None
     now_ms: int = 0
-    others: Sequence[Mapping[str, Any]] = ()
+    others: Sequence[MemberReport] = ()
     write_error: ConsensusError | None = None
-
-    @property
-    def members(self) -> Sequence[Mapping[str, Any]]:
-        """The members that the node knows."""
-        return self.status["members"] if self.status else ()
 
     @property
     def refused(self) -> bool:
@@ -64,7 +60,7 @@ async def query_members(client: ConsensusClient, remote: Remote) -> list[Respons
             status = await client.at(address).status(timeout=timeout)
         except ConsensusError as error:
             return Response(address, error=error)
-        return Response(address, status.plain, now_ms=int(time.time() * 1000))
+        return Response(address, status, now_ms=int(time.time() * 1000))
 
     responses: dict[str, Response] = {}
     # Query them in sequence, so that their order selects the cluster, rather than which one responds first.
@@ -72,7 +68,8 @@ async def query_members(client: ConsensusClient, remote: Remote) -> list[Respons
         if not client.cluster_id:
             responses[address] = await ask(address)
     while True:
-        named = {member["client_address"] for each in responses.values() for member in each.members} - {""}
+        statuses = [each.status for each in responses.values() if each.status is not None]
+        named = {member.client_address for status in statuses for member in status.members} - {""}
         unknown = {*remote.addresses, *(named if remote.discover else ())} - responses.keys()
         if not unknown:
             break
@@ -80,14 +77,14 @@ async def query_members(client: ConsensusClient, remote: Remote) -> list[Respons
         responses |= {each.address: each for each in await gatherResults(asked, consumeErrors=True)}
     responses |= {address: Response(address) for address in named - responses.keys()}
     best = best_informed(responses.values())
-    if best is not None and best["members"]:
+    if best is not None and best.members:
         asked_one = next(each for each in responses.values() if each.status is best)
         try:
             state = await client.at(asked_one.address).cluster(timeout=timeout)
         except ConsensusError:
             pass  # make do with the direct responses
         else:
-            responses[asked_one.address] = attrs.evolve(asked_one, others=state["members"])
+            responses[asked_one.address] = attrs.evolve(asked_one, others=state.members)
     return [responses[address] for address in sorted(responses)]
 
 
@@ -95,7 +92,7 @@ async def check_writes(client: ConsensusClient, remote: Remote, responses: Seque
     """Make a test write at each member that is ready. Working heartbeats do not prove that writes commit."""
 
     async def check(response: Response) -> Response:
-        if response.status is not None and response.status["ready"] and not response.status["full"]:
+        if response.status is not None and response.status.ready and not response.status.full:
             try:
                 await client.at(response.address).check_writes(timeout=remote.timeout)
             except ConsensusError as error:
@@ -105,13 +102,13 @@ async def check_writes(client: ConsensusClient, remote: Remote, responses: Seque
     return await gatherResults([Deferred.fromCoroutine(check(each)) for each in responses], consumeErrors=True)
 
 
-def peer_reports(responses: Iterable[Response]) -> dict[int, Mapping[str, Any]]:
+def peer_reports(responses: Iterable[Response]) -> dict[int, Status]:
     """Return the statuses that members reported to their peers, by id, for those that currently respond."""
     members = (member for each in responses for member in each.others)
-    return {member["id"]: member["status"] for member in members if member["status"] and not member["silence"]}
+    return {member.id: member.status for member in members if member.status and not member.silence}
 
 
-def best_informed(responses: Iterable[Response]) -> Mapping[str, Any] | None:
+def best_informed(responses: Iterable[Response]) -> Status | None:
     """Return the status of the leader or, failing that, of the most up-to-date member; None if none responds.
 
     A member that is ready takes precedence: a majority has confirmed its leader within the last few seconds.
@@ -119,6 +116,6 @@ def best_informed(responses: Iterable[Response]) -> Mapping[str, Any] | None:
     heard = [each.status for each in responses if each.status is not None]
     return max(
         heard,
-        key=lambda status: (status["ready"], status["role"] == "leader", status["term"], status["commit_index"]),
+        key=lambda status: (status.ready, status.role == "leader", status.term, status.commit_index),
         default=None,
     )

@@ -236,10 +236,9 @@ class EtcdApi:
         else.
         """
         etcd.parse_empty(body)
-        metrics = self._node.metrics()
-        members = [member for _, member in sorted(metrics.membership.members.items())]
+        members = [member for _, member in sorted(self._node.membership.members.items())]
         if not members:
-            raise ApiError(503, "not_ready", metrics.not_ready, {b"retry-after": b"1"})
+            raise ApiError(503, "not_ready", self._node.metrics().not_ready, {b"retry-after": b"1"})
         if self._gate.identify(head) is None:
             urls = [self._urls("client", each.client_address) for each in members if each.client_address]
             return _json(to_json({"header": {}, "members": [{"clientURLs": each} for each in urls]}))

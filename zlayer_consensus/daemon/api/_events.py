@@ -7,11 +7,12 @@ polls only while a client is watching.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 import attrs
 from attrs import evolve
+from msgspec import to_builtins
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.interfaces import IDelayedCall, IPushProducer
 from twisted.python.failure import Failure
@@ -19,10 +20,13 @@ from twisted.web.iweb import IRequest
 from zope.interface import implementer
 
 from ...errors import IncarnationMismatch, Overloaded
-from ...network import StatusReply
-from ...node import ConsensusNode, Metrics
+from ...network import Event
+from ...node import ConsensusNode
+from ...status import ClusterStatus, MemberReport, Status
+from ._components import Components
 from ._http import Options, reply_json, to_json
 from ._routes import HEALTH, STATUS, route
+from ._status import store_status
 
 _INTERVAL: Final = 1.0
 """Seconds between polls of the members."""
@@ -33,7 +37,7 @@ _MAX_SKIPPED: Final = 30
 """A watcher that has not read anything for this many states is disconnected."""
 _NO_EVENTS: Final = 1 << 62
 """A time that no event reaches, in milliseconds."""
-_FIELDS: Final = tuple(name for name in StatusReply.__struct_fields__ if name not in ("followers", "events"))
+_Reply = tuple[Status, tuple[Event, ...]]
 
 
 class EventsApi:
@@ -41,18 +45,12 @@ class EventsApi:
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
     :param clock: an ``IReactorTime``.
-    :param store_status: returns the fields that describe this node's store. Members do not report theirs.
+    :param components: has this node's store. Members do not report theirs.
     :param slots: maximum number of concurrent watchers.
     """
 
-    def __init__(
-        self,
-        node: ConsensusNode,
-        clock: Any,
-        store_status: Callable[[Metrics], dict[str, Any]],
-        slots: int = _MAX_WATCHERS,
-    ) -> None:
-        self._store_status = store_status
+    def __init__(self, node: ConsensusNode, clock: Any, components: Components, slots: int = _MAX_WATCHERS) -> None:
+        self._components = components
         self._node = node
         self._clock = clock
         self._slots = max(1, min(slots, _MAX_WATCHERS))
@@ -146,12 +144,12 @@ class EventsApi:
             waiting = self._node.ask_status(node_id, known.since_ms)
             _ = waiting.addBoth(self._replied, node_id, known)
 
-    def _replied(self, reply: StatusReply | Failure, node_id: int, known: _MemberState) -> None:
+    def _replied(self, reply: _Reply | Failure, node_id: int, known: _MemberState) -> None:
         if self._members.get(node_id) is not known:
             return  # it was removed, or nobody watches any more
         known.note(reply, self._clock)
         if not isinstance(reply, Failure):
-            for event in reply.events:
+            for event in reply[1]:
                 known.since_ms = event.at_ms
                 self._count += 1
                 self._events.append({"node": node_id, **event._asdict()})
@@ -171,36 +169,33 @@ class EventsApi:
                 watcher.send(_message("events", list(self._events)[-missed:]))
                 watcher.events = self._count
 
-    def _state(self, members: Mapping[int, _MemberState]) -> dict[str, Any]:
-        now, metrics = self._clock.seconds(), self._node.metrics()
-        membership = metrics.membership
-        return {
-            "cluster": self._node.cluster_name,
-            "cluster_id": self._node.cluster_id.hex(),
-            "node": self._node.node_id,
-            "seconds": round(now, 3),
-            "quorums": [sorted(voters) for voters in (membership.outgoing, membership.voters) if voters],
-            "members": [self._member(node_id, known, now) for node_id, known in members.items()],
-            **self._store_status(metrics),
-        }
+    def _state(self, members: Mapping[int, _MemberState]) -> Any:
+        """Return a :class:`ClusterStatus` as plain values."""
+        node, now = self._node, self._clock.seconds()
+        state = ClusterStatus(
+            cluster=node.cluster_name,
+            cluster_id=node.cluster_id.hex(),
+            node=node.node_id,
+            seconds=round(now, 3),
+            quorums=tuple(tuple(sorted(ids)) for ids in (node.membership.outgoing, node.membership.voters) if ids),
+            members=tuple(self._member(node_id, known, now) for node_id, known in members.items()),
+            store=store_status(node.machine, self._components, node.metrics()),
+        )
+        return to_builtins(state)
 
-    def _member(self, node_id: int, known: _MemberState, now: float) -> dict[str, Any]:
-        member, status = self._node.member(node_id), known.status
-        return {
-            "id": node_id,
-            "name": member.name if member else f"node-{node_id}",
-            "votes": node_id in self._node.voter_ids,
-            "peer_address": member.peer_address if member else "",
-            "client_address": member.client_address if member else "",
-            "silence": known.silence or None,
-            "data_lost": known.data_lost,
-            "age": None if status is None else round(now - known.at, 3),
-            "status": status
-            and {
-                **{name: getattr(status, name) for name in _FIELDS},
-                "followers": [each._asdict() for each in status.followers],
-            },
-        }
+    def _member(self, node_id: int, known: _MemberState, now: float) -> MemberReport:
+        member = self._node.member(node_id)
+        return MemberReport(
+            id=node_id,
+            name=member.name if member else f"node-{node_id}",
+            votes=node_id in self._node.voter_ids,
+            peer_address=member.peer_address if member else "",
+            client_address=member.client_address if member else "",
+            status=known.status,
+            age=None if known.status is None else round(now - known.at, 3),
+            silence=known.silence or None,
+            data_lost=known.data_lost,
+        )
 
 
 @attrs.define(eq=False)
@@ -208,18 +203,18 @@ class _MemberState:
     """A member's last status, and why it has not replied since."""
 
     at: float = 0.0
-    status: StatusReply | None = None
+    status: Status | None = None
     silence: str = ""
     data_lost: bool = False
     since_ms: int = 0
 
-    def note(self, reply: StatusReply | Failure, clock: Any) -> None:
+    def note(self, reply: _Reply | Failure, clock: Any) -> None:
         """Record the member's reply, or the failure to get one."""
         self.data_lost = isinstance(reply, Failure) and reply.check(IncarnationMismatch) is not None
         if isinstance(reply, Failure):
             self.silence = reply.getErrorMessage()
         else:
-            self.at, self.status, self.silence = clock.seconds(), reply, ""
+            self.at, self.status, self.silence = clock.seconds(), reply[0], ""
 
 
 @implementer(IPushProducer)

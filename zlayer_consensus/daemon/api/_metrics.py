@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import accumulate
+from math import inf
 from typing import Any, Final
 
 from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector
@@ -20,11 +21,11 @@ from twisted.internet.interfaces import IReactorThreads
 from twisted.web.iweb import IRequest
 
 from ..._histogram import BOUNDS, Histogram
-from ..._version import VERSION
 from ...kv import KeyValueMachine, KeyValueService
 from ...network import Traffic
-from ...node import ConsensusNode, Metrics
+from ...node import ConsensusNode
 from ...raft import Role
+from ...status import Status
 from ...web import LimitedSite
 from .._backups import ScheduledBackups
 from .._threads import in_thread
@@ -107,12 +108,13 @@ class NodeCollector:
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics."""
-        now: Metrics = self._node.metrics()
+        now: Status = self._node.metrics()
         yield from _member(now)
+        yield _problems(now)
         yield from _log(now)
         yield from _peers(now)
         if self._components.traffic is not None:
-            yield from _traffic(self._components.traffic, now.membership.members.keys() - {now.node_id})
+            yield from _traffic(self._components.traffic, self._node.membership.members.keys() - {now.node_id})
         yield from _disk(now)
         yield from self._sync_times()
         yield from _loop(now, self._components.collector_stats)
@@ -191,9 +193,9 @@ def _histogram(name: str, text: str, labels: tuple[str, ...], times: Mapping[tup
     return family
 
 
-def _member(m: Metrics) -> Iterator[Metric]:
+def _member(m: Status) -> Iterator[Metric]:
     """Yield the node's identity and its role in the cluster."""
-    info = (str(m.node_id), m.name, m.cluster_id.hex(), VERSION)
+    info = (str(m.node_id), m.name, m.cluster_id, m.version)
     yield _gauges(
         "zconsensus_info",
         "1, with the node's id and name, its cluster and its version.",
@@ -220,27 +222,36 @@ def _member(m: Metrics) -> Iterator[Metric]:
         "etcd_server_leader_changes_seen_total", "How often the node has learnt of a new leader.", m.leader_changes
     )
     yield _counter("zconsensus_elections_total", "Terms in which the node was a candidate.", m.elections)
-    voters = len(m.membership.all_voters)
+    voters = len(m.voter_ids)
     yield _gauges(
         "zconsensus_members",
         "The number of members in the configuration that the node knows.",
         ("role",),
-        {("voter",): voters, ("learner",): len(m.membership.members) - voters},
+        {("voter",): voters, ("learner",): len(m.members) - voters},
     )
-    levels = m.membership.levels, m.understands
     yield _gauges(
         "zconsensus_feature_level",
         "The feature levels at which the cluster works, and those that the node understands.",
         ("of", "kind"),
         {
-            (of, kind): getattr(level, kind)
-            for of, level in zip(("cluster", "node"), levels, strict=True)
-            for kind in ("toolkit", "application")
+            ("cluster", "toolkit"): m.cluster_toolkit_level,
+            ("cluster", "application"): m.cluster_version,
+            ("node", "toolkit"): m.toolkit_level,
+            ("node", "application"): m.application_version,
         },
     )
 
 
-def _log(m: Metrics) -> Iterator[Metric]:
+def _problems(m: Status) -> Metric:
+    return _gauges(
+        "zconsensus_problem",
+        "1 for each problem that the node has now. The subject is the task, member or listener concerned, if any.",
+        ("kind", "severity", "subject"),
+        {(each.kind, each.severity, each.subject): 1 for each in m.problems},
+    )
+
+
+def _log(m: Status) -> Iterator[Metric]:
     """Yield log positions and pending work. Like etcd, we give two indexes the suffix ``_total``."""
     yield _gauge("etcd_server_proposals_committed_total", "The commit index that the node knows.", m.commit_index)
     yield _gauge("etcd_server_proposals_applied_total", "The index of the last applied entry.", m.last_applied)
@@ -255,14 +266,6 @@ def _log(m: Metrics) -> Iterator[Metric]:
         "zconsensus_purged_index",
         "The log has no entries up to this index: a snapshot has them.",
         m.purged,
-    )
-    yield _gauge(
-        "zconsensus_snapshot_problem", "1 if the last attempt to take a snapshot failed.", bool(m.snapshot_problem)
-    )
-    yield _gauge(
-        "zconsensus_failing_tasks",
-        "Background tasks whose last attempt has failed, such as reloading certificates.",
-        len(m.failing_tasks),
     )
     yield _gauge(
         "etcd_server_snapshot_apply_in_progress_total", "1 while a leader's snapshot replaces the state.", m.replacing
@@ -281,12 +284,12 @@ def _log(m: Metrics) -> Iterator[Metric]:
     yield _gauge("zconsensus_sessions", "Client sessions in the replicated state.", m.sessions)
 
 
-def _peers(m: Metrics) -> Iterator[Metric]:
+def _peers(m: Status) -> Iterator[Metric]:
     """Yield what the node knows of the other members. The label has etcd's name, the value is the member's id."""
     to = ("To",)
     # A leader keeps calling a removed member until it learns of its removal, which a dead member never does.
-    members = m.membership.members
-    calls = {(str(peer),): calls for peer, calls in list(m.calls.items()) if peer in members}
+    members = {each.id for each in m.members}
+    calls = {(str(peer),): calls for peer, calls in m.calls.items() if peer in members}
     yield _histogram(
         "etcd_network_peer_round_trip_time_seconds",
         "The time from a heartbeat to its reply. Only a leader sends heartbeats.",
@@ -310,13 +313,7 @@ def _peers(m: Metrics) -> Iterator[Metric]:
         "zconsensus_peer_last_contact_seconds",
         "At the leader: the time since a peer last replied; infinite if it never did.",
         to,
-        {peer: each.last_contact for peer, each in peers.items()},
-    )
-    yield _gauges(
-        "zconsensus_peer_excluded",
-        "At the leader: 1 if a peer does not count towards a quorum, because its log has lost entries.",
-        to,
-        {peer: each.alarmed for peer, each in peers.items()},
+        {peer: inf if each.last_contact is None else each.last_contact for peer, each in peers.items()},
     )
 
 
@@ -335,18 +332,15 @@ def _traffic(traffic: Traffic, peers: Collection[int]) -> Iterator[Metric]:
     )
 
 
-def _disk(m: Metrics) -> Iterator[Metric]:
+def _disk(m: Status) -> Iterator[Metric]:
     if m.free_bytes is not None:
         yield _gauge("zconsensus_disk_free_bytes", "Free space on the disk of the data directory.", m.free_bytes)
     yield _gauge(
         "zconsensus_disk_needed_bytes", "With less free space than this, the disk counts as full.", m.needed_bytes
     )
-    yield _gauge(
-        "zconsensus_disk_full", "1 if the disk is full: the node accepts only commands that free space.", m.full
-    )
 
 
-def _loop(m: Metrics, collector_stats: CollectorStats | None) -> Iterator[Metric]:
+def _loop(m: Status, collector_stats: CollectorStats | None) -> Iterator[Metric]:
     if m.loop is not None:
         yield _gauge(
             "zconsensus_loop_longest_delay_seconds",
@@ -368,7 +362,7 @@ def _loop(m: Metrics, collector_stats: CollectorStats | None) -> Iterator[Metric
         )
 
 
-def _agreement(m: Metrics) -> Iterator[Metric]:
+def _agreement(m: Status) -> Iterator[Metric]:
     """Yield what the checks of state and files have found."""
     if m.digest is not None:
         yield _counter(
@@ -376,7 +370,6 @@ def _agreement(m: Metrics) -> Iterator[Metric]:
             "How often this node, as the leader, has raised the alarm that members have different states.",
             m.digest.alarms,
         )
-        yield _gauge("zconsensus_state_alarm", "1 at the leader while that alarm lasts.", bool(m.digest.alarm))
         yield _gauge(
             "zconsensus_state_agreed_index",
             "After this entry, the node is known to have had the same state as a majority.",
@@ -391,11 +384,6 @@ def _scheduled(backups: ScheduledBackups) -> Iterator[Metric]:
         backups.last.time_ms / 1000 if backups.last else 0,
     )
     yield _gauge("zconsensus_backup_interval_seconds", "The time between scheduled backups.", backups.interval_seconds)
-    yield _gauge(
-        "zconsensus_backup_problem",
-        "1 if the last attempt to take a backup failed, or the present one hangs.",
-        bool(backups.problem),
-    )
 
 
 def _quota(machine: KeyValueMachine, limit: int) -> Iterator[Metric]:
@@ -407,7 +395,7 @@ def _quota(machine: KeyValueMachine, limit: int) -> Iterator[Metric]:
     yield _gauge("zconsensus_store_quota_bytes", "The memory use at which this node, as leader, refuses puts.", limit)
 
 
-def _store(machine: KeyValueMachine, m: Metrics, site: LimitedSite | None) -> Iterator[Metric]:
+def _store(machine: KeyValueMachine, m: Status, site: LimitedSite | None) -> Iterator[Metric]:
     served = {} if site is None else site.requests
     read = sum(sum(times.counts) for what, times in served.items() if what in (("get", "ok"), ("range", "ok")))
     yield _counter(

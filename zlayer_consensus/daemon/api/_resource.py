@@ -82,12 +82,12 @@ def client_resource(
         for api in (KeyValueApi, EtcdApi):
             router.refuse(api, "this node does not run the key-value store")
     components = attrs.evolve(components, errors=errors, store=store)
-    admin = AdminApi(node, machine, components, clients)
+    admin = AdminApi(node, components, clients)
     router.add(admin)
     router.add(MetricsApi(NodeCollector(node, machine, components), clock))
     router.add(BackupApi(node, machine, clock))
     slots = () if components.site is None else (components.site.limits.reserved // 4,)
-    router.add(EventsApi(node, clock, admin.store_status, *slots))
+    router.add(EventsApi(node, clock, components, *slots))
     pages = errors.resource(not_found()) if pages is None else pages
     router.mount("GET HEAD OPTIONS", "/app", _APP_READ, pages)
     router.mount("*", "/app", _APP_WRITE, pages)

@@ -6,7 +6,7 @@ import re
 import secrets
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote
 
 import attrs
@@ -14,6 +14,7 @@ from twisted.logger import Logger
 
 from ...errors import ConfigError
 from ...kv import ANYBODY, Client, Right
+from ...status import ClientRights
 from ...tls._files import read_secret, stamp_of
 
 _TOKEN: Final = re.compile(rb"[A-Za-z0-9._~+/-]{16,256}=*", re.ASCII)
@@ -78,15 +79,15 @@ class Clients:
         """Return the names of the clients whose token files have no valid token."""
         return [each.client.name for each in self._files if not each.digests]
 
-    def rights(self) -> dict[str, dict[str, Any]]:
+    def rights(self) -> dict[str, ClientRights]:
         """Return the rights of the clients that have a token or certificate, with the keys of the configuration."""
         clients = [*(each.client for each in self._files if each.digests), *self._by_certificate.values()]
         return {
-            each.name: {
-                "read": [quote(prefix, "/") for prefix in each.rights.get(Right.READ, ())],
-                "write": [quote(prefix, "/") for prefix in each.rights.get(Right.WRITE, ())],
-                "administer": each.may(Right.ADMINISTER),
-            }
+            each.name: ClientRights(
+                read=tuple(quote(prefix, "/") for prefix in each.rights.get(Right.READ, ())),
+                write=tuple(quote(prefix, "/") for prefix in each.rights.get(Right.WRITE, ())),
+                administer=each.may(Right.ADMINISTER),
+            )
             for each in clients
         }
 

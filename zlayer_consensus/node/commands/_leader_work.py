@@ -177,12 +177,6 @@ class LeaderWork(Part):
     def _report_overdue(self, term: int) -> None:
         problem = f"it has not ended since it was cancelled in term {term}; it must not ignore CancelledError"
         self._tasks.report(self._name, problem)
-        self._log.error(
-            'node {node} cannot start "{name}" again: {problem}',
-            node=self._me.node_id,
-            name=self._name,
-            problem=problem,
-        )
 
     def _ended(self, result: Failure | None) -> None:
         self._coroutine = self._running = None

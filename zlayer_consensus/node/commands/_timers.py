@@ -117,8 +117,3 @@ class Timers(Part):
             "on_timer must remove or postpone what is due"
         )
         self._tasks.report(_TASK, problem)
-        self._log.error(
-            "node {node} keeps writing timer entries, because the application's {problem}",
-            node=self._me.node_id,
-            problem=problem,
-        )

@@ -8,7 +8,7 @@ from twisted.logger import LogLevel
 
 from ...raft import Member, Membership, PeerAlarm, RaftCore, SteppedDown, default_name, has_quorum, majority
 from .._context import NodeContext, Part
-from .._log_limit import LogLimit
+from .._problems import NO_QUORUM, Found
 from ..members._address_book import AddressBook
 from ..members._peers import Peers
 
@@ -27,7 +27,7 @@ _REASONS = {
 
 
 class Announcements(Part):
-    """Logs each event once, and a lasting condition again and again, at growing intervals."""
+    """Logs each event once, and reports the loss of the quorum as a problem."""
 
     def __init__(self, node: NodeContext, core: RaftCore, book: AddressBook, peers: Peers) -> None:
         super().__init__(node)
@@ -36,62 +36,38 @@ class Announcements(Part):
         self._peers = peers
         self._limit = node.config.election_timeout_max
         self._members = Membership()
-        self._checked_at = node.clock.seconds()
-        self._wait = self._new_log_limit()
-        self._commit_wait: LogLimit | None = None
-        self._missing = ""
-        """The missing voters at the last time when there were too few for a quorum."""
-
-    def _new_log_limit(self) -> LogLimit:
-        """Return a limit that delays the first log line for longer than an election takes."""
-        return LogLimit(self._clock.seconds(), 2 * self._limit)
+        self._checked_at = self._confirmed_at = node.clock.seconds()
 
     # The quorum.
 
     def confirmed(self) -> None:
         """Note that a majority has just confirmed a leader."""
-        if self._wait.logged and self._core.leader_id is not None:
-            self._log.info(
-                "node {node} has a quorum again, after {seconds:.0f} s: {leader} leads in term {term} and takes writes",
-                node=self._me.node_id,
-                seconds=self._clock.seconds() - self._wait.since,
-                leader=self._who(self._core.leader_id),
-                term=self._core.term,
-            )
-        self._wait = self._new_log_limit()
+        self._confirmed_at = self._clock.seconds()
+        self._problems.resolve(NO_QUORUM)
 
-    def check_quorum(self) -> None:
-        """Log a loss of quorum that lasts longer than an election takes. Call this about every second."""
-        now = self._clock.seconds()
+    def check_quorum(self, seconds: float) -> None:
+        """Report a loss of quorum if no leader was confirmed for ``seconds``. Call this about every second."""
+        now, is_lost = self._clock.seconds(), self._problems.has(NO_QUORUM)
         paused, self._checked_at = now - self._checked_at > self._limit, now
+        if self._me.node_id not in self._core.membership.members or self._lifecycle.leaving or (paused and not is_lost):
+            self._confirmed_at = now
+            self._problems.forget(NO_QUORUM)
+        elif is_lost or now - self._confirmed_at >= seconds:
+            self._report_no_quorum()
+
+    def _report_no_quorum(self) -> None:
         membership = self._core.membership
-        if self._me.node_id not in membership.members or self._lifecycle.leaving or (paused and not self._wait.logged):
-            self._wait = self._new_log_limit()
-            return
         missing = self._peers.missing() & membership.all_voters
-        moved = ""
-        if sought_at := self._book.sought_at():
-            moved = (
-                f"Node {self._me.node_id} is at {self._me.address}, but its cluster looks for it at {sought_at}. "
-                f"What to do: {self._book.remedy()}"
-            )
-        reason = moved or "Enough voters respond, but no leader is confirmed: see their logs"
+        who = ", ".join(map(self.who, sorted(missing)))
+        reason = "Enough voters respond, but no leader is confirmed"
         if not has_quorum(membership, membership.all_voters - missing):
-            who = ", ".join(map(self._who, sorted(missing)))
-            self._missing = f"Missing: {who}. {_needed(membership)}"
-            reason = f"{self._missing}. {moved}" if moved else self._missing
+            reason = f"Missing: {who}. {_needed(membership)}"
         elif missing and self._me.node_id not in membership.all_voters:  # a learner calls no member but the leader
-            reason = f"Missing: {', '.join(map(self._who, sorted(missing)))}, which led last"
-        # If enough voters have come back, an election is under way, which is no news.
-        if self._wait.should_log(now, self._missing):
-            since = self._wall_clock() - now + self._wait.since
-            self._log.error(
-                "node {node} has had no quorum since {since} ({seconds:.0f} s), and refuses writes. {reason}",
-                node=self._me.node_id,
-                since=f"{datetime.fromtimestamp(since, UTC):%Y-%m-%d %H:%M:%S} UTC",
-                seconds=now - self._wait.since,
-                reason=reason,
-            )
+            reason = f"Missing: {who}, which led last"
+        seconds = self._clock.seconds() - self._confirmed_at
+        since = f"{datetime.fromtimestamp(self._wall_clock() - seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"
+        text = f"has had no quorum since {since} ({seconds:.0f} s), and refuses writes. {reason}"
+        self._problems.report(Found(NO_QUORUM, text))
 
     def commit_problem(self) -> str:
         """Return why entries do not commit at this leader, once they have waited for an election timeout; else ''."""
@@ -102,23 +78,6 @@ class Announcements(Part):
         lacking = [str(voter) for voter in sorted(core.membership.all_voters) if durable[voter] < core.last.index]
         return f"writes do not commit, because these voters have not stored them: {', '.join(lacking)}"
 
-    def check_commits(self) -> None:
-        """Log that entries do not commit. Call this about every second."""
-        now, problem = self._clock.seconds(), self.commit_problem()
-        if not problem:
-            if self._commit_wait is not None and self._core.leads:
-                self._log.info("writes commit again at node {node}", node=self._me.node_id)
-            self._commit_wait = None
-            return
-        self._commit_wait = self._commit_wait or LogLimit(now, 0.0)
-        if self._commit_wait.should_log(now, problem):
-            self._log.error(
-                "node {node} leads, but for {seconds:.0f} s {problem}. Check their disks, and the links to them",
-                node=self._me.node_id,
-                seconds=self._core.commit_wait(now),
-                problem=problem,
-            )
-
     def stepped_down(self, event: SteppedDown) -> None:
         """Log why this node no longer leads."""
         if event.reason == "stopped":
@@ -128,14 +87,12 @@ class Announcements(Part):
             level,
             "node {node} no longer leads: " + reason,
             node=self._me.node_id,
-            peer=self._who(event.peer),
+            peer=self.who(event.peer),
             term=self._core.term,
             limit=self._limit,
         )
-        since = self._wait.since
-        if event.reason == "no_quorum" and not self._wait.logged and self._clock.seconds() - since >= self._limit:
-            self._wait = LogLimit(since, 0.0)  # an election cannot succeed
-            self.check_quorum()
+        if event.reason == "no_quorum":
+            self.check_quorum(self._limit)  # sooner than usual, because an election cannot succeed
 
     # The members.
 
@@ -156,14 +113,14 @@ class Announcements(Part):
     def fell_back(self, alarm: PeerAlarm) -> None:
         """Log that a peer has lost entries that it had acknowledged."""
         self._log.critical(
-            "{peer} had entries up to {match} and now ends at {last}: its log fell back, and it no longer counts "
-            "towards a quorum. Stop it, empty its data directory, start it again, and replace the member.",
-            peer=self._who(alarm.peer),
+            "{peer} had entries up to {match} and now ends at {last}: its log fell back",
+            peer=self.who(alarm.peer),
             match=alarm.match_index,
             last=alarm.last_index,
         )
 
-    def _who(self, node_id: int) -> str:
+    def who(self, node_id: int) -> str:
+        """Return a member's id, name and address, for messages."""
         member = self._book.member(node_id)
         return f"node {node_id}" if member is None else _label(member)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from twisted.internet.interfaces import IReactorTime
 
-from .._metrics import LoopMetrics
+from ...status import LoopStatus
 
 STALL_SECONDS = 0.05
 """A longer delay counts as a stall. Nothing may block the loop for longer."""
@@ -52,13 +52,13 @@ class LoopProbe:
                 self._worked = self._work()
             self._ask()
 
-    def metrics(self) -> LoopMetrics | None:
+    def metrics(self) -> LoopStatus | None:
         """Return the measured delays, or None if the probe is off."""
         if self._interval <= 0:
             return None
         first = self._clock.seconds() // _PERIOD_SECONDS - _PERIODS
         recent = max((late for period, late in self._recent if period > first), default=0.0)
-        return LoopMetrics(self._interval, self._longest, recent, self._stalls, self._longest_work, self._own_stalls)
+        return LoopStatus(self._interval, self._longest, recent, self._stalls, self._longest_work, self._own_stalls)
 
     def _ask(self) -> None:
         self._due = self._clock.seconds() + self._waits

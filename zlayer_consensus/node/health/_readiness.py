@@ -59,8 +59,7 @@ class Readiness(Part):
         self._clock.callLater(pause, self.start)
         if not self._asking:
             self._ask()
-        self._announcements.check_quorum()
-        self._announcements.check_commits()
+        self._announcements.check_quorum(self._valid)
 
     def _ask(self) -> None:
         self._asking = True

@@ -316,13 +316,9 @@ class Bootstrap(Part):
 
         :param addresses: further peer addresses at which to ask.
         """
-        log_limit = LogLimit(self._clock.seconds(), 0.0)
         where = [*addresses]
         while True:
             self._me.outside, self._me.remedy = lost.text, lost.remedy
-            if log_limit.should_log(self._clock.seconds(), lost.text):
-                line = "node {node} waits: {text}. What to do: {remedy}"
-                self._log.warn(line, node=self._me.node_id, text=lost.text, remedy=lost.remedy)
             await self._lifecycle.sleep(_RETRY_TO)
             for address in dict.fromkeys([*lost.others, *where]):
                 if address == self._me.address:
@@ -385,7 +381,7 @@ class Bootstrap(Part):
                 break
             self._log_waiting(log_limit, "a cluster to join", reasons)
             await self._lifecycle.sleep(next(delays))
-        await self._observers.until(lambda metrics: self._me.node_id in metrics.membership.members)
+        await self._observers.until(lambda status: status.member(self._me.node_id) is not None)
         self._me.outside = self._me.remedy = ""
 
     async def _find_cluster(self, addresses: Sequence[str]) -> list[str] | None:
@@ -408,8 +404,6 @@ class Bootstrap(Part):
                 known = (self._me.name, 0) if own is None else (own.name, own.node_id)
                 await self.adopt(reply.cluster_id, b"", *known)
             if own is None:
-                add = "node {node} waits to be added to the cluster; add it at any member"
-                self._log.info(add, node=self._me.node_id)
                 self._me.outside = "it waits to be added to the cluster"
                 self._me.remedy = f"zconsensus member add {self._me.node_id} {self._me.address}"
             return None

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import cast
+from typing import NamedTuple, cast
 
 from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.python.failure import Failure
@@ -50,10 +50,11 @@ from ...raft import (
     VoteReply,
     VoteRequest,
 )
+from ...status import CallStatus, Status
 from .._context import NodeContext, Part
 from .._driver import Driver
 from .._log_limit import LogLimit
-from .._metrics import CallMetrics
+from .._problems import LINK_FAILING, LINK_SLOW, Found
 from ._address_book import AddressBook
 from ._run_ids import RunIds
 
@@ -81,12 +82,19 @@ _GREET_WAN = 20.0
 class _Silence:
     """A period in which a peer has accepted no message, and the limit on how often that is logged."""
 
-    __slots__ = ("last", "log_limit", "reason")
+    __slots__ = ("last", "log_limit")
 
     def __init__(self, now: float, seconds: float) -> None:
         self.last = now
-        self.reason = ""
         self.log_limit = LogLimit(now, seconds)
+
+
+class _Failures(NamedTuple):
+    """A series of failed requests of one kind: when the first and the last one failed, and why the last one did."""
+
+    first: float
+    last: float
+    reason: str
 
 
 class Peers(Part):
@@ -118,14 +126,15 @@ class Peers(Part):
         self._refusals: dict[int, str] = {}
         """By node id: what is wrong with the peer's last reply."""
         self._silent: dict[int, _Silence] = {}
-        self._failing: dict[tuple[int, str], _Silence] = {}
+        self._failing: dict[tuple[int, str], _Failures] = {}
         """By node id and kind of request: those of ``_BULK`` whose last one got no reply."""
         self._failing_lasts = 6 * node.config.bulk_timeout
         """Seconds after which a failure is forgotten. Forwarded writes are tried only when a client writes."""
         self._slow_round_trips: defaultdict[int, int] = defaultdict(int)
         """By node id: how many heartbeats in a row have taken more than a third of their timeout."""
-        self.calls: defaultdict[int, CallMetrics] = defaultdict(CallMetrics)
+        self.calls: defaultdict[int, CallStatus] = defaultdict(CallStatus)
         """By node id."""
+        self._problems.add_check(self._link_problems)
 
     def members_changed(self) -> None:
         """Forget the calls to former members, and greet new ones."""
@@ -162,42 +171,33 @@ class Peers(Part):
         return result
 
     def _bulk_ended(self, result: RpcReply | Failure, node_id: int, what: str) -> RpcReply | Failure:
-        """Log requests that keep failing although the peer responds to others."""
+        """Record requests that fail although the peer responds to others."""
         now = self._clock.seconds()
         if not isinstance(result, Failure):
-            failing = self._failing.pop((node_id, what), None)
-            if failing is not None and failing.log_limit.logged:
-                self._log.info("{what} to node {peer} works again", what=what, peer=node_id)
+            self._failing.pop((node_id, what), None)
         elif isinstance(result.value, PeerUnreachable) and node_id not in self._silent:
-            failing = self._failing.get((node_id, what))
-            if failing is None or now - failing.last > self._failing_lasts:
-                failing = self._failing[node_id, what] = _Silence(now, self._config.election_timeout_max)
-            failing.last, failing.reason = now, result.value.reason
-            if failing.log_limit.should_log(now, failing.reason):
-                self._log.error(
-                    "{what} to node {peer} keeps failing, although it responds to other requests: {reason}. "
-                    "Check whether the link drops large packets (MTU)",
-                    what=what,
-                    peer=node_id,
-                    reason=failing.reason,
-                )
+            before = self._failing.get((node_id, what))
+            first = now if before is None or now - before.last > self._failing_lasts else before.first
+            self._failing[node_id, what] = _Failures(first, now, result.value.reason)
         return result
 
-    def problems(self) -> dict[str, str]:
-        """Return what keeps failing although the peer responds, and the links that are too slow, with the reasons."""
-        leader, since = self._core.leader_id, self._clock.seconds() - self._failing_lasts
-        found = {
-            f"{what} to node {node_id}": failing.reason
-            for (node_id, what), failing in self._failing.items()
-            if failing.log_limit.logged
-            and failing.last >= since
-            and node_id not in self._silent
-            and leader == (node_id if what == _BULK[ProposeRequest] else self._me.node_id)
-        }
+    def _link_problems(self, status: Status) -> Iterator[Found]:
+        """Yield what keeps failing although the peer responds, and the links that are too slow."""
+        since = self._clock.seconds() - self._failing_lasts
+        for (node_id, what), (first, last, reason) in self._failing.items():
+            is_needed = status.leader_id == (node_id if what == _BULK[ProposeRequest] else status.node_id)
+            lasts = last >= since and last - first >= self._config.election_timeout_max
+            if is_needed and lasts and node_id not in self._silent:
+                task = f"{what} to node {node_id}"
+                yield Found(LINK_FAILING, f"keeps failing at {task}, which responds to other requests: {reason}", task)
+        limit_ms = self._config.control_timeout * 1000
         for node_id, count in self._slow_round_trips.items():
-            if count >= _SLOW_ROUND_TRIPS and leader == self._me.node_id and node_id in self._core.membership.members:
-                found[f"reaching node {node_id} quickly enough"] = self._too_slow()
-        return found
+            if count >= _SLOW_ROUND_TRIPS and status.leader_id == status.node_id and status.member(node_id):
+                text = (
+                    f"has a slow link to node {node_id}: round trips take more than {limit_ms / 3:.0f} ms, and "
+                    f"heartbeats and votes time out after {limit_ms:.0f} ms"
+                )
+                yield Found(LINK_SLOW, text, str(node_id))
 
     def transport(self, node_id: int) -> str:
         """Return how requests get to a member; see :meth:`INetwork.transport`."""
@@ -263,19 +263,10 @@ class Peers(Part):
             self._driver.replied(send.peer, send.message, checked)
 
     def _round_trip(self, node_id: int, seconds: float) -> None:
-        """Count a heartbeat's round trip, and log if they are too long for the timeouts."""
+        """Count a heartbeat's round trip, and how many in a row were too long for the timeouts."""
         self.calls[node_id].round_trips.add(seconds)
         slow = self._slow_round_trips
         slow[node_id] = slow[node_id] + 1 if seconds > self._config.control_timeout / 3 else 0
-        if slow[node_id] == _SLOW_ROUND_TRIPS:
-            self._log.warn("The link to node {peer} is slow: {problem}", peer=node_id, problem=self._too_slow())
-
-    def _too_slow(self) -> str:
-        limit_ms = self._config.control_timeout * 1000
-        return (
-            f"round trips take more than {limit_ms / 3:.0f} ms, and heartbeats and votes time out "
-            f'after {limit_ms:.0f} ms, so elections may fail: set profile = "wan", or longer election timeouts'
-        )
 
     def _unanswered(self, failure: Failure, send: Send) -> None:
         self.calls[send.peer].unanswered += 1

@@ -18,10 +18,11 @@ from twisted.python.failure import Failure
 from ...errors import ConversionError, StateDiverged
 from ...network import MAX_DIGEST_BYTES, MAX_DIGEST_KIND, MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
 from ...raft import MAX_INDEX, EntryKind, NewEntry, RaftCore
+from ...status import DigestStatus
 from ...storage import FunctionStateMachine, IStateDigest
 from .._context import NodeContext, Part
 from .._driver import Driver
-from .._metrics import DigestMetrics
+from .._problems import STATES_DIFFER, Found
 from ..members._peers import Peers
 from ._applied import AppliedState
 from ._digest_comparison import FAILED, describe_difference, majority_digests
@@ -115,8 +116,6 @@ class Digests(Part):
         except CancelledError:
             raise
         except ConversionError as error:
-            if _HASHING not in self._tasks.problems:
-                self._log.error("node {node} cannot compare its state: {error}", node=self._me.node_id, error=error)
             self._tasks.report(_HASHING, error.problem)
         except Exception:  # the application's code may raise anything
             if not self._lifecycle.over:
@@ -156,11 +155,11 @@ class Digests(Part):
     def _newest_index(self) -> int:
         return self._kept[-1].index if self._kept else 0
 
-    def metrics(self) -> DigestMetrics | None:
+    def metrics(self) -> DigestStatus | None:
         """Return how the state compares with the other members', or None if the application has no digest."""
         if not self._kind:
             return None
-        return DigestMetrics(self._kind, self._newest_index, self._agreed, self._alarm, self.alarms)
+        return DigestStatus(self._kind, self._newest_index, self._agreed, self._alarm, self.alarms)
 
     # The comparison with the other members.
 
@@ -185,6 +184,7 @@ class Digests(Part):
                     await self._compare_as_leader(regular)
             else:
                 self._alarm = ""
+                self._problems.forget(STATES_DIFFER)
                 if core.rise_waits_since is not None and len(core.membership.members) == 1:  # nobody can differ
                     self._states_agree(core.rise_waits_since + 1)
                 if (regular or is_fresh) and self._agreed < self._newest_index:
@@ -262,14 +262,12 @@ class Digests(Part):
         return newest if any(at.index == newest for at in self._kept) else 0
 
     def _set_alarm(self, alarm: str) -> None:
-        """Show where members differ, or nothing if they do not. Log when that begins and ends."""
-        if alarm and not self._alarm:
-            self.alarms += 1
-            self._log.critical(
-                "{alarm}. Results may depend on the member, and the cluster's version does not rise", alarm=alarm
-            )
-        elif self._alarm and not alarm:
-            self._log.info("The latest comparison has found no members whose states differ")
+        """Report where members differ, or that they do not."""
+        if alarm:
+            self.alarms += not self._alarm
+            self._problems.report(Found(STATES_DIFFER, f"finds that {alarm}"))
+        else:
+            self._problems.resolve(STATES_DIFFER)
         self._alarm = alarm
 
 

@@ -24,6 +24,7 @@ from ...storage import FunctionStateMachine
 from ...storage.interfaces import ISnapshotWriter, IStateMachineStore
 from .._context import NodeContext, Part
 from .._driver import Driver
+from .._problems import SNAPSHOT_FAILED, Found
 from .._replies import describe
 from ._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
 from ._pauses import Pauses
@@ -67,8 +68,6 @@ class SnapshotBuilder(Part):
         self._aborting: Deferred[None] | None = None
         self._publishing = False
         """Whether the snapshot is being published. It cannot be cancelled then; even a closing store finishes it."""
-        self.problem = ""
-        """Why the last snapshot failed; empty after a success."""
         self._back_off = 1
         """The policy's limits are multiplied by this, so that a failing snapshot is tried ever more rarely."""
 
@@ -217,7 +216,8 @@ class SnapshotBuilder(Part):
                 error = InvariantBroken(f"writing a snapshot failed: {type(error).__name__}: {error}")
             self._lifecycle.fail(error)
         if error is None:
-            self.problem, self._back_off = "", 1
+            self._back_off = 1
+            self._problems.resolve(SNAPSHOT_FAILED)
         self._space.snapshot_ended(covered, failed=isinstance(error, StorageFull | SnapshotFailed))
         for waiter in waiters:
             if waiter.called:
@@ -228,21 +228,13 @@ class SnapshotBuilder(Part):
                 waiter.errback(error)
 
     def _postpone(self, error: StorageFull | SnapshotFailed) -> None:
-        """Log that the snapshot failed, and try again later."""
-        self.problem = str(error)
+        """Report that the snapshot failed, and try again later."""
+        remedy, failure = "", None
         if isinstance(error, StorageFull):
-            self._back_off = 1
-            self._log.critical("A snapshot could not be taken: {error}", error=error)
-            return
-        if not isinstance(error.__cause__, ConversionError):  # its text is enough
-            self._log.failure("The application's snapshot failed", Failure(error.__cause__))
-        self._log.error(
-            "node {node} has no new snapshot: {error}; the node continues, but its log grows, and it tries "
-            "again after {entries} more entries",
-            node=self._me.node_id,
-            error=error,
-            entries=self._back_off * self._config.snapshot_logs_since_last,
-        )
+            self._back_off, remedy = 1, "make room on the disk"
+        elif not isinstance(error.__cause__, ConversionError):  # its text is enough
+            failure = Failure(error.__cause__)
+        self._problems.report(Found(SNAPSHOT_FAILED, f"has no new snapshot: {error}", remedy=remedy, failure=failure))
 
     def abandon(self) -> None:
         """Cancel the snapshot under way, unless it is being published already."""

@@ -329,24 +329,11 @@ class Space(Part):
     def _become_full(self) -> None:
         self.full = True
         self._own_snapshots.start_over()
-        self._log.critical(
-            "the disk of node {node} is full: {free:,} bytes are free, {needed:,} are needed (low_space_bytes, the "
-            "next file of the log and the next snapshot), so {missing:,} are missing. Delete data and compact, or "
-            "make room on the disk: the node then recovers by itself. Until then it hands over leadership if it can, "
-            "and accepts only commands that free space",
-            node=self._me.node_id,
-            free=self.free,
-            needed=self.needed,
-            missing=self.missing_bytes,
-        )
         self._driver.disk_full(True)
 
     def _has_space_again(self) -> None:
         self.full = False
         self._own_snapshots.start_over()
-        self._log.info(
-            "the disk of node {node} has space again ({free:,} bytes are free)", node=self._me.node_id, free=self.free
-        )
         self._driver.disk_full(False)
 
     # Snapshots, and the room for them.

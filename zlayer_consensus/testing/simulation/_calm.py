@@ -31,10 +31,11 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, NotLeader, OutcomeUnknown, Overloaded
-from ...node import ConsensusNode, Metrics
+from ...node import ConsensusNode
 from ...node._upgrades import shapes_in
 from ...raft import NO_LOG, Role
 from ...raft._non_members import MAX_TERM_JUMP
+from ...status import Status
 from .._memory_network import MemoryNetwork
 from ._checker import Checker
 from ._cluster import Cluster
@@ -448,7 +449,7 @@ class Calm:
     def _leader(self) -> tuple[int, int]:
         return next((m.node_id, m.term) for m in self._metrics() if m.role == "leader")
 
-    def _metrics(self) -> list[Metrics]:
+    def _metrics(self) -> list[Status]:
         """Return the metrics of those nodes in the quorum that are still members."""
         members = self._quorums.committed().members
         found = [process.node.metrics() for process in self._processes() if not process.stopped]
@@ -473,11 +474,13 @@ class Calm:
             return "leader, term, last, durable, commit, applied: " + "; ".join(wrong)
         here = {m.node_id for m in seen}
         down = (self._core & set(self._quorums.committed().members)) - here
-        if down or not leader.leads or leader.membership.joint or leader.transferring:
-            state = f"joint: {leader.membership.joint}, transferring: {leader.transferring}"
+        if down or not leader.leads or leader.joint or leader.transferring:
+            state = f"joint: {leader.joint}, transferring: {leader.transferring}"
             return f"down: {sorted(down)}, leads: {leader.leads}, {state}"
-        if leader.understands != leader.membership.levels and leader.membership.members.keys() <= here:
-            return f"all members understand {leader.understands}, and the cluster works at {leader.membership.levels}"
+        understood = leader.toolkit_level, leader.application_version
+        used = leader.cluster_toolkit_level, leader.cluster_version
+        if understood != used and all(member.id in here for member in leader.members):
+            return f"all members understand {understood}, and the cluster works at {used}"
         full = {m.node_id for m in seen if m.full}
         full |= {peer for peer, p in leader.replication.items() if p.full and peer in here}
         if full:

@@ -17,9 +17,9 @@ export function lags(members) {
   const leader = leaderOf(members);
   if (!leader) return new Map();
   const lag = (member) => {
-    const { match_index: match, state } = leader.status.followers.find((each) => each.node_id === member.id) ?? {};
-    const has = member.data_lost ? 0 : match || state === "snapshot" ? match : member.status?.last;
-    return has == null ? null : Math.max(0, leader.status.last - has);
+    const { match_index: match, state } = leader.status.replication[member.id] ?? {};
+    const has = member.data_lost ? 0 : match || state === "snapshot" ? match : member.status?.last.index;
+    return has == null ? null : Math.max(0, leader.status.last.index - has);
   };
   return new Map(members.filter((each) => each !== leader).map((each) => [each.id, lag(each)]));
 }
@@ -35,13 +35,17 @@ export function withNames(text, names) {
 
 const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 
-/** A remark about a member: its text, and whether it needs attention. Null if there is none. */
-function remark(member, leader) {
+const explain = (name, { text, remedy }) => `${name} ${text}. What to do: ${remedy}`;
+
+/** The remarks about a member, each with its text, and whether it needs attention. */
+function remarksOn(member, leader) {
   const { name, silence, status, votes } = member;
-  if (member.data_lost) return { text: `${name} runs without its data: see its log`, matters: true };
-  if (!responds(member)) return silence && { text: `${name} does not respond`, matters: true };
-  if (status.full) return { text: `The disk of ${name} is full`, matters: true };
-  return leader && status.problem ? { text: `${name}: ${status.problem}`, matters: votes } : null;
+  if (member.data_lost) return [{ text: `${name} runs without its data: see its log`, matters: true }];
+  if (!responds(member)) return silence ? [{ text: `${name} does not respond`, matters: true }] : [];
+  // Without a leader no member is ready, which the verdict explains. Nor is a learner while it catches up.
+  return status.problems
+    .filter(({ kind }) => leader || kind !== "not_ready")
+    .map((problem) => ({ text: explain(name, problem), matters: votes || problem.kind !== "not_ready" }));
 }
 
 /** Count the voters that pass a test, in the quorum with the smallest margin. A joint configuration has two. */
@@ -58,11 +62,11 @@ function weakest({ members, quorums }, test) {
 export function judge(state) {
   const { members, quorums } = state;
   const leader = leaderOf(members);
-  const found = members.map((each) => remark(each, leader)).filter(Boolean);
+  const found = members.flatMap((each) => remarksOn(each, leader));
   const remarks = found.map((each) => each.text);
   if (!quorums.length) {
     const { name, status } = members[0];
-    const summary = status.problem ? `${name} waits: ${status.problem}.` : `${name} is starting.`;
+    const summary = status.problems.length ? explain(name, status.problems[0]) : `${name} is starting.`;
     return { health: "warn", verdict: "Not in a cluster", summary, remarks: [] };
   }
   const { voters, majority, passed, spare } = weakest(state, responds);

@@ -79,7 +79,7 @@ function plot(state) {
   const { members, seconds, node } = state;
   const commit = Math.max(0, ...members.filter((each) => each.status).map((each) => each.status.commit_index));
   const leader = leaderOf(members);
-  const now = { seconds, node, commit, leader: leader?.id, writes: leader?.status.writes, us: leader?.status.write_us };
+  const now = { seconds, node, commit, leader: leader?.id, writes: leader?.status.writes, busy: leader?.status.write_seconds };
   if (before?.node !== node) offset = Date.now() / 1000 - seconds;
   else if (seconds - before.seconds < MIN_RATE_SECONDS) return;
   const time = seconds + offset;
@@ -87,7 +87,7 @@ function plot(state) {
     const rate = Math.max(0, commit - before.commit) / (seconds - before.seconds);
     plots.commits.add(time, new Map([["accent", rate]]));
     const writes = leader && before.leader === leader.id ? now.writes - before.writes : 0;
-    plots.latency.add(time, new Map([["accent", writes > 0 ? (now.us - before.us) / writes / 1000 : null]]));
+    plots.latency.add(time, new Map([["accent", writes > 0 ? (1000 * (now.busy - before.busy)) / writes : null]]));
   }
   const lag = lags(members);
   plots.lag.add(time, new Map([...lag].map(([id, entries]) => [colourOf(id), entries])), [...lag.values()].includes(null));
@@ -149,9 +149,9 @@ function roleOf(member, { quorums }) {
 
 function showMembers(state) {
   const { members } = state;
-  const logs = members.map((each) => each.status).filter((each) => each && each.last > each.purged);
+  const logs = members.map((each) => each.status).filter((each) => each && each.last.index > each.purged);
   const lowest = Math.min(...logs.map((each) => each.purged));
-  const highest = Math.max(...logs.map((each) => each.last));
+  const highest = Math.max(...logs.map((each) => each.last.index));
   const place = (index) => `${(100 * (index - lowest)) / Math.max(1, highest - lowest)}%`;
   const lag = lags(members);
   for (const member of members) {
@@ -170,16 +170,16 @@ function showMembers(state) {
     write(row.term, status ? number.format(status.term) : "–");
     const lacks = lag.get(member.id);
     write(row.lag, lacks === undefined ? "–" : lacks === null ? "?" : number.format(lacks));
-    write(row.disk, status?.needed_bytes ? bytes(status.free_bytes) : "–");
+    write(row.disk, status?.needed_bytes ? bytes(status.free_bytes ?? 0) : "–");
     row.disk.classList.toggle("full", Boolean(status?.full));
     row.kept.hidden = !logs.includes(status);
     row.snapshot.hidden = !status?.snapshot;
     if (status) {
       row.kept.style.left = place(status.purged);
-      row.kept.style.width = `calc(${place(status.last)} - ${place(status.purged)})`;
-      row.snapshot.style.left = place(Math.max(lowest, status.snapshot));
-      const snapshot = status.snapshot ? `snapshot ${number.format(status.snapshot)}` : "no snapshot";
-      write(row.positions, status.last ? `entry ${number.format(status.last)} · ${snapshot}` : "empty");
+      row.kept.style.width = `calc(${place(status.last.index)} - ${place(status.purged)})`;
+      row.snapshot.style.left = place(Math.max(lowest, status.snapshot?.index ?? 0));
+      const snapshot = status.snapshot ? `snapshot ${number.format(status.snapshot.index)}` : "no snapshot";
+      write(row.positions, status.last.index ? `entry ${number.format(status.last.index)} · ${snapshot}` : "empty");
     } else {
       write(row.positions, member.data_lost ? "empty" : "unknown");
     }

@@ -1,0 +1,402 @@
+"""The status of a node.
+
+:meth:`ConsensusNode.metrics <zlayer_consensus.node.ConsensusNode.metrics>` returns a :class:`Status`. Members send the
+same type to each other, ``GET /v1/status`` is its JSON, and the client converts that back. Fields that a program does
+not know are ignored, so a new field needs a default.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct, field
+
+from ._histogram import Histogram
+from .errors import ExitCode
+
+
+class Problem(Struct, frozen=True):
+    """Something that is wrong at a node, and what to do about it.
+
+    :param kind: names the condition, for programs and alerts; see :ref:`problems`.
+    :param severity: ``error``, or ``warning`` if the node still works.
+    :param text: what is wrong, as the rest of a sentence that begins with the node's name.
+    :param consequence: what follows from it, as a sentence; may be empty.
+    :param remedy: what to do.
+    :param subject: the task, member or listener that is concerned, if a kind can occur several times; else empty.
+    :param exit_code: the exit code of a command that reports it.
+    """
+
+    kind: str
+    severity: str
+    text: str
+    consequence: str = ""
+    remedy: str = ""
+    subject: str = ""
+    exit_code: int = ExitCode.HARMLESS.value
+
+
+class LogPosition(Struct, frozen=True, order=True):
+    """The term and the index of an entry in the log."""
+
+    term: int
+    index: int
+
+
+class Member(Struct, frozen=True):
+    """A member of the cluster, as recorded in the configuration.
+
+    :param role: ``voter`` or ``learner``.
+    :param auto_promote: whether a learner becomes a voter once it has caught up.
+    :param former_address: its previous peer address, or empty.
+    :param planned: whether its peer address was set ahead of a move, and it has not replied there yet.
+    :param incarnation: the id of its data directory, in hexadecimal.
+    """
+
+    id: int
+    name: str
+    role: str
+    auto_promote: bool
+    peer_address: str
+    client_address: str
+    former_address: str
+    planned: bool
+    incarnation: str
+
+
+class Membership(Struct, frozen=True):
+    """The members of the cluster; ``joint`` while the voters change."""
+
+    members: tuple[Member, ...]
+    joint: bool
+
+
+class PeerStatus(Struct, frozen=True):
+    """A peer as its leader sees it.
+
+    :param match_index: index up to which its log is durable and known to equal the leader's.
+    :param next_index: index of the next entry to be sent to it.
+    :param state: ``probe``, ``replicate`` or ``snapshot``.
+    :param lag: the number of entries that it lacks.
+    :param last_contact: seconds since it last responded; None if it never did.
+    :param alarmed: whether it has lost acknowledged entries, so that it does not count towards a quorum.
+    :param full: whether its disk is full.
+    :param transport: how requests get to it: ``stream``, ``quic`` or ``http``. It is ``http`` while no stream or QUIC
+        connection is open, as with a member that is down, or behind a proxy that accepts no streams.
+    """
+
+    match_index: int
+    next_index: int
+    state: str
+    lag: int
+    last_contact: float | None
+    alarmed: bool = False
+    full: bool = False
+    transport: str = ""
+
+    def responded_within(self, seconds: float) -> bool:
+        """Return whether the peer has responded in the last ``seconds``."""
+        return self.last_contact is not None and self.last_contact <= seconds
+
+
+class CallStatus(Struct):
+    """Counters for a node's messages to one peer since it started. The node updates the object in place.
+
+    :param round_trips: the time from a heartbeat to its reply.
+    :param unanswered: messages that got no reply or were refused.
+    """
+
+    round_trips: Histogram = field(default_factory=Histogram)
+    unanswered: int = 0
+
+
+class LoopStatus(Struct, frozen=True):
+    """Event loop lag. Times are in seconds.
+
+    If something blocks the loop, the measured delay is at most the true one, and at least that minus ``interval``, or
+    minus 250 ms if the loop was idle before.
+
+    :param interval: the time from one measurement to the next while the loop is busy.
+    :param longest: the longest delay since the start.
+    :param longest_recent: the longest delay of the last minute.
+    :param stalls: how many delays were longer than 50 ms.
+    :param longest_work: the most processor time that the loop's own thread used between two measurements. If a delay
+        was longer, other threads or processes have caused the rest. After an idle interval of 250 ms, only the work
+        that did not fit into it counts. 0 if it is not measured.
+    :param own_stalls: how often the loop's own thread used more than 50 ms between two measurements.
+    """
+
+    interval: float
+    longest: float
+    longest_recent: float
+    stalls: int
+    longest_work: float = 0.0
+    own_stalls: int = 0
+
+
+class DigestStatus(Struct, frozen=True):
+    """How the state compares with the other members'.
+
+    :param kind: the kind of digest; see :class:`~zlayer_consensus.storage.IStateDigest`.
+    :param index: the last entry after which a digest was kept for comparison.
+    :param agreed: the last entry after which this node is known to have had the same state as a majority.
+    :param alarm: at the leader: where members differ; else empty.
+    :param alarms: how often this node has raised such an alarm; each was logged.
+    """
+
+    kind: str
+    index: int
+    agreed: int
+    alarm: str
+    alarms: int
+
+
+class StoreStatus(Struct, frozen=True, kw_only=True):
+    """The key-value store of a node, after the entry ``last_applied``.
+
+    :param compacted_revision: the oldest revision that can be read.
+    :param watches: the watches that are open at this node.
+    :param memory_bytes: the memory that counts towards ``quota_bytes``; see :ref:`quota`.
+    :param digest: a digest of the content, in hexadecimal. Nodes with the same ``last_applied`` have the same. It is
+        None for a client that may not read all keys.
+    """
+
+    revision: int
+    compacted_revision: int
+    keys: int
+    leases: int
+    watches: int
+    memory_bytes: int
+    quota_bytes: int
+    digest: str | None = None
+
+
+class CollectorStatus(Struct, frozen=True):
+    """The garbage collector since the start. Its pauses, in seconds, are part of the event loop's delays.
+
+    :param full: the number of full collections.
+    :param longest_full: the longest of them.
+    :param longest_young: the longest of the other collections.
+    """
+
+    full: int
+    longest_full: float
+    longest_young: float
+
+
+class ClientsStatus(Struct, frozen=True):
+    """The listener for clients.
+
+    :param connections: open connections, of at most ``limit``.
+    :param refused: the requests since the start for which there was no slot or no memory; see :ref:`overload`.
+    """
+
+    connections: int
+    limit: int
+    refused: int
+
+
+class ClientRights(Struct, frozen=True):
+    """What a client may do. The prefixes of keys that it may read and write are percent-encoded."""
+
+    read: tuple[str, ...]
+    write: tuple[str, ...]
+    administer: bool
+
+
+class CertificateStatus(Struct, frozen=True):
+    """The TLS of a listener.
+
+    :param expires_ms: when its certificate or CA expires, in milliseconds since 1970.
+    :param revoked: how many certificates its revocation list has; None without a list.
+    """
+
+    expires_ms: int
+    revoked: int | None
+
+
+class BackupStatus(Struct, frozen=True):
+    """A scheduled backup.
+
+    :param time_ms: when it was due, in milliseconds since 1970.
+    """
+
+    file: str
+    time_ms: int
+
+
+class Status(Struct, frozen=True, kw_only=True):
+    """The state of a node at one moment. Indexes are positions in the log; 0 is before the first entry.
+
+    :param node_id: the node's id. In JSON its name is ``id``.
+    :param version: the version of zlayer-consensus that it runs.
+    :param cluster_id: in hexadecimal; empty while the node belongs to no cluster.
+    :param incarnation: the id of its data directory, in hexadecimal; empty until that is open.
+    :param ready: whether the node is up to date, so that another member may be stopped safely. A ready node has
+        completed a linearizable barrier that started within the last two longest election timeouts, and its log is
+        trusted. A node that is being made a voter is ready once it votes.
+    :param not_ready: a human-readable reason why the node is not ready; empty if it is ready.
+    :param problems: what is wrong at this node, and what to do about it.
+    :param recovered: whether all entries are applied that were known to be committed at the start.
+    :param replacing: whether the application has no state, because a leader's snapshot is being installed.
+    :param stopped: whether the node has stopped, or is about to.
+    :param role: ``learner``, ``follower``, ``pre-candidate``, ``candidate`` or ``leader``.
+    :param voted_for: the id of the node that has this node's vote in ``term``, or None.
+    :param leader_id: the leader as far as this node knows, or None.
+    :param leader_client_address: where clients reach that leader, or None.
+    :param leads: whether this node leads, and has committed an entry of its own term. Only then does it serve reads
+        and accept changes of the membership.
+    :param transferring: the id of the node to which leadership is being transferred, or None.
+    :param members: the members of the effective configuration (as appended), by ascending id.
+    :param joint: whether the voters are being changed.
+    :param replication: the peers by node id, at the leader only.
+    :param commit_index: the commit index that this node knows.
+    :param last: position of the last entry.
+    :param durable: index of the last entry that is durable on this node.
+    :param purged: entries up to this index were removed from the log.
+    :param snapshot: position of the newest snapshot, or None.
+    :param snapshot_bytes: its size.
+    :param application_version: the version of the application that this node runs.
+    :param cluster_version: the version at which the cluster works; see :doc:`/upgrades`.
+    :param toolkit_level: the feature level of zlayer-consensus that this node understands.
+    :param cluster_toolkit_level: the level at which the cluster works.
+    :param held_back_by: at a leader, the members that keep the cluster below the leader's version or level: they run
+        an older version, do not respond, or have ``hold_feature_levels`` set.
+    :param full: whether this node's disk is full.
+    :param free_bytes: free disk space at the last measurement; None before the first.
+    :param needed_bytes: the disk counts as full while less than this is free.
+    :param pending_proposals: proposals that were made at this node, and have no result yet.
+    :param pending_reads: linearizable reads that wait for their result.
+    :param failed_proposals: proposals that were made at this node, and failed or timed out. Commands that the
+        application refuses are not counted.
+    :param writes: how many commands it has executed as the leader, for its own clients and forwarded ones.
+    :param write_seconds: how long these took in total, from their arrival at the leader until they were applied there.
+    :param sessions: the number of client sessions in the state.
+    :param leader_changes: how often this node has learned of a new leader.
+    :param elections: the number of terms in which this node was a candidate.
+    :param term_jumps: how often the term jumped by more than elections can explain; each jump is logged.
+    :param calls: this node's messages to its peers, by node id.
+    :param loop: the event loop's delays; None if they are not measured.
+    :param digest: how the state compares with the other members'; None if the application has no digest.
+
+    The remaining fields are filled only in the response to ``GET /v1/status``.
+
+    :param time_ms: the node's clock, in milliseconds since 1970.
+    :param store: None with another application, and while a snapshot replaces the state.
+    :param collector: None if the node is embedded in another program.
+    :param clients: None if the node has no listener for clients.
+    :param open: whether the node serves all clients without authentication; see :doc:`/security`.
+    :param rights: the rights of each configured client, by name; None unless the caller may administer.
+    :param certificates: for each listener with TLS, ``peer`` and ``client``.
+    :param backup: the newest scheduled backup, or None.
+    """
+
+    node_id: int = field(name="id")
+    name: str = ""
+    version: str = ""
+    cluster_id: str = ""
+    incarnation: str = ""
+    ready: bool = False
+    not_ready: str = ""
+    problems: tuple[Problem, ...] = ()
+    recovered: bool = False
+    replacing: bool = False
+    stopped: bool = False
+
+    role: str = "learner"
+    term: int = 0
+    voted_for: int | None = None
+    leader_id: int | None = None
+    leader_client_address: str | None = None
+    leads: bool = False
+    transferring: int | None = None
+    members: tuple[Member, ...] = ()
+    joint: bool = False
+    replication: dict[int, PeerStatus] = field(default_factory=dict)
+
+    commit_index: int = 0
+    last_applied: int = 0
+    last: LogPosition = LogPosition(0, 0)
+    durable: int = 0
+    purged: int = 0
+    snapshot: LogPosition | None = None
+    snapshot_bytes: int = 0
+
+    application_version: int = 1
+    cluster_version: int = 1
+    toolkit_level: int = 1
+    cluster_toolkit_level: int = 1
+    held_back_by: tuple[int, ...] = ()
+
+    full: bool = False
+    free_bytes: int | None = None
+    needed_bytes: int = 0
+
+    pending_proposals: int = 0
+    pending_reads: int = 0
+    failed_proposals: int = 0
+    writes: int = 0
+    write_seconds: float = 0.0
+    sessions: int = 0
+    leader_changes: int = 0
+    elections: int = 0
+    term_jumps: int = 0
+    calls: dict[int, CallStatus] = field(default_factory=dict)
+    loop: LoopStatus | None = None
+    digest: DigestStatus | None = None
+
+    time_ms: int = 0
+    store: StoreStatus | None = None
+    collector: CollectorStatus | None = None
+    clients: ClientsStatus | None = None
+    open: bool = False
+    rights: dict[str, ClientRights] | None = None
+    certificates: dict[str, CertificateStatus] = field(default_factory=dict)
+    backup: BackupStatus | None = None
+
+    def member(self, node_id: int) -> Member | None:
+        """Return the member with this id, or None."""
+        return next((each for each in self.members if each.id == node_id), None)
+
+    @property
+    def voter_ids(self) -> frozenset[int]:
+        """The ids of the voters; both old and new while the configuration is joint."""
+        return frozenset(each.id for each in self.members if each.role == "voter")
+
+
+class MemberReport(Struct, frozen=True, kw_only=True):
+    """A member, as another member finds it at its peer address.
+
+    :param votes: whether it is a voter.
+    :param status: the last status that it has sent, or None.
+    :param age: seconds since then, or None.
+    :param silence: why it has not replied to the last request; None if it has.
+    :param data_lost: whether it runs with another data directory than the cluster knows.
+    """
+
+    id: int
+    name: str
+    votes: bool
+    peer_address: str
+    client_address: str
+    status: Status | None
+    age: float | None
+    silence: str | None
+    data_lost: bool
+
+
+class ClusterStatus(Struct, frozen=True, kw_only=True):
+    """The status of all members, as one of them has collected it.
+
+    :param cluster: the cluster's name.
+    :param node: the id of the member that has collected it.
+    :param seconds: that member's monotonic clock.
+    :param quorums: the ids of the voters. While the voters change, there are two lists, and each needs a majority.
+    :param store: that member's store, without its digest.
+    """
+
+    cluster: str
+    cluster_id: str
+    node: int
+    seconds: float
+    quorums: tuple[tuple[int, ...], ...]
+    members: tuple[MemberReport, ...]
+    store: StoreStatus | None
