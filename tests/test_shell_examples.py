@@ -52,7 +52,7 @@ curl() {  # the page's session 17 has another number here
 }
 touch session
 zconsensus init trial node-1 node-2 node-3
-zconsensus init trial --join 127.0.0.1:7001 --first-id 4 node-4
+zconsensus init trial --join 127.0.0.1:7001 node-4
 sed -i '/^.tls.client/,/^$/d' trial/*/node.toml
 for n in 1 2 3 4; do twistd -n --pidfile= zconsensus --config trial/node-$n/node.toml >>log.txt 2>&1 & done
 zconsensus status --wait

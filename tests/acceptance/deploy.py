@@ -134,7 +134,7 @@ def kubernetes(image: Image) -> None:
     certificates = certificates.replace("zconsensus-2;", "zconsensus-3;")
     subprocess.run(["bash", "-e", "-c", KUBECTL + certificates], check=True)
     pods.append(pod(image, objects, names, 3))
-    until(lambda: pods[0].run("zconsensus", "member", "add", "4", f"{names[3]}:7001", *CONFIG))
+    until(lambda: pods[0].run("zconsensus", "member", "add", "zconsensus-3", f"{names[3]}:7001", *CONFIG))
 
     pods[1].stop()
     shutil.rmtree(Path("zconsensus-1", "data"))

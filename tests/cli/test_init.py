@@ -103,6 +103,25 @@ class InitTests(CliTestCase):
         self.assertEqual((config.node_id, config.join, config.peer_address), (7, ("10.0.0.1:7001",), "10.0.0.2:7001"))
         self.assertIn("exists already; move it away, or renew", self.init("a=10.0.0.1", exit_code=2))
 
+    def test_joining_nodes_get_ids_that_were_never_used(self) -> None:
+        """The folder of a removed member may be gone, but its id stays taken."""
+        join = ("--join", "127.0.0.1:7001")
+        self.init("a", "b")
+        self.assertIn("zconsensus member add d 127.0.0.1:7004 ", self.init("c", "d", *join))
+        self.assertEqual([self.config(name).node_id for name in "cd"], [3, 4])
+        shutil.rmtree(self.root / "cluster" / "d")
+        self.init("e", *join)
+        self.init("f", *join, "--first-id", "9")
+        self.init("g", *join, "--first-id", "7")
+        self.assertIn("zconsensus member add 10 ", self.init("1", *join))  # "member add 1" would mean an id
+        self.assertEqual([self.config(name).node_id for name in "efg1"], [5, 9, 7, 10])
+
+    def test_joining_needs_an_id_if_init_has_not_assigned_the_others(self) -> None:
+        self.run_program("certs", self.root / "cluster", "a=10.0.0.1")
+        self.assertIn("give --first-id", self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", exit_code=2))
+        (self.root / "cluster" / "last-id").write_text("many")
+        self.assertIn("last-id must contain", self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", exit_code=2))
+
     def test_a_node_that_comes_later_has_the_ports_of_the_others(self) -> None:
         for name, hosts, ports in (
             ("here", ("", ""), (2103, 3103)),
@@ -139,8 +158,8 @@ class InitTests(CliTestCase):
         said = self.init("--compose", "a", "b")
         self.assertIn("docker compose exec a zconsensus status --wait --config /etc/zconsensus/node.toml", said)
         self.assertEqual([each.peer_address for each in self.config("b").members], ["a:7001", "b:7001"])
-        said = self.init("--compose", "c", "--join", "a:7001", "--first-id", "3")
-        self.assertIn("docker compose exec a zconsensus member add 3 c:7001 --config /etc/", said)
+        said = self.init("--compose", "c", "--join", "a:7001")
+        self.assertIn("docker compose exec a zconsensus member add c c:7001 --config /etc/", said)
 
     def test_refused(self) -> None:
         for arguments, reason in (
@@ -150,7 +169,8 @@ class InitTests(CliTestCase):
             (("a=10.0.0.1", "b"), "for every node, or for none"),
             (("a=0.0.0.0",), "is an address to listen on"),
             (("tokens",), "cannot be named tokens"),
-            (("a", "--join", "10.0.0.1:7001"), "belong together"),
+            (("a", "--first-id", "4"), "--first-id needs --join"),
+            (("last-id",), "cannot be named last-id"),
             (("a", "b", "--client-port", "7002"), "too close"),
             (("a", "--token", "operator:read"), "no client may administer"),
             (("a", "--token", "shop:rw"), "'rw' is not read, write"),

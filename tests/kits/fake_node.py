@@ -244,7 +244,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
 
     def add_learner(
         self,
-        node_id: int,
+        node_id: int | str,
         address: str,
         client_address: str = "",
         *,
@@ -254,19 +254,21 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy takes it for a C
         forward: bool | None = None,
     ) -> Deferred[Membership]:
         self.calls.append(("add_learner", node_id, blocking, auto_promote, timeout))
+        node_id = int(str(node_id).removeprefix("node-"))
         return self._change(
             forward, AddLearner(Member(node_id, bytes([node_id]) * 16, address, client_address), auto_promote)
         )
 
     def add_voter(
         self,
-        node_id: int,
+        node_id: int | str,
         address: str | None = None,
         client_address: str = "",
         *,
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> Deferred[Membership]:
+        node_id = int(str(node_id).removeprefix("node-"))
         changes: list[Any] = []
         if address is not None:
             member = Member(node_id, bytes([node_id]) * 16, address, client_address)

@@ -31,6 +31,8 @@ _FILES = "/etc/zconsensus"
 _CONTAINER_USER = 10001
 """As in docs/deploy/Containerfile."""
 _CLIENTS = "clients.toml"
+_LAST_ID = "last-id"
+"""The file with the highest id that was assigned. The folders do not tell: that of a removed member may be gone."""
 
 _NODE_SERVICE = f"""\
 [Unit]
@@ -253,7 +255,7 @@ def setup_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.option("--compose", is_flag=True, help="The nodes are Docker Compose services with these names.")
 @click.option("--join", multiple=True, metavar="HOST:PORT", help="A running member of the cluster that the nodes join.")
 @click.option(
-    "--first-id", type=click.IntRange(1, 1 << 62), metavar="ID", help="With --join: an id that no member has ever had."
+    "--first-id", type=click.IntRange(1, 1 << 62), metavar="ID", help="With --join: by default the next unused id."
 )
 def init_command(
     directory: str,
@@ -273,7 +275,7 @@ def init_command(
     \b
       zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3
       zconsensus init trial node-1 node-2 node-3
-      zconsensus init cluster --join 10.0.0.1:7001 --first-id 4 node-4=10.0.0.4
+      zconsensus init cluster --join 10.0.0.1:7001 node-4=10.0.0.4
 
     A client's rights are read and write for all keys, read=PREFIX and write=PREFIX for some keys, and administer.
     "NAME" alone may read and write, and "NAME:" has no rights, which is enough for monitoring. The nodes require tokens
@@ -283,17 +285,17 @@ def init_command(
       --token shop:read=shop/,read=prices/,write=shop/ --token backups:read --token prometheus:
 
     The certificate authority (CA) is kept in DIRECTORY/authority: anyone who has its key can join the cluster. With
-    --join, use the same DIRECTORY again; the ports are then by default those of the nodes in it. No file is
-    overwritten.
+    --join, use the same DIRECTORY again; by default, the nodes then get the next ids, and the ports of the nodes in it.
+    The files of existing nodes are not changed.
     """
-    if bool(join) != (first_id is not None):
-        raise click.UsageError("--join and --first-id belong together")
+    if first_id and not join:
+        raise click.UsageError("--first-id needs --join")
     for address in join:
         if rule := address_rule(address):
             raise click.UsageError(f"--join {address} {rule}")
     if compose:
         nodes = tuple(node if "=" in node else f"{node}={node}" for node in nodes)
-    setup = Setup(directory, nodes, clients, peer_port, client_port, join, first_id or 1, compose)
+    setup = Setup(directory, nodes, clients, peer_port, client_port, join, first_id, compose)
     setup.write()
     click.echo(setup.instructions())
 
@@ -315,11 +317,18 @@ class Setup:
         peer_port: int | None,
         client_port: int | None,
         join: Sequence[str] = (),
-        first_id: int = 1,
+        first_id: int | None = None,
         compose: bool = False,
         restored: bool = False,
     ) -> None:
         self._directory, self._join, self._compose, self._restored = directory, join, compose, restored
+        self._last_id = _last_id(directory)
+        if join and not first_id and not self._last_id:
+            raise click.UsageError(
+                f"{directory} has no record of the members' ids; name the directory that zconsensus init wrote for the "
+                "cluster, or give --first-id with an id that no member has ever had"
+            )
+        first_id = first_id or (self._last_id + 1 if join else 1)
         existing = min(glob.glob(os.path.join(glob.escape(directory), "*", "node.toml")), default="node.toml")
         ports = _ports(existing) if join else {}
         self.nodes = _nodes(
@@ -352,6 +361,8 @@ class Setup:
         # A joining node needs the existing directory: members trust only its CA, and only it has the clients' tokens.
         authority = CertificateAuthority(self._directory, create=not self._join)
         authority.issue({node.name: [node.host] for node in self.nodes}, lifetime=timedelta(days=365))
+        with open(os.path.join(self._directory, _LAST_ID), "w", encoding="utf-8") as file:
+            file.write(f"{max(self._last_id, self.nodes[-1].node_id)}\n")
         tokens = os.path.join(self._directory, "tokens")
         for client in self._clients:
             _make_token(tokens, client.name)
@@ -406,7 +417,11 @@ class Setup:
             lines.append(f"With these tokens, a client may do anything; keep them for operators: {tokens}")
         if join:
             lines.append("Then add them to the cluster, with the configuration file of a member:")
-            lines += [f"  {tool} member add {node.node_id} {node.peer} --config {config}" for node in nodes]
+            for node in nodes:
+                ambiguous = node.name.isdecimal() or node.name.startswith("-")
+                lines += [
+                    f"  {tool} member add {node.node_id if ambiguous else node.name} {node.peer} --config {config}"
+                ]
         else:
             lines += ["Then check their status:", f"  {tool} status --wait --config {config}"]
         return "\n".join(lines)
@@ -432,8 +447,8 @@ def _nodes(arguments: Sequence[str], first_id: int, peer_port: int, client_port:
     for node_id, argument in enumerate(arguments, first_id):
         name, _, given = argument.partition("=")
         check_name(name)
-        if name in ("tokens", _CLIENTS):
-            raise click.UsageError(f"a node cannot be named {name}, which belongs to the clients")
+        if name in ("tokens", _CLIENTS, _LAST_ID):
+            raise click.UsageError(f"a node cannot be named {name}, which is reserved for other files")
         host = checked_host(given or _HERE)
         place = f"[{host}]" if ":" in host else host
         # On one machine, each node needs ports of its own.
@@ -469,6 +484,18 @@ def _ports(path: str) -> dict[str, int]:
             # As in _nodes: on one machine, the port follows from the node's id.
             ports[name] = int(found[1]) - (config["node"].get("id", 1) - 1 if found[2] else 0)
     return ports
+
+
+def _last_id(directory: str) -> int:
+    """Return the highest id that a node in the directory has ever had, or 0 if there is no record of it."""
+    path = os.path.join(directory, _LAST_ID)
+    try:
+        with open(path, encoding="utf-8") as file:
+            return int(file.read())
+    except FileNotFoundError:
+        return 0
+    except ValueError:
+        raise click.UsageError(f"{path} must contain the highest id that was given to a node") from None
 
 
 def _known_clients(directory: str) -> str:

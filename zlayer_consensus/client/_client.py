@@ -174,7 +174,7 @@ class ConsensusClient(KeyValueClient):
 
     def add_member(
         self,
-        node_id: int,
+        node_id: int | str,
         peer_address: str,
         client_address: str = "",
         *,
@@ -185,6 +185,7 @@ class ConsensusClient(KeyValueClient):
     ) -> Deferred[Membership]:
         """Add a node, which must already run.
 
+        :param node_id: the node's id, or its name.
         :param peer_address: where the other members reach it.
         :param client_address: where clients reach it; by default the address that the node advertises.
         :param voter: promote it to voter as soon as it has caught up, and wait for that.
@@ -192,7 +193,8 @@ class ConsensusClient(KeyValueClient):
         :param wait: for a learner: whether to wait until it has caught up.
         :raises MembershipRefused: for a reason that :doc:`http-api` explains.
         """
-        body: dict[str, Any] = {"id": node_id, "peer_address": peer_address, "client_address": client_address}
+        body: dict[str, Any] = {"name" if isinstance(node_id, str) else "id": node_id}
+        body |= {"peer_address": peer_address, "client_address": client_address}
         body |= {"role": "voter"} if voter else {"auto_promote": auto_promote, "wait": wait}
         return self._post("/v1/members", body, timeout).addCallback(_membership)
 

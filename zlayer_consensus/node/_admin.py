@@ -112,12 +112,13 @@ class Admin(Part):
             return await self._transfer(operation.target, budget)
         await self._until_ready(budget)
         match operation:
-            case ops.AddLearner(node_id, address, client_address, blocking, auto_promote):
+            case ops.AddLearner(node, address, client_address, blocking, auto_promote):
+                node_id = await self._id_of(budget, node, address)
                 await self._add(budget, node_id, address, client_address, auto_promote)
                 if blocking:
                     await self._until_caught_up(node_id, budget)
-            case ops.AddVoter(node_id, address, client_address):
-                await self._add_voter(budget, node_id, address, client_address)
+            case ops.AddVoter(node, address, client_address):
+                await self._add_voter(budget, await self._id_of(budget, node, address), address, client_address)
             case ops.RemoveVoter(node_id, retain, force):
                 await self._remove_voter(budget, node_id, retain, force)
             case ops.RemoveLearner(node_id):
@@ -162,6 +163,17 @@ class Admin(Part):
         return await budget.limit(token, OutcomeUnknown(f"leadership was not transferred within {budget.seconds:g} s"))
 
     # Learners and voters.
+
+    async def _id_of(self, budget: _Budget, node: int | str, address: str | None) -> int:
+        """Return the id of a node that is given by its id or its name. Without an address, it must be a member."""
+        if isinstance(node, int):
+            return node
+        if address is not None:
+            return await self._book.id_at(address, node, self._reply_timeout(budget))
+        for member in self._core.membership.members.values():
+            if member.name == node:
+                return member.node_id
+        raise MembershipRefused("unknown_member", f"no member is called {node}")
 
     async def _add_voter(self, budget: _Budget, node_id: int, address: str | None, client_address: str) -> None:
         membership = self._core.membership

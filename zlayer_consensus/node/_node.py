@@ -680,7 +680,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
     def add_learner(
         self,
-        node_id: int,
+        node_id: int | str,
         address: str,
         client_address: str = "",
         *,
@@ -691,6 +691,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     ) -> Deferred[Membership]:
         """Add a node as a member without a vote. It must be running, because the leader asks it for its identity.
 
+        :param node_id: the node's id, or its name.
         :param address: where the other members reach it.
         :param client_address: where clients reach it; by default the address that the node advertises.
         :param blocking: also wait until it has caught up.
@@ -701,7 +702,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
     def add_voter(
         self,
-        node_id: int,
+        node_id: int | str,
         address: str | None = None,
         client_address: str = "",
         *,
@@ -713,6 +714,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         If that takes longer than ``timeout``, the call fails with :class:`~zlayer_consensus.errors.OutcomeUnknown`, but
         a new node is still promoted when it has caught up, whichever node leads by then.
 
+        :param node_id: the node's id, or its name.
         :param address: where the other members reach it. None for a node that is a member already, and does not move.
         :param client_address: where clients reach it; by default the address that the node advertises.
         """

@@ -29,7 +29,7 @@ class AddLearner(Operation, frozen=True):
     """Add a member without a vote."""
 
     name = "add_learner"
-    node_id: int
+    node_id: int | str
     address: str
     client_address: str
     blocking: bool
@@ -40,7 +40,7 @@ class AddVoter(Operation, frozen=True):
     """Add a voter, or promote a learner."""
 
     name = "add_voter"
-    node_id: int
+    node_id: int | str
     address: str | None
     client_address: str
 

@@ -311,6 +311,10 @@ class ClusterCommandTests(RemoteTestCase):
         self.assertIn("there is no member 4; the members are: 1", missing)
         self.run_program("member", "add", 5, "10.0.0.5", exit_code=2)
 
+    def test_member_add_takes_a_name(self) -> None:
+        self.assertRegex(self.run_program("member", "add", "node-4", "10.0.0.4:7000").stdout, "(?m)^  4  node-4  voter")
+        self.assertIn("letters, digits", self.run_program("member", "add", "a/b", "10.0.0.5:7000", exit_code=2).stderr)
+
     def test_changes_without_a_majority(self) -> None:
         """They would wait for minutes. A pause in which a leader is elected is no reason to refuse them."""
         self.node.leader_id, self.node.not_ready, self.cluster.down = None, "no leader is known", {TWO, THREE}

@@ -652,11 +652,14 @@ class MemberTests(ApiTestCase):
             ({"auto_promote": 1}, "auto_promote"),
             ({"role": "voter", "wait": True}, "wait"),
             ({"weight": 1}, "weight"),
+            ({"name": "node-4"}, "id"),
+            ({"id": None}, "id"),
+            ({"id": None, "name": "a/b"}, "name"),
         ):
             answer = self.ask_json("POST", "/v1/members", {**good, **change})
             self.assertEqual(self.expect_error(answer, 400, "invalid_field")["field"], field)
         self.assertEqual(
-            self.expect_error(self.ask_json("POST", "/v1/members", {}), 400, "invalid_field")["field"], "id"
+            self.expect_error(self.ask_json("POST", "/v1/members", {}), 400, "invalid_field")["field"], "peer_address"
         )
         self.expect_error(self.ask("DELETE", "/v1/members/x"), 400, "invalid_path")
         self.expect_error(self.ask("DELETE", "/v1/members/" + "9" * 30), 400, "invalid_path")

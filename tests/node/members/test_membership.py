@@ -60,6 +60,22 @@ class MembershipTests(NodeTestCase):
         membership = self.cluster.result(self.follower.remove_voter(4, retain=True))
         self.assertEqual((membership.voters, membership.learners), ({1, 2, 3}, {4}))
 
+    def test_a_node_is_added_by_its_name(self) -> None:
+        """The call may be repeated, and forwarded, like one with an id."""
+        node = self.blank()
+        for _ in range(2):
+            self.assertEqual(self.cluster.result(self.follower.add_learner("node-4", node.address)).learners, {4})
+        self.assertEqual(self.cluster.result(self.follower.add_voter("node-4")).voters, {1, 2, 3, 4})
+        self.assertIn(5, self.cluster.result(self.lead.add_voter("node-5", self.blank(5).address)).voters)
+
+    def test_a_node_with_another_name_is_not_added(self) -> None:
+        node = self.blank()
+        refused = self.cluster.error(self.lead.add_voter("db-d", node.address), MembershipRefused)
+        self.assertEqual(refused.reason, "wrong_node")
+        self.assertEqual(refused.detail, f"node 4 (node-4) responds at {node.address}, not node db-d")
+        self.assertEqual(self.cluster.error(self.lead.add_voter("db-d"), MembershipRefused).reason, "unknown_member")
+        self.assertEqual(self.lead.learner_ids, set())
+
     def test_promotion_at_a_follower_that_lags(self) -> None:
         """A member is promoted where the leader knows it to be, whatever the node that was asked has heard."""
         node = self.cluster.make(4)

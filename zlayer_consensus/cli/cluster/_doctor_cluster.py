@@ -350,7 +350,7 @@ def _few_voters(cluster: _Cluster) -> Iterator[Finding]:
             "The cluster",
             f"has only {amount(voters, 'voter')}",
             "The next loss stops it.",
-            "add members until there are three: zconsensus init DIRECTORY --join HOST:PORT --first-id ID NAME=HOST, "
+            "add members until there are three: zconsensus init DIRECTORY --join HOST:PORT NAME=HOST, "
             "which prints the next steps",
         )
 

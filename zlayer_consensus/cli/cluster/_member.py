@@ -14,6 +14,7 @@ from twisted.internet.task import LoopingCall, deferLater
 from ..._addresses import address_rule
 from ...client import ConsensusClient, Member, Membership
 from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused
+from ...raft import name_rule
 from .._exit import CommandFailed
 from .._options import YES
 from .._output import Output, confirmed, printable
@@ -57,6 +58,14 @@ def _address(_ctx: click.Context, _param: click.Parameter, value: str | None) ->
     if rule is not None:
         raise click.BadParameter(f"{value!r} {rule}")
     return value or ""
+
+
+def _new_member(ctx: click.Context, param: click.Parameter, value: str) -> int | str:
+    if value.isdecimal():
+        return click.IntRange(1, (1 << 63) - 1).convert(value, param, ctx)
+    if rule := name_rule(value):
+        raise click.BadParameter(f"{value!r} {rule}")
+    return value
 
 
 async def _find(client: ConsensusClient, wanted: str) -> Member:
@@ -104,7 +113,7 @@ def _show(membership: Membership, out: Output) -> None:
 
 
 async def _with_progress(
-    client: ConsensusClient, wanted: int, change: Awaitable[Membership], out: Output
+    client: ConsensusClient, wanted: int | str, change: Awaitable[Membership], out: Output
 ) -> Membership:
     """Wait for a membership change, and show how far the new member has caught up."""
     with out.progress(100, f"node {wanted} catches up") as advance:
@@ -116,7 +125,8 @@ async def _with_progress(
                 status = await client.status(timeout=1)
             except ConsensusError:
                 return
-            peer = status.replication.get(wanted)
+            node_id = next((each.id for each in status.members if wanted in (each.id, each.name)), 0)
+            peer = status.replication.get(node_id)
             if peer is not None and status.last.index:
                 percent = min(99, 100 * peer.match_index // status.last.index)
                 advance(max(0, percent - shown))
@@ -170,30 +180,30 @@ def list_command(remote: Remote, out: Output) -> None:
 
 
 @member_command.command("add")
-@click.argument("node_id", metavar="ID", type=click.IntRange(1, (1 << 63) - 1))
+@click.argument("node", callback=_new_member)
 @click.argument("peer_address", metavar="PEER", callback=_address)
 @click.argument("client_address", metavar="[CLIENT]", required=False, callback=_address)
 @click.option("--learner", is_flag=True, help="Give it no vote. It only keeps a copy.")
 @cluster_command
 def add_command(
-    remote: Remote, out: Output, node_id: int, peer_address: str, client_address: str, learner: bool
+    remote: Remote, out: Output, node: int | str, peer_address: str, client_address: str, learner: bool
 ) -> None:
     """Add a node as a member, and wait until it has caught up and votes.
 
-    The node must already be running, with the addresses of members in cluster.join. PEER is its address for the other
-    members, and CLIENT its address for clients, both as host:port. A removed id can never be used again.
+    NODE is its name or its id. It must already be running, with the addresses of members in cluster.join. PEER is its
+    address for the other members, and CLIENT its address for clients, both as host:port.
 
     \b
-      zconsensus member add 4 10.0.0.4:7001
+      zconsensus member add node-4 10.0.0.4:7001
     """
 
     async def add(client: ConsensusClient) -> Membership:
         def change() -> Deferred[Membership]:
             return client.add_member(
-                node_id, peer_address, client_address, voter=not learner, wait=learner, timeout=remote.long_timeout
+                node, peer_address, client_address, voter=not learner, wait=learner, timeout=remote.long_timeout
             )
 
-        return await _with_progress(client, node_id, _once_it_responds(client, change, remote, out), out)
+        return await _with_progress(client, node, _once_it_responds(client, change, remote, out), out)
 
     _show(_change(remote, add), out)
 

@@ -15,6 +15,7 @@ from ...errors import TargetMismatch
 from ...kv import Right
 from ...node import ConsensusNode
 from ...node.health._status import members_of
+from ...raft import name_rule
 from ..config._clients import Clients
 from ._access import Policy, principal_of
 from ._components import Components
@@ -39,6 +40,7 @@ def _optional_address_rule(address: str) -> str | None:
 
 
 _NodeId = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
+_Name = Annotated[str, Meta(description="a name"), name_rule]
 _Address = Annotated[str, Meta(description="an address, host:port"), address_rule]
 _OptionalAddress = Annotated[str, Meta(description="an address, host:port"), _optional_address_rule]
 
@@ -48,8 +50,9 @@ class _NoFields(Struct):
 
 
 class _NewMember(Struct):
-    id: _NodeId
     peer_address: _Address
+    id: _NodeId | None = None
+    name: _Name | None = None
     client_address: _OptionalAddress = ""
     role: Literal["learner", "voter"] = "learner"
     auto_promote: bool | None = None
@@ -132,7 +135,10 @@ class AdminApi:
         """Serve ``POST /v1/members``."""
         keywords = Options(request.uri, _OPTIONS).keywords
         body = read_json(request, _NewMember)
-        member = body.id, body.peer_address, body.client_address
+        node = body.id or body.name
+        if not node or (body.id and body.name):
+            raise invalid_field("id", "or name must be given, but not both")
+        member = node, body.peer_address, body.client_address
         if body.role == "voter":
             if body.auto_promote is not None or body.wait is not None:
                 name = "wait" if body.auto_promote is None else "auto_promote"

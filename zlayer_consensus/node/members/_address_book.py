@@ -176,6 +176,17 @@ class AddressBook(Part):
             raise _wrong_node(f"a node of another cluster ({reply.cluster_id.hex()})", node_id, address)
         return reply
 
+    async def id_at(self, address: str, name: str, timeout: float) -> int:
+        """Return the id of the node at an address, which must have a certain name.
+
+        :raises MembershipRefused: as for :meth:`verify`.
+        """
+        # Ask for any name: with TLS, another name would fail the handshake, which hides who is there.
+        reply = await self._who_is_at(name, address, "", timeout)
+        if reply.name != name:
+            raise _wrong_node(f"node {reply.node_id} ({reply.name})", name, address)
+        return reply.node_id
+
     async def find(self, member: Member) -> IdentifyReply:
         """Return the identity of a member, from where it responds: at its address, or wherever else it may be.
 
@@ -238,8 +249,8 @@ class AddressBook(Part):
             return "is waiting to bootstrap a cluster"
         return ""
 
-    async def _who_is_at(self, node_id: int, address: str, name: str, timeout: float = 0.0) -> IdentifyReply:
-        """Return the identity of the node at an address where ``node_id`` is expected."""
+    async def _who_is_at(self, node_id: int | str, address: str, name: str, timeout: float = 0.0) -> IdentifyReply:
+        """Return the identity of the node at an address where ``node_id``, an id or a name, is expected."""
         try:
             # Ask for any node, because a node that gets a message for another one logs a warning.
             return await self.identify(address, name=name, timeout=timeout)
@@ -371,5 +382,5 @@ class AddressBook(Part):
         return found
 
 
-def _wrong_node(who: str, node_id: int, address: str) -> MembershipRefused:
+def _wrong_node(who: str, node_id: int | str, address: str) -> MembershipRefused:
     return MembershipRefused("wrong_node", f"{who} responds at {address}, not node {node_id}")
