@@ -24,6 +24,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus._encoding._plain import MAX_DEPTH
+from zlayer_consensus.storage import FunctionStateMachine
 from zlayer_consensus.types import ConversionError, RaftTypes, declare_raft_types
 
 
@@ -229,7 +230,32 @@ class PlainTests(SynchronousTestCase):
         deep: list[Any] = []
         for _ in range(MAX_DEPTH - 1):
             deep = [deep]
-        self.assertEqual(types.decode_request(types.encode_request(deep)), deep)
+        self.assertEqual(types.decode_response(types.encode_response(deep)), deep)
+
+    def test_deepest_request_fits_into_a_state_that_is_32_deep(self) -> None:
+        def nested(depth: int, value: Any) -> Any:
+            return nested(depth - 1, [value]) if depth else value
+
+        class Box:
+            def __init__(self, value: Any) -> None:
+                self.value = value
+
+            def __eq__(self, other: Any) -> bool:
+                return bool(self.value == other.value)
+
+            __hash__ = object.__hash__
+
+        def configure(converter: Any) -> None:
+            converter.register_unstructure_hook(Box, lambda box: box.value)
+            converter.register_structure_hook(Box, lambda value, _: Box(value))
+
+        kinds: list[tuple[Any, Any]] = [(Any, list), (list[Any], list), (Box, Box)]
+        for kind, make in kinds:
+            types = declare_raft_types(kind, configure=configure)
+            types.encode_request(make(nested(32, 1)))
+            error = self.assertRaises(ConversionError, types.encode_request, make(nested(33, 1)))
+            self.assertIn("nested deeper than 32", str(error))
+        self.assertTrue(list(FunctionStateMachine(nested(32, nested(32, 1)), lambda state, command: None).snapshot()))
 
     def test_garbage_is_refused(self) -> None:
         types = declare_raft_types()

@@ -8,6 +8,7 @@ from typing import Any, Generic
 from typing_extensions import TypeForm, TypeVar
 
 from ._encoding._cbor import MANY_ITEMS
+from ._encoding._plain import MAX_REQUEST_DEPTH
 from ._encoding.typed import Codec, Configure, codec_for
 from .errors import ConversionError
 
@@ -53,7 +54,7 @@ def declare_raft_types(
 
     A type is one of:
 
-    - ``Any``, the default: plain values, nested up to 64 deep, of None, bool, int, float, str, bytes,
+    - ``Any``, the default: plain values, which are None, bool, int, float, str, bytes,
       list, tuple, dict, set, frozenset, ``Counter``, ``deque``, ``Decimal``, ``UUID``, ``date``, ``timedelta``, and
       ``datetime`` and ``time`` without a zone or with a fixed offset from UTC.
     - ``bytes``: passed through unchanged, without CBOR. This is the fastest.
@@ -69,7 +70,9 @@ def declare_raft_types(
     not encoded, so adding such a field changes no encoding until it is used. A default is constant if it is a plain
     value, or an empty container from a factory. Each factory of a container is called once here, to find that out.
 
-    A request or response other than ``bytes`` contains at most 65,536 values, keys included.
+    A request or response other than ``bytes`` contains at most 65,536 values, keys included. Containers and classes
+    are nested at most 32 deep in a request, and 64 deep in a response or a state. So there is room for any request in
+    the upper 32 levels of a state.
 
     Conversion is strict in both directions: nothing is coerced, and an unknown or missing field raises
     :class:`~zlayer_consensus.errors.ConversionError`, which names it.
@@ -84,7 +87,7 @@ def declare_raft_types(
         request,
         response,
         # A forwarded request, or its response, is decoded in one turn of the event loop.
-        codec_for(request, "request", max_items=MANY_ITEMS, configure=configure),
+        codec_for(request, "request", max_items=MANY_ITEMS, max_depth=MAX_REQUEST_DEPTH, configure=configure),
         # The proposer may get the result itself, others a decoded copy: the order of keys must be the same.
         codec_for(response, "response", keep_order=True, max_items=MANY_ITEMS, configure=configure),
     )

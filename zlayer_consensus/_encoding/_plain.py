@@ -24,6 +24,8 @@ from . import _cbor
 
 MAX_DEPTH = 64
 """How deep containers may be nested."""
+MAX_REQUEST_DEPTH = 32
+"""The same for a request. It is lower, because ``apply`` may store the request deep in the state."""
 CBOR_DEPTH = 2 * MAX_DEPTH + 10
 """A container takes up to two levels of CBOR. The rest is for a marked scalar, or the value of an enum's member."""
 INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
@@ -70,12 +72,14 @@ class Walk:
     """The state of one conversion to wire form.
 
     :param limit: the size above which the conversion ends with :class:`TooLarge`.
+    :param max_depth: how deep containers may be nested.
     """
 
-    __slots__ = ("limit", "mutable", "needs_round_trip", "size")
+    __slots__ = ("limit", "max_depth", "mutable", "needs_round_trip", "size")
 
-    def __init__(self, limit: float = math.inf) -> None:
+    def __init__(self, limit: float = math.inf, max_depth: int = MAX_DEPTH) -> None:
         self.limit = limit
+        self.max_depth = max_depth
         self.size = 0
         """A measure of the work: the number of items and fields, plus extra for long text and bytes."""
         self.mutable: list[int] = []
@@ -85,8 +89,8 @@ class Walk:
 
     def add(self, size: int, depth: int = 0) -> None:
         """Count values that are about to be converted, and that are in a container at ``depth``."""
-        if depth >= MAX_DEPTH:
-            raise Problem(f"nested deeper than {MAX_DEPTH}, or in itself")
+        if depth >= self.max_depth:
+            raise Problem(f"nested deeper than {self.max_depth}, or in itself")
         self.size += size
         if self.size > self.limit:
             raise TooLarge
@@ -99,7 +103,7 @@ Read = Callable[[Any], Any]
 
 
 class PlainCodec:
-    """Converts plain values, nested up to 64 deep.
+    """Converts plain values.
 
     The types are None, bool, int, float, str, bytes, list, tuple, dict, set, frozenset, ``Counter``, ``deque`` with its
     maximum length, ``Decimal``, ``UUID``, ``date``, ``timedelta``, and ``datetime`` and ``time`` without a zone or with
@@ -108,9 +112,13 @@ class PlainCodec:
     :param what: ``request``, ``response`` or ``state``, for errors.
     :param keep_order: whether the order of a dict's keys is part of the value.
     :param max_items: maximum total number of values, keys included; None for no limit.
+    :param max_depth: how deep containers may be nested in a value that is encoded or copied.
     """
 
-    def __init__(self, what: str, *, keep_order: bool = False, max_items: int | None = None) -> None:
+    def __init__(
+        self, what: str, *, keep_order: bool = False, max_items: int | None = None, max_depth: int = MAX_DEPTH
+    ) -> None:
+        self._max_depth = max_depth
         self._what = what
         self._keep_order = keep_order
         self._max_items = max_items
@@ -158,7 +166,7 @@ class PlainCodec:
 
     def _wrapped(self, value: Any) -> Any:
         try:
-            return wrap(value, 0, Walk())
+            return wrap(value, 0, Walk(max_depth=self._max_depth))
         except Problem as problem:
             raise ConversionError(self._what, "plain value", problem.at(self._what)) from None
 

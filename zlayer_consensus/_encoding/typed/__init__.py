@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from ...errors import ConversionError
 from .. import _cbor
-from .._plain import CBOR_DEPTH, PlainCodec, Problem, Walk, dumps
+from .._plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
 from .._shapes import Shape
 from ._compare import compare
 from ._declared import Configure, declared_name, form_of, is_class_type
@@ -103,21 +103,24 @@ class TypedCodec:
 
     :param kind: the type.
     :param what: ``request`` or ``response``, for errors.
-    :param max_items: as for :class:`~zlayer_consensus._encoding._plain.PlainCodec`.
+    :param max_items, max_depth: as for :class:`~zlayer_consensus._encoding._plain.PlainCodec`.
     :param configure: registers further hooks.
     :raises TypeError: if the type, or one that it contains, cannot be converted.
     """
 
-    def __init__(self, kind: Any, what: str, *, max_items: int | None, configure: Configure | None) -> None:
+    def __init__(
+        self, kind: Any, what: str, *, max_items: int | None, max_depth: int, configure: Configure | None
+    ) -> None:
         self._name = declared_name(kind)
         self._what = what
         self._max_items = max_items
+        self._max_depth = max_depth
         self._form = form_of(kind, tagged=True, configure=configure)
         self.shape = shape_of(self._form)
 
     def encode(self, value: Any) -> bytes:
         """See :meth:`Codec.encode`."""
-        walk = Walk()
+        walk = Walk(max_depth=self._max_depth)
         data = self._dumps(self._write(value, walk))
         if walk.needs_round_trip:
             self._check_round_trip(value, data)
@@ -125,7 +128,7 @@ class TypedCodec:
 
     def copy(self, value: Any) -> Any:
         """See :meth:`Codec.copy`."""
-        walk = Walk()
+        walk = Walk(max_depth=self._max_depth)
         wire = self._write(value, walk)
         if walk.needs_round_trip:
             return self._check_round_trip(value, self._dumps(wire))
@@ -193,6 +196,7 @@ def codec_for(
     *,
     keep_order: bool = False,
     max_items: int | None = None,
+    max_depth: int = MAX_DEPTH,
     configure: Configure | None = None,
 ) -> Codec:
     """Return the codec of a type: bytes, ``Any`` for plain values, or a declared one. See :class:`TypedCodec`.
@@ -202,5 +206,5 @@ def codec_for(
     if kind is bytes:
         return BytesCodec(what)
     if kind is Any:
-        return UndeclaredCodec(what, keep_order=keep_order, max_items=max_items)
-    return TypedCodec(kind, what, max_items=max_items, configure=configure)
+        return UndeclaredCodec(what, keep_order=keep_order, max_items=max_items, max_depth=max_depth)
+    return TypedCodec(kind, what, max_items=max_items, max_depth=max_depth, configure=configure)

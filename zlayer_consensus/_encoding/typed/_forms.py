@@ -458,7 +458,7 @@ class Custom(Form):
     def write(self, value: Any, depth: int, walk: Walk) -> Any:
         """See :data:`~.Write`."""
         walk.needs_round_trip = True
-        inner = Walk()  # the containers that a hook returns need not be parts of the value
+        inner = Walk(max_depth=walk.max_depth)  # the containers that a hook returns need not be parts of the value
         wire = wrap(_call(self._unstructure, value), depth, inner)
         walk.add(inner.size)
         return wire
