@@ -94,7 +94,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         default the node has its own.
     :param types: the application's types; by default any plain values.
     :param version, command_version: as for :class:`~zlayer_consensus.Application`.
-    :param check_command: called with each command that is proposed at this node, or forwarded to it, while it leads.
+    :param check_command: called with each command before this node, as the leader, appends it to the log.
         To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, and nothing else. Unlike ``apply``, it
         may depend on local settings. The state that it sees does not include commands in progress, so use it for
         approximate limits.

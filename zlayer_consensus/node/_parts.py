@@ -122,8 +122,17 @@ class Parts:
         self.forwards = ForwardClient(
             node, core, types, self.book, self.peers, has_become_leader=lambda: self.proposals.flush_soon()
         )
+        self.command_check = CommandCheck(node, core, types, applied)
         self.proposals = Proposals(
-            node, core, self.driver, applied, self.deadlines, self.space, self.appended, self.forwards
+            node,
+            core,
+            self.driver,
+            applied,
+            self.deadlines,
+            self.space,
+            self.appended,
+            self.forwards,
+            self.command_check,
         )
         pauses = Pauses(node, applied, resume=lambda: self.applier.pump_later())
         self.digests = Digests(node, core, self.driver, self.peers, applied, pauses)
@@ -143,7 +152,6 @@ class Parts:
         # The cluster, and requests from other nodes.
         self.admin = Admin(node, core, self.driver, self.book, self.forwards, observers)
         self.bootstrap = Bootstrap(node, core, self.driver, log_store, self.book, observers)
-        self.command_check = CommandCheck(node, core, applied)
         forwarded = ForwardServer(
             node,
             core,

@@ -5,21 +5,33 @@ from __future__ import annotations
 from typing import Any
 
 from ...admission import RefusalLog
-from ...errors import ConsensusError, QuotaExceeded
-from ...raft import RaftCore, Role
+from ...errors import ConsensusError, InvalidMessage, QuotaExceeded
+from ...raft import NewEntry, RaftCore, Role
+from ...types import RaftTypes
 from .._context import NodeContext, Part
+from .._replies import describe
 from ..state._applied import AppliedState
 
 
 class CommandCheck(Part):
     """Runs ``check_command`` at the leader. A follower's state may be far behind, or empty while it is replaced."""
 
-    def __init__(self, node: NodeContext, core: RaftCore, applied: AppliedState) -> None:
+    def __init__(self, node: NodeContext, core: RaftCore, types: RaftTypes, applied: AppliedState) -> None:
         super().__init__(node)
         self._check = node.check_command
         self._core = core
+        self._types = types
         self._applied = applied
         self._refusals = RefusalLog(node.log, node.clock.seconds)
+
+    def refusal(self, entry: NewEntry) -> ConsensusError | None:
+        """Check a command that was proposed before this node became the leader; return the error if it is refused."""
+        try:
+            if self._check is not None:
+                self.check(self._types.decode_request(entry.payload), entry.session, entry.sequence)
+        except Exception as error:  # as for a forwarded command, a faulty check must not stop the node
+            return error if isinstance(error, ConsensusError) else InvalidMessage(describe(error))
+        return None
 
     def check(self, command: Any, session: int, sequence: int) -> None:
         """Check a command before it is proposed. A repetition always passes, since it only fetches the first reply.

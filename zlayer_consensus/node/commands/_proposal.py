@@ -52,6 +52,8 @@ class Proposal(Deferred[Any]):
         """Whether the caller wants the index with the result."""
         self.encoded = False
         """Whether the caller is another node, which wants the result encoded."""
+        self.unchecked = False
+        """Whether it is a command that ``check_command`` has not seen, because this node did not lead."""
         self.term = 0
         """The term in which this node has appended it; 0 if it has not."""
         self.sent = False

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 
-from ...errors import InvariantBroken, NodeStopped, Overloaded, ProposalTooLarge
-from ...raft import NewEntry, RaftCore
+from ...errors import ConsensusError, InvariantBroken, NodeStopped, Overloaded, ProposalTooLarge
+from ...raft import EntryKind, NewEntry, RaftCore, Role
 from .._context import NodeContext, Part
 from .._deadlines import Deadlines
 from .._driver import Driver
@@ -13,6 +13,7 @@ from ..state._applied import AppliedState
 from ..state._space import Space
 from ._appended import AppendedProposals
 from ._batch_timer import BatchTimer
+from ._command_check import CommandCheck
 from ._forward_client import ForwardClient
 from ._proposal import Proposal, ProposalCounts
 
@@ -39,6 +40,7 @@ class Proposals(Part):
         space: Space,
         appended: AppendedProposals,
         forwards: ForwardClient,
+        command_check: CommandCheck,
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -48,6 +50,7 @@ class Proposals(Part):
         self._space = space
         self._appended = appended
         self._forwards = forwards
+        self._command_check = command_check
         self._queue: deque[Proposal] = deque()
         self._timer = BatchTimer(node.clock, self._flush)
         self._newest: Proposal | None = None
@@ -55,7 +58,7 @@ class Proposals(Part):
         self.counts = ProposalCounts()
 
     def submit(self, entry: NewEntry, timeout: float | None) -> Proposal:
-        """Queue a proposal. The caller has checked the timeout, and may still set the proposal's attributes.
+        """Queue a proposal. The caller has checked the timeout and the command, and may still set its attributes.
 
         :raises ConsensusError: if the proposal is refused at once.
         """
@@ -69,6 +72,7 @@ class Proposals(Part):
         if self._state.applying:
             raise InvariantBroken("apply proposed a command")
         proposal = Proposal(entry, timeout or config.effective_proposal_timeout, self._clock.seconds(), counts)
+        proposal.unchecked = self._core.role is not Role.LEADER and entry.kind == EntryKind.COMMAND
         self._deadlines.add(proposal, timeout is None)
         self._queue.append(proposal)
         self._timer.queued(len(self._queue) + self._forwards.queued, counts.pending)
@@ -86,14 +90,15 @@ class Proposals(Part):
             self._queue.extendleft(reversed(self._forwards.take_back()))
         # Callers may do anything when they see a refusal, so they see it only after the batch has left.
         refusal = self._space.refusal()
-        refused = [] if refusal is None else self._take_all_but_freeing()
+        refused: list[tuple[Proposal, ConsensusError]] = []
+        if refusal is not None:
+            refused += [(proposal, refusal) for proposal in self._take_all_but_freeing()]
         if self._queue and self._space.holds_proposals_back:
             self._timer.flush_within(_SPACE_RETRY_SECONDS)
-        elif batch := self._take_batch():
+        elif batch := self._take_batch(refused):
             self._pass_on(batch)
-        if refusal is not None:
-            for proposal in refused:
-                proposal.fail(refusal)
+        for proposal, error in refused:
+            proposal.fail(error)
 
     def _take_all_but_freeing(self) -> list[Proposal]:
         """Leave only the proposals in the queue that free space, and that a caller waits for; return the others."""
@@ -102,7 +107,8 @@ class Proposals(Part):
             (self._queue if proposal.entry.frees and not proposal.called else taken).append(proposal)
         return taken
 
-    def _take_batch(self) -> list[Proposal]:
+    def _take_batch(self, refused: list[tuple[Proposal, ConsensusError]]) -> list[Proposal]:
+        """Take the next batch from the queue. Add commands that ``check_command`` refuses to ``refused`` instead."""
         batch: list[Proposal] = []
         size, limits = 0, self._node.chunk_sizes
         enough = min(limits.batch_bytes, _RESERVE_BATCH_BYTES) if self._core.full_members else limits.batch_bytes
@@ -115,7 +121,15 @@ class Proposals(Part):
                 size += len(proposal.entry.payload)
         if self._queue:
             self.flush_soon()
-        return batch
+        if not self._core.takes_proposals:
+            return batch
+        accepted = []
+        for proposal in batch:
+            if proposal.unchecked and (error := self._command_check.refusal(proposal.entry)):
+                refused.append((proposal, error))
+            else:
+                accepted.append(proposal)
+        return accepted
 
     def _pass_on(self, batch: list[Proposal]) -> None:
         if self._newest is not None:
