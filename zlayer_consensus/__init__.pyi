@@ -34,6 +34,7 @@ from .errors import PeerRefused as PeerRefused
 from .errors import PeerUnreachable as PeerUnreachable
 from .errors import ProposalTooLarge as ProposalTooLarge
 from .errors import QuotaExceeded as QuotaExceeded
+from .errors import CommandRefused as CommandRefused
 from .errors import ResultUnavailable as ResultUnavailable
 from .errors import SessionExpired as SessionExpired
 from .errors import SessionSequenceReused as SessionSequenceReused

@@ -362,6 +362,17 @@ class DomainError(ConsensusError):
         self.details = details or {}
 
 
+class CommandRefused(DomainError):
+    """The leader's ``check_command`` function refused the command, which did not get into the log.
+
+    It has the attributes of the :class:`DomainError` that the function raised. It is not a result of the command: an
+    earlier attempt with an unknown outcome may still be applied.
+    """
+
+    code = "command_refused"
+    may_have_happened = False
+
+
 class ResultUnavailable(ConsensusError):
     """The command was executed, but its result cannot be returned. Do not propose it again.
 

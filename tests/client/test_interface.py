@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import runpy
 from typing import Any
 
@@ -16,6 +17,7 @@ from zlayer_consensus.client import KeyValueClient, Lock
 from zlayer_consensus.errors import (
     ClientClosed,
     DeadlineExceeded,
+    DomainError,
     LeaseLost,
     LockLost,
     OutcomeUnknown,
@@ -130,6 +132,30 @@ class KeyTests(StoreTestCase):
         self.assertEqual(self.result(self.client.compact(4)), 4)
         self.delay_results(Delete, None, count=1)
         self.error(OutcomeUnknown, self.client.delete(b"b"))
+
+    def test_refusal_by_the_check_is_definite_only_without_an_earlier_attempt(self) -> None:
+        """The first attempt is in the leader's log, but not applied yet, when the check refuses the second one."""
+        client = self.make(self.leader, alone=True)
+        self.result(client.put(b"a", b"old"))
+        checks = itertools.count()
+
+        def check(_node_id: int, _command: bytes) -> None:
+            if next(checks):
+                raise DomainError("frozen", "no writes for now")
+
+        propose = self.leader.propose_with_index
+
+        def time_out_once(data: bytes, **options: Any) -> Deferred[Any]:
+            self.patch(self.leader, "propose_with_index", propose)
+            return propose(data, **{**options, "timeout": 0.01})
+
+        self.patch(self.cluster, "check_command", check)
+        self.patch(self.leader, "propose_with_index", time_out_once)
+        self.cluster.network.default.delay = (0.1, 0.1)
+        self.assertIn("no writes for now", str(self.error(OutcomeUnknown, client.put(b"a", b"new"))))
+        self.wait(1)
+        self.assertEqual(self.result(self.other.range(b"a")).kvs[0].value, b"new")
+        self.assertEqual(self.error(RequestRefused, self.client.put(b"a", b"")).reason, "frozen")
 
     def test_lost_results(self) -> None:
         self.delay_results(Put, None, count=2)

@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred
 from .. import kv
 from ..errors import (
     ClientClosed,
+    CommandRefused,
     ConsensusError,
     DomainError,
     NodeStopped,
@@ -103,10 +104,10 @@ class LocalClient(KeyValueClient):
                 started = self.clock.seconds()
                 try:
                     return await self._disconnected.interrupt(attempt(max(0.001, min(limit, end - started))))
-                except (DomainError, ResultUnavailable):
-                    unknown = ""  # this is the command's result, whichever attempt has applied it
-                    raise
                 except ConsensusError as error:
+                    if isinstance(error, DomainError | ResultUnavailable) and not isinstance(error, CommandRefused):
+                        unknown = ""  # this is the command's result, whichever attempt has applied it
+                        raise
                     if is_write and (error.may_have_happened or isinstance(error, ClientClosed)):
                         unknown = error.reason if isinstance(error, OutcomeUnknown) else str(error)
                         if not in_session:

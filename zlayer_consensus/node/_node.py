@@ -95,9 +95,9 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     :param types: the application's types; by default any plain values.
     :param version, command_version: as for :class:`~zlayer_consensus.Application`.
     :param check_command: called with each command before this node, as the leader, appends it to the log.
-        To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, and nothing else. Unlike ``apply``, it
-        may depend on local settings. The state that it sees does not include commands in progress, so use it for
-        approximate limits.
+        To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, and nothing else. The caller gets
+        the latter as ``CommandRefused``. Unlike ``apply``, the function may depend on local settings. The state that it
+        sees does not include commands in progress, so use it for approximate limits.
     :param wall_clock: returns seconds since 1970, for the time in the entries.
     :param random: ``random()`` returns numbers in [0, 1), for election timeouts; by default a ``random.Random``.
     :param chunk_sizes: how much work is done at a time; for tests.
@@ -399,7 +399,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :raises NotLeader: this call has done nothing. The same is true for ``Overloaded``, ``OutOfSpace``,
             ``ProposalTooLarge``, ``TransferInProgress``, ``ConversionError``, ``SessionSequenceReused`` and
             ``NodeStopped``.
-        :raises QuotaExceeded: this call has done nothing: the leader's ``check_command`` has refused the command.
+        :raises QuotaExceeded: this call has done nothing: the leader's ``check_command`` has refused the command. The
+            same is true for ``CommandRefused``, a subclass of ``DomainError``.
         :raises CommandTooNew: this call has done nothing: not all members are upgraded to a version that knows the
             command.
         :raises SessionExpired: this call has done nothing, but an earlier one with the same sequence may have been

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ...admission import RefusalLog
-from ...errors import ConsensusError, InvalidMessage, QuotaExceeded
+from ...errors import CommandRefused, ConsensusError, DomainError, InvalidMessage, QuotaExceeded
 from ...raft import NewEntry, RaftCore, Role
 from ...types import RaftTypes
 from .._context import NodeContext, Part
@@ -34,7 +34,7 @@ class CommandCheck(Part):
         return None
 
     def check(self, command: Any, session: int, sequence: int) -> None:
-        """Check a command before it is proposed. A repetition always passes, since it only fetches the first reply.
+        """Check a command before it is proposed. A repetition of an applied one passes, to fetch the first reply.
 
         :raises ConsensusError: if the command is refused.
         """
@@ -47,4 +47,6 @@ class CommandCheck(Part):
                 return
             if isinstance(error, QuotaExceeded):
                 self._refusals.log("node {node} refuses writes: {error}", node=self._me.node_id, error=str(error))
+            if isinstance(error, DomainError):
+                raise CommandRefused(error.reason, error.message, error.details) from error
             raise
