@@ -162,9 +162,15 @@ class ProposeRequest(Message, frozen=True):
 
 
 class ProposeReply(Message, frozen=True):
-    """The outcome of each proposal, in the order of the request."""
+    """The outcome of each proposal, in the order of the request.
+
+    :param term: the receiver's term when it replied.
+    :param commit: the index of the last of these proposals that was applied, or 0 if none was.
+    """
 
     outcomes: Annotated[tuple[ForwardedOutcome, ...], Meta(min_length=1, max_length=MAX_FORWARDED)]
+    term: Term = 0
+    commit: Index = 0
 
     def check(self) -> None:
         if sum(len(outcome.payload) for outcome in self.outcomes) > MAX_OUTCOME_BYTES:

@@ -151,6 +151,10 @@ class Driver(Part):
         """A peer has forwarded proposals. This has no effects, so it needs no step."""
         self._core.forwarded(peer, self._clock.seconds())
 
+    def reported_commit(self, peer: int, term: int, index: int) -> None:
+        """A peer has replied to forwarded proposals; see ``RaftCore.reported_commit``."""
+        self._input(self._core.reported_commit, peer, term, index)
+
     def progressed(self, peer: int, arrived: tuple[int, int] | None) -> None:
         """More of an append or a snapshot has reached a peer; see ``RaftCore.progressed``. This needs no step."""
         self._core.progressed(peer, arrived, self._clock.seconds())

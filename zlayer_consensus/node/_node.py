@@ -383,6 +383,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         """Replicate a command, and apply it on every member; fires with the result of ``apply``.
 
         The command is then durable on a majority. Commands from one node are applied in the order of their calls.
+        This node has applied the command, too, unless it is a follower that could not do so within a heartbeat interval
+        after the leader's reply, before the timeout, or before it stopped.
 
         While there is no leader, or leadership is being transferred, the command waits until its deadline. It fails at
         once with ``forward=False``, or if this node has had no leader for two of the longest election timeouts.

@@ -120,7 +120,14 @@ class Parts:
         replies = Replies(types)
         self.appended = AppendedProposals(node, self.book, replies)
         self.forwards = ForwardClient(
-            node, core, types, self.book, self.peers, has_become_leader=lambda: self.proposals.flush_soon()
+            node,
+            core,
+            self.driver,
+            applied,
+            types,
+            self.book,
+            self.peers,
+            has_become_leader=lambda: self.proposals.flush_soon(),
         )
         self.command_check = CommandCheck(node, core, types, applied)
         self.proposals = Proposals(
@@ -160,6 +167,7 @@ class Parts:
             self.proposals,
             self.admin,
             self.command_check,
+            applied,
             recovered.hard_state,
         )
         self.status = StatusReports(node, self.peers, observers.metrics)
@@ -189,6 +197,7 @@ class Parts:
         applied_entries = self.snapshots.consider, self.space.entries_applied, self.digests.entries_applied
         for callback in (observers.notify, *applied_entries, observers.check_state, self._update_leader_duties):
             self.applier.subscribe(callback)
+        self.applier.subscribe(self.forwards.deliver_due)
         self.driver.connect(
             Outlets(
                 send=self.peers.send,

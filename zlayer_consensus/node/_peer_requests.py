@@ -16,6 +16,7 @@ from ..errors import (
     ClusterMismatch,
     ConsensusError,
     ConversionError,
+    DomainError,
     IncarnationMismatch,
     InvalidMessage,
     MembershipRefused,
@@ -82,6 +83,7 @@ from .health._status import StatusReports
 from .members._address_book import AddressBook
 from .members._bootstrap import Bootstrap
 from .members._run_ids import RunIds
+from .state._applied import AppliedState
 from .state._digests import Digests
 from .state._sessions import SessionSettings, decode_registration
 from .state._space import Space
@@ -347,6 +349,7 @@ class ForwardServer(Part):
         proposals: Proposals,
         admin: Admin,
         command_check: CommandCheck,
+        applied: AppliedState,
         start: HardState,
     ) -> None:
         super().__init__(node)
@@ -356,6 +359,7 @@ class ForwardServer(Part):
         self._proposals = proposals
         self._admin = admin
         self._command_check = command_check
+        self._applied = applied
         self._duplicates = DuplicateFilter(node.me.node_id, start)
         self._operations = 0
         self._held: dict[int, list[_Held]] = {}
@@ -427,7 +431,7 @@ class ForwardServer(Part):
             each.reply.errback(NodeStopped(self._lifecycle.cause))
 
     def _propose(self, envelope: Envelope, request: ProposeRequest) -> Deferred[ProposeReply]:
-        results = _Results(len(request.proposals))
+        results = _Results(len(request.proposals), self._core, self._applied)
         refusal = self._refusal(envelope, request)
         for position, forwarded in enumerate(request.proposals):
             if refusal is not None:
@@ -503,7 +507,10 @@ def _encode_error(error: BaseException) -> tuple[str, bytes]:
 class _Results:
     """Collects the outcomes of a batch of forwarded proposals. ``ended`` fires when all of them are there."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, core: RaftCore, state: AppliedState) -> None:
+        self._core = core
+        self._state = state
+        self._commit = 0
         self.ended: Deferred[ProposeReply] = Deferred()
         self._outcomes: list[ForwardedOutcome | None] = [None] * count
         self._missing = count
@@ -511,6 +518,7 @@ class _Results:
 
     def applied(self, applied: Applied, position: int, kind: int) -> None:
         """Add the encoded result of a proposal."""
+        self._commit = applied.index
         payload = applied.result if kind == EntryKind.COMMAND else b""
         if not self._has_room(payload):
             self.failed(position, ResultUnavailable(applied.index, "there is no room for it in the leader's reply"))
@@ -519,6 +527,8 @@ class _Results:
 
     def refused(self, failure: Failure, position: int) -> None:
         """Add the failure of a proposal."""
+        if failure.check(DomainError, ResultUnavailable):  # a result of the entry that has just been applied
+            self._commit = self._state.index
         self.failed(position, error_in(failure))
 
     def failed(self, position: int, error: BaseException) -> None:
@@ -545,7 +555,7 @@ class _Results:
         self._outcomes[position] = ForwardedOutcome(error, payload, index)
         self._missing -= 1
         if not self._missing:
-            self.ended.callback(ProposeReply(tuple(filter(None, self._outcomes))))
+            self.ended.callback(ProposeReply(tuple(filter(None, self._outcomes)), self._core.term, self._commit))
 
 
 class DuplicateFilter:

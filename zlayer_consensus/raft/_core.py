@@ -441,6 +441,16 @@ class RaftCore:
         if leader is not None and (progress := leader.peers.get(peer)) is not None:
             progress.last_client = now
 
+    def reported_commit(self, peer: int, term: int, index: int, now: float) -> Effects:
+        """Handle a peer's reply to forwarded proposals, which says that the entries up to ``index`` are committed.
+
+        The commit index rises only over entries that are known to equal the leader's, and only if the peer is this
+        member's leader in ``term``.
+
+        :param term: the peer's term when it replied.
+        """
+        return self._step(now, _follower.on_reported_commit, self._s, peer, term, index)
+
     def progressed(self, peer: int, arrived: tuple[int, int] | None, now: float) -> None:
         """Record progress in sending an append or a snapshot to a peer, so that this leader does not step down.
 

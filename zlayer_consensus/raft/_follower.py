@@ -125,7 +125,7 @@ def _take(s: State, token: Token, message: AppendRequest) -> None:
     _merge(s, message.entries)
     match = message.prev.index + len(message.entries)
     s.verified = max(s.verified, match)
-    follow_commit(s, message.commit)
+    follow_commit(s, max(message.commit, s.reported_commit))
     reply = s.append_reply(message, success=True, match=match)
     s.when_persisted(partial(s.reply, token, reply))
 
@@ -170,6 +170,17 @@ def follow_commit(s: State, leader_commit: int) -> None:
         s.commit_index = s.out.commit_index = index
         if s.unsettled:
             check_committed_membership(s)
+
+
+def on_reported_commit(s: State, sender: int, term: int, index: int) -> None:
+    """Follow the commit index in a reply to forwarded proposals, now or when the entries arrive.
+
+    Only the current leader counts. ``verified`` says nothing about the log of another one, and a leader that this
+    member accepts later must have every entry that it has committed.
+    """
+    if (sender, term) == (s.leader_id, s.term):
+        s.reported_commit = max(s.reported_commit, index)
+        follow_commit(s, index)
 
 
 def snapshot_offered(s: State, sender: int, term: int, point_index: int, point_term: int) -> str:

@@ -120,6 +120,8 @@ class State:
         """The commit index. It rises in ``advance_commit`` (leader), ``follow_commit`` and ``install`` (follower)."""
         self.verified = self.commit_index
         """The log is known to equal the current leader's up to this index."""
+        self.reported_commit = 0
+        """The highest commit index in the current leader's replies to forwarded proposals."""
         self.time_ms, self.elapsed_ms = _last_times(start)
         """The wall-clock time and the cluster time of the last entry, in ms."""
         self.role = Role.FOLLOWER if self.is_voter else Role.LEARNER
@@ -376,6 +378,7 @@ class State:
             self._stop_leading(reason, peer)
         if leader_id != self.leader_id:
             self.fail_follower_reads()
+            self.reported_commit = 0
         self.role = Role.FOLLOWER if self.is_voter else Role.LEARNER
         self.leader_id = leader_id
         self.election_deadline = self.now + self.random_timeout()

@@ -7,9 +7,9 @@ that was sent and got no reply has an unknown outcome.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
@@ -44,10 +44,12 @@ from ...raft import EntryKind, RaftCore
 from ...types import RaftTypes
 from .._clock import Timer
 from .._context import NodeContext, Part
+from .._driver import Driver
 from .._operations import Operation
 from .._replies import describe
 from ..members._address_book import AddressBook
 from ..members._peers import Peers
+from ..state._applied import AppliedState
 from ._proposal import Proposal
 
 _LARGE_BYTES = 64 << 10
@@ -73,6 +75,14 @@ class _Sent:
         self.size = sum(len(each.entry.payload) for each in self.proposals)
 
 
+class _Withheld(NamedTuple):
+    """An outcome that the caller gets once this node has applied the entry ``commit``, or at the time ``until``."""
+
+    outcome: ForwardedOutcome | ConsensusError
+    commit: int
+    until: float
+
+
 class ForwardClient(Part):
     """Forwards proposals and administrative operations to the leader, where ``ForwardServer`` executes them.
 
@@ -81,6 +91,9 @@ class ForwardClient(Part):
     them by more than the leader waits. Batches that may be lost hold up the next one for an election timeout, or large
     ones for ``rpc_timeout``; the leader never appends a batch after a later one.
 
+    Callers get their results once this node has applied the batch, so that its state includes their own writes. They
+    wait for a heartbeat interval at most, and the wait never turns a result into an error.
+
     :param has_become_leader: called while proposals wait here that this node could append; see :meth:`take_back`.
     """
 
@@ -88,6 +101,8 @@ class ForwardClient(Part):
         self,
         node: NodeContext,
         core: RaftCore,
+        driver: Driver,
+        state: AppliedState,
         types: RaftTypes,
         book: AddressBook,
         peers: Peers,
@@ -96,6 +111,8 @@ class ForwardClient(Part):
     ) -> None:
         super().__init__(node)
         self._core = core
+        self._driver = driver
+        self._state = state
         self._types = types
         self._book = book
         self._peers = peers
@@ -109,6 +126,8 @@ class ForwardClient(Part):
         self._pipeline: list[_Sent] = []
         """The batches in flight to one leader, oldest first, after which nothing else can have been appended."""
         self._timer = Timer(node.clock, self._send_next)
+        self._withheld: OrderedDict[Proposal, _Withheld] = OrderedDict()
+        self._withheld_timer = Timer(node.clock, self.deliver_due)
         self._retry_interval = node.config.heartbeat_interval / 4
         self._not_before = -math.inf
         """When the leader is tried again, after it has refused a batch."""
@@ -238,8 +257,13 @@ class ForwardClient(Part):
             self._replied, self._failed, callbackArgs=(sent,), errbackArgs=(sent,)
         )
 
-    def _end(self, sent: _Sent, outcomes: Sequence[ForwardedOutcome | ConsensusError]) -> None:
-        """Settle the proposals of a batch, and let the next one go. Those that may wait for a leader do so."""
+    def _end(
+        self, sent: _Sent, outcomes: Sequence[ForwardedOutcome | ConsensusError], term: int = 0, commit: int = 0
+    ) -> None:
+        """Settle the proposals of a batch, and let the next one go. Those that may wait for a leader do so.
+
+        :param term, commit: from the reply. This node should apply ``commit`` before the callers get their outcomes.
+        """
         if sent not in self._under_way:
             return
         del self._under_way[sent]
@@ -259,12 +283,29 @@ class ForwardClient(Part):
             following.carried[:0] = refused
         else:
             self._waiting.extendleft(reversed(refused))
+        until = self._clock.seconds() + self._config.heartbeat_interval
         for proposal, outcome in ended:
-            if isinstance(outcome, ForwardedOutcome):
-                self._settle(proposal, outcome)
+            if commit:
+                self._withheld[proposal] = _Withheld(outcome, commit, until)
+                proposal.on_expiry = self._deliver
             else:
-                proposal.fail(self._book.not_leader() if isinstance(outcome, TransferInProgress) else outcome)
-        self._send_in(0)
+                self._settle(proposal, outcome)
+        if commit:
+            self._driver.reported_commit(sent.leader_id, term, commit)
+            self.deliver_due()
+        self._send_in(0)  # last, so that callers who propose again at once get into the next batch
+
+    def deliver_due(self) -> None:
+        """Deliver the withheld outcomes whose entries are applied, or that have waited long enough."""
+        while self._withheld:
+            proposal, (_, commit, until) = next(iter(self._withheld.items()))
+            if self._state.index < commit and self._clock.seconds() < until:
+                self._withheld_timer.start_by(until)
+                return
+            self._deliver(proposal)
+
+    def _deliver(self, proposal: Proposal) -> None:
+        self._settle(proposal, self._withheld.pop(proposal).outcome)
 
     def _leave_pipeline(self, sent: _Sent, *, all_refused: bool) -> _Sent | None:
         """Remove a batch, and return the next one. If any of it may be in the log, the earlier batches leave, too."""
@@ -277,9 +318,17 @@ class ForwardClient(Part):
         if not isinstance(reply, ProposeReply) or len(reply.outcomes) != len(sent.proposals):
             self._failed(Failure(OutcomeUnknown("the leader responded with the wrong message")), sent)
         else:
-            self._end(sent, [self._error_of(each) if each.error else each for each in reply.outcomes])
+            self._end(
+                sent,
+                [self._error_of(each) if each.error else each for each in reply.outcomes],
+                reply.term,
+                reply.commit,
+            )
 
-    def _settle(self, proposal: Proposal, outcome: ForwardedOutcome) -> None:
+    def _settle(self, proposal: Proposal, outcome: ForwardedOutcome | ConsensusError) -> None:
+        if not isinstance(outcome, ForwardedOutcome):
+            proposal.fail(self._book.not_leader() if isinstance(outcome, TransferInProgress) else outcome)
+            return
         value: Any = outcome.index
         try:
             if proposal.entry.kind == EntryKind.COMMAND:
@@ -353,7 +402,9 @@ class ForwardClient(Part):
         return self._book.not_leader(error.leader_id) if isinstance(error, NotLeader) else error
 
     def stop(self) -> None:
-        """Fail all proposals: those that were sent have an unknown outcome, the others have done nothing."""
+        """Deliver the known outcomes. Other proposals have an unknown outcome if they were sent, else did nothing."""
+        while self._withheld:
+            self._deliver(next(iter(self._withheld)))
         under_way, self._under_way = self._under_way, {}
         waiting = [*(each for sent in under_way for each in sent.carried), *self.take_back()]
         for proposal in [each for sent in under_way for each in sent.proposals]:

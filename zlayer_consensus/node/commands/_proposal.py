@@ -61,6 +61,8 @@ class Proposal(Deferred[Any]):
         self.refusal: ConsensusError | None = None
         """Why it waits for a leader, if it does. It fails with this error at its deadline."""
         self.on_release: Callable[[], object] | None = None
+        self.on_expiry: Callable[[Proposal], object] | None = None
+        """Set once the outcome is known but withheld. It ends the proposal with that outcome, instead of an error."""
         self._counts = counts
         counts.pending += 1
         counts.pending_bytes += len(entry.payload)
@@ -88,7 +90,10 @@ class Proposal(Deferred[Any]):
             self.on_release()
 
     def expire(self) -> None:
-        """End the caller's wait, because the deadline has passed. This does not release the proposal."""
+        """End the caller's wait, because the deadline has passed. Without an outcome, the proposal is not released."""
+        if self.on_expiry is not None:
+            self.on_expiry(self)
+            return
         self._counts.failed += 1
         if self.term or self.sent:
             self.errback(OutcomeUnknown(f"no result within {self.timeout:g} s"))

@@ -1,0 +1,60 @@
+"""A follower applies a write that it has forwarded before it responds."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import Deferred
+
+from tests.kits.node_cluster import NodeTestCase
+from zlayer_consensus import ConsensusConfig
+from zlayer_consensus.errors import DomainError
+from zlayer_consensus.testing._inside import Inside
+
+
+class OwnWriteTests(NodeTestCase):
+    def waiting_write(self, **options: Any) -> Deferred[Any]:
+        """Return a write whose result has reached the follower, but whose entry is too large for the link."""
+        self.cluster.network.link(self.lead.address, self.follower.address).max_bytes = 1400
+        write = self.follower.propose(["add", "n" * 2000, 7], **options)
+        self.cluster.run(0.04, step=0.001)
+        self.assertEqual(list(self.lead.machine.state.values()), [7])
+        self.assertNoResult(write)
+        return write
+
+    def test_state_has_the_write_when_the_result_arrives(self) -> None:
+        """No further message is needed, whether the entry or the leader's reply reaches the follower first."""
+        node, cluster = self.follower, self.cluster
+        cluster.step = 0.001
+        cluster.network.link(self.lead.address, node.address).delay = (0.0, 0.01)
+        cluster.network.default.delay = (0.0, 0.001)
+        for number in range(1, 31):
+            started = cluster.clock.seconds()
+            write = node.propose(["add", "n", 1]).addCallback(lambda _: node.machine.state.get("n"))
+            self.assertEqual(cluster.result(write), number)
+            self.assertLess(cluster.clock.seconds() - started, 0.03)
+
+    def test_refused_command_is_applied_when_the_error_arrives(self) -> None:
+        node = self.follower
+        self.cluster.settle()
+        before = node.metrics().last_applied
+        write = node.propose(["fail", "no"]).addErrback(lambda each: (each.type, node.metrics().last_applied))
+        self.assertEqual(self.cluster.result(write), (DomainError, before + 1))
+
+    def test_result_arrives_after_a_heartbeat_interval_without_the_entry(self) -> None:
+        write = self.waiting_write()
+        self.cluster.run(ConsensusConfig().heartbeat_interval)
+        self.assertEqual(self.successResultOf(write), 7)
+        self.assertEqual((self.follower.machine.state, self.follower.metrics().pending_proposals), ({}, 0))
+
+    def test_result_arrives_at_the_deadline(self) -> None:
+        write = self.waiting_write(timeout=0.05)
+        self.cluster.run(0.02)
+        self.assertEqual(self.successResultOf(write), 7)
+        self.assertEqual(self.follower.metrics().failed_proposals, 0)
+
+    def test_result_arrives_when_the_node_stops(self) -> None:
+        write = self.waiting_write()
+        Inside(self.follower).abort()
+        self.cluster.clock.advance(0)
+        self.assertEqual(self.successResultOf(write), 7)
