@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, Node
+from tests.kits.core_cluster import Cluster, Envelope, Node
 from tests.kits.core_scripts import led
 from zlayer_consensus.raft import AppendRequest, Role
 
 LIMIT = 9.0
 
 
+def is_append_of_node_1(envelope: Envelope) -> bool:
+    return envelope.source == 1 and isinstance(envelope.message, AppendRequest)
+
+
 def stuck(size: int = 3) -> tuple[Cluster, Node]:
     """Return a cluster whose leader has an entry, and loses all appends."""
     c, lead = led(size)
-    c.loses = lambda envelope: envelope.source == 1 and isinstance(envelope.message, AppendRequest)
+    c.loses = is_append_of_node_1
     lead.write(b"large")
     return c, lead
 
@@ -70,4 +74,53 @@ class NoProgressTests(TestCase):
         c.loses = lambda envelope: isinstance(envelope.message, AppendRequest)
         lead.write(b"x")
         c.advance(LIMIT - 0.1)
+        self.assertEqual(lead.stepped_down, [])
+
+
+class SecondFaultTests(TestCase):
+    """A second fault does not keep a stuck leader in office while a majority of the voters is healthy."""
+
+    def check_replaced(self, c: Cluster, lead: Node) -> None:
+        c.advance(LIMIT + 0.5)
+        self.assertEqual([each.reason for each in lead.stepped_down], ["no_progress"])
+        c.advance(8.0)
+        c.leader().write(b"next", seconds=0.5)
+        self.assertEqual(c[3].commands[-1:], [b"next"])
+
+    def test_steps_down_although_a_follower_is_full(self) -> None:
+        c, lead = stuck(5)
+        c[5].input("space", True)
+        self.check_replaced(c, lead)
+
+    def test_steps_down_although_the_disk_of_a_follower_hangs(self) -> None:
+        c, lead = led(5)
+        c[5].hold_disk = True
+        lead.write(b"small")
+        c.loses = is_append_of_node_1
+        lead.write(b"large")
+        self.check_replaced(c, lead)
+
+    def test_steps_down_although_one_follower_receives_bytes(self) -> None:
+        c, lead = stuck(5)
+        for size in range(1, 11):
+            lead.core.progressed(5, (lead.core.commit_index, size), c.now)
+            c.advance(1.0)
+        self.assertEqual([each.reason for each in lead.stepped_down], ["no_progress"])
+
+    def test_steps_down_although_its_own_disk_is_full(self) -> None:
+        c, lead = stuck()
+        lead.input("space", True)
+        self.check_replaced(c, lead)
+
+    def test_steps_down_although_its_own_disk_hangs(self) -> None:
+        c, lead = led()
+        c.loses, lead.hold_disk = is_append_of_node_1, True
+        lead.write(b"large")
+        self.check_replaced(c, lead)
+
+    def test_stays_if_the_healthy_voters_are_no_majority(self) -> None:
+        c, lead = stuck(5)
+        c[4].input("space", True)
+        c[5].input("space", True)
+        c.advance(60.0)
         self.assertEqual(lead.stepped_down, [])

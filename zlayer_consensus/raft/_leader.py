@@ -79,7 +79,7 @@ def tick_leader(s: State, leader: LeaderState) -> None:
         s.become_follower(s.term, None, "disk_stalled")
         return
     limit = _NO_PROGRESS_TIMEOUTS * s.config.election_timeout_max
-    if _cannot_replicate(s, leader, since=s.now - limit) and has_quorum(s.membership, live - {s.node_id}):
+    if _cannot_replicate(s, leader, since=s.now - limit):
         s.no_campaign_until = s.now + limit
         s.become_follower(s.term, None, "no_progress")
         return
@@ -92,15 +92,18 @@ def tick_leader(s: State, leader: LeaderState) -> None:
 
 
 def _cannot_replicate(s: State, leader: LeaderState, since: float) -> bool:
-    """Return whether nothing has committed after ``since`` because no data has reached the voters that are behind.
+    """Return whether nothing has committed after ``since``, although a majority of other voters could store entries.
 
-    Heartbeats are small and have their own connections, so they may get through when appends do not.
+    Heartbeats are small and have their own connections, so they may get through when appends do not. A voter that is
+    full, busy or still receiving does not count towards that majority, but is no reason to wait if there is one.
     """
-    needed = max(s.commit_index + 1, leader.first_index)
-    if leader.committed_at >= since or leader.full_members or s.log.durable < needed:
+    if leader.committed_at >= since:
         return False
-    lacking = [p for peer, p in leader.peers.items() if peer in s.membership.all_voters and p.match_index < needed]
-    return not any(p.progressed_at >= since or p.reading for p in lacking)
+    needed = max(s.commit_index + 1, leader.first_index)
+    lacking = {peer: p for peer, p in leader.peers.items() if p.match_index < needed}
+    busy = {peer for peer, p in lacking.items() if p.progressed_at >= since or p.reading}
+    full = {peer for peer, p in leader.peers.items() if p.full}
+    return has_quorum(s.membership, live_peers(s, leader) - busy - full)
 
 
 def on_progress(s: State, peer: int, arrived: tuple[int, int] | None, now: float) -> None:

@@ -375,7 +375,14 @@ SEPARATE_KINDS = {
 
 Add new kinds here: adding one to :data:`KINDS` would change the plan of every seed.
 """
-TRIALS = {"failover": 0.25, "narrow links": 0.2, "lossy links": 0.05, "partial partition": 0.1, "wrong MTU": 0.07}
+TRIALS = {
+    "failover": 0.25,
+    "narrow links": 0.2,
+    "lossy links": 0.05,
+    "partial partition": 0.1,
+    "wrong MTU": 0.07,
+    "wrong MTU and a bad disk": 0.1,
+}
 """The trials of ``_trials.py``, each with the share of runs that draw it."""
 
 

@@ -1,4 +1,4 @@
-"""Trials: one fault at a time in a cluster that has converged, so that its exact consequences can be checked.
+"""Trials: one or two faults in a cluster that has converged, so that their exact consequences can be checked.
 
 While faults overlap, almost any election is justified, and no write has to succeed. A trial shows what must *not*
 happen after a false alarm, how *fast* a failover is, and that a cluster works although its links *stay* bad.
@@ -50,6 +50,7 @@ class Trials:
             "lossy links": self._lossy_links,
             "partial partition": self._partial_partition,
             "wrong MTU": self._wrong_mtu,
+            "wrong MTU and a bad disk": self._wrong_mtu_and_bad_disk,
         }
         self._context = context
         self._config = context.config
@@ -193,10 +194,39 @@ class Trials:
         others = [host for host in self._members if host is not leader]
         if self._is_quorum(others):
             self._begin("wrong MTU", f"at node {leader.node_id}")
-            for host in others:
-                self._set_links(leader, host, max_bytes=1400)
-                self._set_links(host, leader, max_bytes=1400)
+            self._lose_large_messages(leader)
             self._settle(f"although only node {leader.node_id} has a wrong MTU")
+
+    def _wrong_mtu_and_bad_disk(self) -> None:
+        """Give the leader a wrong MTU, and fill or stall a disk: a follower's if one can be spared, or its own."""
+        leader = self._make_healthy()
+        others = [host for host in self._members if host is not leader]
+        if not self._is_quorum(others):
+            return
+        spare = [host for host in others if self._is_quorum([each for each in others if each is not host])]
+        sick = self._random.choice(spare or [leader])
+        fills = self._context.knobs.inline_disk or self._random.random() < 0.5
+        disk = f"the disk of node {sick.node_id} is {'full' if fills else 'stalled'}"
+        self._begin("wrong MTU and a bad disk", f"at node {leader.node_id}; {disk}")
+        # A full follower may be elected, and hand over to the former leader, which then has to step down again.
+        self._limit *= 3
+        if fills:
+            sick.expects.add("storage_full")
+            sick.files.capacity = sick.files.used()
+        else:
+            sick.stalled_until = self._timeline.now + 3 * self._limit
+        if sick is not leader:
+            self._commit(leader, self._leader() or (leader, 0))  # the follower starts a write
+            if fills:
+                self._wait(1.5)  # and checks its disk
+        self._lose_large_messages(leader)
+        self._settle(f"although only node {leader.node_id} has a wrong MTU, and {disk}")
+
+    def _lose_large_messages(self, host: Host) -> None:
+        for other in self._members:
+            if other is not host:
+                self._set_links(host, other, max_bytes=1400)
+                self._set_links(other, host, max_bytes=1400)
 
     # Checking
 
