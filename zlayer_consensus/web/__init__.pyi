@@ -7,6 +7,7 @@ from ._congestion import (
     use_bbr as use_bbr,
 )
 from ._headers import (
+    BROWSER_HEADERS as BROWSER_HEADERS,
     Head as Head,
     HttpResponse as HttpResponse,
     RequestRefused as RequestRefused,

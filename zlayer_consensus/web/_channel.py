@@ -13,7 +13,7 @@ from twisted.web.http_headers import Headers
 from twisted.web.resource import Resource
 from twisted.web.server import Request
 
-from ._headers import Head, header_lines
+from ._headers import BROWSER_HEADERS, Head, header_lines
 from ._site import LimitedSite
 
 _log = Logger()
@@ -55,6 +55,8 @@ class Channel:
         request.chosen = resource
         for name, values in self.head.headers.items():
             request.requestHeaders.setRawHeaders(name, values)
+        for name, value in BROWSER_HEADERS.items():
+            request.setHeader(name, value)
         request.parseCookies()
         request.content = BytesIO(body)
         request.content.seek(len(body))

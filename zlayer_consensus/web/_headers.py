@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IRequest
 from twisted.web.resource import Resource
+
+BROWSER_HEADERS: Final = {b"X-Content-Type-Options": b"nosniff", b"Cross-Origin-Resource-Policy": b"same-origin"}
+"""Sent with every response. Otherwise a foreign web page could load one as a script or an image, and learn about it."""
 
 
 class Head(NamedTuple):

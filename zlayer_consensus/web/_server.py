@@ -35,7 +35,7 @@ from zope.interface import implementer
 from ..admission import Kind, Turns
 from ._channel import Channel
 from ._congestion import use_bbr
-from ._headers import Head, HttpResponse, RequestRefused, Response
+from ._headers import BROWSER_HEADERS, Head, HttpResponse, RequestRefused, Response, header_lines
 from ._parser import MAX_HEAD_BYTES, RequestParser
 from ._site import LimitedSite, Route, SiteLimits
 
@@ -62,7 +62,9 @@ def limited_site(
     A body whose declared length is too large is refused with 413 as soon as its headers are complete; a chunked body,
     as soon as too much of it has arrived. Requests that arrive too slowly get 408, and invalid HTTP gets 400. Each of
     these refusals closes the connection. Bodies are kept in memory. The site parses no forms, shows no tracebacks and
-    logs no requests. It does not support twisted.web's WebSockets.
+    logs no requests. It does not support twisted.web's WebSockets. Each response has the headers
+    ``X-Content-Type-Options: nosniff`` and ``Cross-Origin-Resource-Policy: same-origin``, unless its resource changes
+    them.
 
     Requests are executed for up to 10 ms per turn of the event loop; the rest wait for later turns. A connection
     executes at most one request per turn, and the next only once the client is reading the response.
@@ -535,8 +537,8 @@ class Connection(Protocol):
 
 @lru_cache(1)
 def _server_lines(second: int) -> bytes:
-    """Return the headers that twisted.web adds to every response."""
-    return b"Server: %b\r\nDate: %b\r\n" % (server.version, datetimeToString(second))
+    """Return the headers that every response has."""
+    return b"%bServer: %b\r\nDate: %b\r\n" % (header_lines(BROWSER_HEADERS), server.version, datetimeToString(second))
 
 
 def _acknowledge(transport: Any) -> None:

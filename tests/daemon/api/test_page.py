@@ -18,7 +18,6 @@ class PageTests(ApiTestCase):
             answer = self.ask("GET", "/ui/" + path, headers={})
             self.assertEqual(answer.status, 200, path)
             self.assertIn(kind, answer.header("content-type") or "")
-            self.assertEqual(answer.header("x-content-type-options"), "nosniff")
             policy = answer.header("content-security-policy") or ""
             self.assertIn("default-src 'none'; script-src 'self';", policy)
             self.assertNotIn("unsafe", policy)

@@ -7,7 +7,9 @@ import tracemalloc
 from typing import Any
 
 import pytest
+from treq.testing import StubTreq
 from twisted.internet.address import IPv4Address
+from twisted.web.resource import Resource
 
 from tests.daemon.api.test_access import ALL, AccessCase, Page
 from tests.daemon.test_config import BOOTSTRAP, parse
@@ -17,6 +19,8 @@ from tests.web.test_server import Wire
 from zlayer_consensus.admission import Kind, Turns
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._components import Components
+from zlayer_consensus.daemon.api._errors import ErrorResponses
+from zlayer_consensus.daemon.api._mount import MountedResource
 from zlayer_consensus.daemon.api._resource import client_resource
 from zlayer_consensus.web import Route
 
@@ -45,6 +49,38 @@ class RouteCase(AccessCase):
         wire.protocol.makeConnection(wire)
         wire.protocol.dataReceived(data)
         return wire
+
+
+class BrowserHeaderTests(RouteCase):
+    def assert_protected(self, data: bytes, status: int) -> None:
+        wire = self.send(data)
+        first, *lines = wire.value().partition(b"\r\n\r\n")[0].lower().split(b"\r\n")
+        self.assertEqual(int(first.split()[1]), status, data)
+        for line in (b"x-content-type-options: nosniff", b"cross-origin-resource-policy: same-origin"):
+            self.assertEqual(lines.count(line), 1, (data, line))
+
+    def test_every_response_forbids_foreign_pages_to_load_it(self) -> None:
+        self.add("reader", read=ALL)
+        for start, name, status in (
+            (b"GET /v1/kv/key", "reader", 404),
+            (b"GET /v1/kv/key", "", 401),
+            (b"GET /v1/status", "reader", 200),
+            (b"GET /app/page", "reader", 200),
+            (b"GET /version", "", 200),
+            (b"GET /ui/", "", 200),
+            (b"GET", "", 400),
+        ):
+            self.assert_protected(self.request(start, name=name), status)
+
+    def test_responses_in_a_foreign_site_forbid_it_too(self) -> None:
+        root = Resource()
+        root.putChild(b"node", MountedResource(self.resource, ErrorResponses(self.node)))
+        http: Any = StubTreq(root)
+        for path, status in (("/node", 307), ("/node/version", 200), ("/node/v1/kv/key", 404)):
+            response = self.successResultOf(http.get(f"http://localhost{path}", allow_redirects=False))
+            self.assertEqual(response.code, status)
+            self.assertEqual(response.headers.getRawHeaders("x-content-type-options"), ["nosniff"])
+            self.assertEqual(response.headers.getRawHeaders("cross-origin-resource-policy"), ["same-origin"])
 
 
 class DeclarationTests(RouteCase):

@@ -10,6 +10,7 @@ from twisted.python.failure import Failure
 from twisted.web.resource import IResource, Resource
 
 from ...errors import NodeStopped
+from ...web import BROWSER_HEADERS
 from ._errors import ErrorResponses
 from ._http import reply
 
@@ -29,6 +30,8 @@ class MountedResource(Resource):
     def getChildWithDefault(self, path: bytes, request: Any) -> IResource:
         """Return the target, which gets the whole path below this resource."""
         request.postpath.insert(0, request.prepath.pop())
+        for name, value in BROWSER_HEADERS.items():
+            request.setHeader(name, value)
         request.processingFailed = partial(self._failed, request)
         self._unfinished.add(request)
         request.notifyFinish().addBoth(lambda _: self._unfinished.discard(request))
@@ -37,7 +40,7 @@ class MountedResource(Resource):
     def render(self, request: Any) -> bytes:
         """Redirect to the web page."""
         location = f"./{quote(request.prepath[-1], safe='')}/ui/".encode()
-        return reply(request, 307, b"", b"text/plain", {b"location": location})
+        return reply(request, 307, b"", b"text/plain", {b"location": location, **BROWSER_HEADERS})
 
     def _failed(self, request: Any, reason: Failure) -> None:
         """Respond to an exception in the application's resource, as the node's own site does."""
