@@ -16,7 +16,7 @@ from twisted.logger import Logger, LogLevel
 
 from ._backoff import backoff
 
-__all__ = ["TURN_SECONDS", "Admission", "Holder", "Kind", "RefusalLog", "Turns"]
+__all__ = ["TURN_SECONDS", "WITHOUT_SLOT", "Admission", "Holder", "Kind", "RefusalLog", "Turns"]
 
 TURN_SECONDS: Final = 0.01
 """The total time for which deferrable work may occupy the event loop in one turn."""
@@ -32,6 +32,8 @@ class Kind(Enum):
 
     PROBE = "probe"
     """Served at once, from what the node knows: health, readiness, status."""
+    PUBLIC = "public"
+    """Anything else that needs no authentication. It waits its turn like :attr:`DATA`, but takes no slot."""
     ADMINISTRATION = "administration"
     """Operators' requests, which must get through even when the node is overloaded."""
     DATA = "data"
@@ -40,6 +42,10 @@ class Kind(Enum):
     """Streams of changes, which have no end. Each takes a slot of :attr:`DATA`, too, but they cannot take them all."""
 
     __hash__ = object.__hash__  # Enum's own is written in Python
+
+
+WITHOUT_SLOT: Final = (Kind.PROBE, Kind.PUBLIC)
+"""The kinds of requests that anybody may send. If they took slots, anybody could lock out the authenticated clients."""
 
 
 class _Queue:

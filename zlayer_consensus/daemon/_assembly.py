@@ -159,5 +159,5 @@ class Recovering(Resource):
     def route(self, head: Head) -> Route:
         """Never read a body, and never refuse one because of its size."""
         if head.method in (b"GET", b"HEAD", b"OPTIONS"):
-            return Route(kind=Kind.PROBE if head.segments == (b"health",) else Kind.DATA)
+            return Route(kind=Kind.PROBE if head.segments == (b"health",) else Kind.PUBLIC)
         return Route(sys.maxsize, refuse=partial(self._errors.response, self._WAIT, head))

@@ -32,7 +32,7 @@ from twisted.web.http import RESPONSES, datetimeToString
 from twisted.web.resource import IResource, Resource
 from zope.interface import implementer
 
-from ..admission import Kind, Turns
+from ..admission import WITHOUT_SLOT, Kind, Turns
 from ._channel import Channel
 from ._congestion import use_bbr
 from ._headers import BROWSER_HEADERS, Head, HttpResponse, RequestRefused, Response, header_lines
@@ -286,7 +286,7 @@ class Connection(Protocol):
                 self._queue_parsing()
                 return
         kind = self._route.kind
-        if self._route.refuse is None and kind is not Kind.PROBE:
+        if self._route.refuse is None and kind not in WITHOUT_SLOT:
             if not site.admission.enter(kind):
                 reason = "too many watches are open" if kind is Kind.WATCH else "too many requests wait"
                 raise RequestRefused(503, f"{reason} here already")

@@ -18,6 +18,7 @@ from tests.kits.turns import turn
 from tests.web.test_server import Wire
 from zlayer_consensus.admission import Kind, Turns
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.daemon.api._access import Policy
 from zlayer_consensus.daemon.api._components import Components
 from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.api._mount import MountedResource
@@ -96,6 +97,8 @@ class DeclarationTests(RouteCase):
             (b"POST /v3/kv/compaction", Kind.ADMINISTRATION),
             (b"POST /v3/watch", Kind.WATCH),
             (b"POST /v3/cluster/member/list", Kind.PROBE),
+            (b"POST /v3/auth/authenticate", Kind.PUBLIC),
+            (b"GET /ui/", Kind.PUBLIC),
             (b"GET /v1/kv/health", Kind.DATA),
             (b"GET /healthy", Kind.DATA),
             (b"GET /v1/membership", Kind.DATA),
@@ -103,6 +106,9 @@ class DeclarationTests(RouteCase):
             (b"GET /%ff", Kind.DATA),
         ):
             self.assertIs(self.route(start).kind, kind, start)
+
+    def test_public_route_cannot_take_a_slot(self) -> None:
+        self.assertRaises(ValueError, Policy, None, Kind.DATA, "other", public=True)
 
     def test_labels(self) -> None:
         """Whatever clients send, the metrics have few labels."""
@@ -177,6 +183,15 @@ class AdmissionTests(RouteCase):
             for _ in range(1000):
                 self.send(self.request(start) * 10)
             self.assert_operator_is_served()
+
+    def test_public_paths_take_no_slots_for_data(self) -> None:
+        for start in (b"POST /v3/auth/authenticate", b"GET /ui/missing"):
+            for _ in range(self.site.limits.connections):
+                self.send(self.request(start) * 10)
+            wire = self.send(self.request(b"GET /v1/kv/key", name="operator"))
+            for _ in range(3):
+                turn(self.clock)
+            self.assertEqual((wire.value()[9:12], self.site.admission.refused), (b"404", 0), start)
 
     @pytest.mark.slow
     def test_headers_count_as_memory(self) -> None:

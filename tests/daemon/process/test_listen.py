@@ -41,18 +41,21 @@ class Echo(Protocol):
 
 
 class AcceptingTests(TestCase):
-    async def test_rush(self) -> None:
-        """Connections are accepted in several turns of the event loop, however long the rush lasts."""
+    async def test_accepting_is_limited_by_time(self) -> None:
+        """Connections are accepted for 5 ms in each turn of the event loop, whatever one of them costs."""
         from twisted.internet import reactor
 
         accepted: list[object] = []
+        cost = 0.0
+        clock = mock.Mock(seconds=lambda: len(accepted) * cost)
+        self.patch(_listen, "monotonic", lambda _reactor: clock)
         factory: Any = Factory()
         factory.noisy, factory.buildProtocol = False, accepted.append
         port: Any = await listen(reactor, "tcp:0:interface=127.0.0.1", factory)
         self.addCleanup(port.stopListening)
         for _ in range(200):
             self.addCleanup(socket.create_connection(port.socket.getsockname()).close)
-        for count in (64, 128, 192, 200):
+        for cost, count in ((0.0007, 8), (0.0007, 16), (0.00007, 88), (0.0, 200)):  # noqa: B007 - the clock reads it
             port.doRead()
             self.assertEqual(len(accepted), count)
 

@@ -15,7 +15,7 @@ from cryptography.x509.oid import NameOID
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
-from ...admission import Kind, RefusalLog
+from ...admission import WITHOUT_SLOT, Kind, RefusalLog
 from ...errors import DomainError, RequestRefused, WrongCluster
 from ...kv import Client, Right
 from ...node import ConsensusNode
@@ -91,6 +91,10 @@ class Policy:
     proposes_body: bool = False
     in_base64: bool = False
     for_members_pages: bool = False
+
+    def __attrs_post_init__(self) -> None:
+        if self.public and self.kind not in WITHOUT_SLOT:
+            raise ValueError(f"a public route must not take a slot for {self.kind.value}")
 
     def body_limit(self, max_proposal_bytes: int) -> int:
         """Return the longest body in bytes."""

@@ -278,7 +278,7 @@ class EtcdApi:
 
         return self._node.read_state(read, read_options(head).get("timeout"), linearizable=False)
 
-    @v3("auth/authenticate", Policy(None, Kind.DATA, "other", _TINY, public=True))
+    @v3("auth/authenticate", Policy(None, Kind.PUBLIC, "other", _TINY, public=True))
     def authenticate(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         """Serve ``auth/authenticate``.
 

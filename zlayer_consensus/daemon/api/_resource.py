@@ -35,7 +35,7 @@ _DEFAULTS: Final = ConsensusConfig()
 # The application's paths do not name keys, so they need the right for all keys.
 _APP_READ: Final = Policy(Right.READ, Kind.DATA, "app", 2 << 20, proposes_body=True)
 _APP_WRITE: Final = attrs.evolve(_APP_READ, right=Right.WRITE)
-_PAGE: Final = Policy(None, Kind.DATA, "ui", MAX_JSON_BYTES, public=True)
+_PAGE: Final = Policy(None, Kind.PUBLIC, "ui", MAX_JSON_BYTES, public=True)
 
 
 def client_resource(

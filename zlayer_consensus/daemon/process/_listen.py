@@ -40,9 +40,12 @@ if TYPE_CHECKING:
 _BACKLOG = 1024
 """How many connections may wait to be accepted. With Twisted's 50, a rush of clients waits for retransmissions of a
 second and more. The kernel may have a lower limit."""
-_ACCEPTS = 64
-"""How many connections are accepted in one turn of the event loop. With TLS, each takes about 0.2 ms. Twisted would
-raise the number for as long as connections wait."""
+_ACCEPTING_SECONDS = 0.005
+"""How long a listener may accept connections in one turn of the event loop. With TLS, each takes about 0.6 ms."""
+_ACCEPTS = 4
+"""How many connections are accepted between two readings of the clock."""
+_ABORTS = 64
+"""How many connections are aborted in one turn of the event loop."""
 _CLOSING_SECONDS = 0.005
 """How long a listener may handle closed connections in one turn of the event loop."""
 _POLL_SECONDS = 0.02
@@ -102,7 +105,7 @@ class SiteListener:
         while self.site.connections and clock.seconds() < end:
             await deferLater(clock, _POLL_SECONDS)
         while self.site.connections:
-            self.site.abort_connections(_ACCEPTS)
+            self.site.abort_connections(_ABORTS)
             await deferLater(clock, 0)
 
 
@@ -173,15 +176,22 @@ class _Sockets:
 
 
 class _Port(tcp.Port):
-    """Accepts a limited number of connections per turn, and the whole backlog just before it closes.
+    """Accepts connections for a limited time in each turn, and the whole backlog just before it closes.
 
     Closing would reset them. Their clients may have sent requests, and could not know whether these were executed.
     """
 
+    reactor: Any
+
     def doRead(self) -> None:
         """Accept connections."""
-        self.numberAccepts = _ACCEPTS
-        super().doRead()
+        clock = monotonic(self.reactor)
+        end = clock.seconds() + _ACCEPTING_SECONDS
+        while True:
+            self.numberAccepts = _ACCEPTS
+            super().doRead()  # raises the number if it has accepted that many, so that more may be waiting
+            if self.numberAccepts <= _ACCEPTS or clock.seconds() >= end:
+                return
 
     def connectionLost(self, reason: Failure) -> None:
         """Close the socket."""
