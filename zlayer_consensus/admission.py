@@ -7,19 +7,35 @@ whenever it buffers bytes for a connection.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.logger import Logger, LogLevel
 
 from ._backoff import backoff
 
-__all__ = ["TURN_SECONDS", "WITHOUT_SLOT", "Admission", "Holder", "Kind", "RefusalLog", "Turns"]
+__all__ = [
+    "ABORTS_PER_TURN",
+    "TURN_SECONDS",
+    "WITHOUT_SLOT",
+    "Admission",
+    "Holder",
+    "Kind",
+    "RefusalLog",
+    "Turns",
+    "abort_all",
+]
 
 TURN_SECONDS: Final = 0.01
 """The total time for which deferrable work may occupy the event loop in one turn."""
+ABORTS_PER_TURN: Final = 16
+"""How many connections one event may abort in a turn of the event loop. Each takes up to 1 ms, but most of that in
+the next turn, where a budget of time would not see it."""
+
+_T = TypeVar("_T")
 
 _SMALL_DIVISOR: Final = 1024
 """A connection has little data if it takes at most this fraction of the memory."""
@@ -129,6 +145,22 @@ class Turns:
                 break
             (here if here.size else there).take()()
             here, there = there, here
+
+
+def abort_all(clock: Any, connections: Sequence[_T], abort: Callable[[_T], object]) -> Deferred[None]:
+    """Abort connections: the first :data:`ABORTS_PER_TURN` at once, and as many in each later turn of the event loop.
+
+    :param abort: is called with each of them, which may have closed meanwhile.
+    :return: a Deferred that fires after the last one.
+    """
+
+    async def run() -> None:
+        for number, connection in enumerate(connections):
+            if number and not number % ABORTS_PER_TURN:
+                await deferLater(clock, 0)
+            abort(connection)
+
+    return Deferred.fromCoroutine(run())
 
 
 class Holder(Protocol):

@@ -18,6 +18,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.pki import Holder, issue, revocation_list, write
 from tests.kits.turns import turn
+from zlayer_consensus.admission import ABORTS_PER_TURN
 from zlayer_consensus.errors import ConfigError
 from zlayer_consensus.tls import CertificateAuthority, ClientTls, ListenerTls, PeerTls
 from zlayer_consensus.tls._transports import secured
@@ -26,8 +27,8 @@ from zlayer_consensus.tls._transports import secured
 class Link:
     """A connection in memory, after its handshake."""
 
-    def __init__(self, caller: PeerTls | ClientTls, listener: ListenerTls) -> None:
-        clock: Any = Clock()
+    def __init__(self, caller: PeerTls | ClientTls, listener: ListenerTls, clock: Any = None) -> None:
+        clock = clock or Clock()
         self.wires = StringTransport(), StringTransport()
         self.ends: list[Any] = []
         endpoint: Any = self
@@ -96,6 +97,15 @@ class RevocationTests(SynchronousTestCase):
         lines = "\n".join(map(formatEvent, logged))
         self.assertIn("from now on; it revokes 1 certificates", lines)
         self.assertIn('for members failed: the certificate of "node-2" is revoked', lines)
+
+    def test_many_connections_are_aborted_in_several_turns(self) -> None:
+        other, clock = self.peer(self.two), Clock()
+        links = [Link(other, self.tls, clock) for _ in range(ABORTS_PER_TURN + 1)]
+        self.revoke(self.two)
+        self.tls.refresh()
+        self.assertEqual(sum(link.open for link in links), 1)
+        turn(clock)
+        self.assertEqual(sum(link.open for link in links), 0)
 
     def test_no_data_arrives_afterwards(self) -> None:
         """The transport reports the end of the connection only in a later turn."""

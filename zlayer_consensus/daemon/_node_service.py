@@ -367,7 +367,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         await self.node.shutdown()  # needs the peers' listener to transfer leadership
         if self._listener is not None:
             await self._listener.disconnect(after=_DRAIN_SECONDS)
-        self._mounted.close()
+        await self._mounted.close(self._reactor)
         await self._transport.close()
 
     def _has_stopped(self, result: Failure | None) -> None:

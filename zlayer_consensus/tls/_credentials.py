@@ -79,6 +79,7 @@ class ListenerTls:
         self.crl = crl
         self._with_key = with_key
         self._now = now
+        self._reactor: IReactorTime | None = None
         self._refusals = RefusalLog(_log, seconds)
         self._files = WatchedFiles((certificate, key, authority), self._load)
         # Reloaded separately: a bad certificate must not delay a revocation, nor a bad list a renewal.
@@ -160,7 +161,7 @@ class ListenerTls:
         before = self._loaded
         if self._files.refresh(self._check_replacement):
             self._replaced(before)
-        if self._revocations.refresh():
+        if self._revocations.refresh(self._reactor):
             text = "{path} is in force for {callers} from now on; it revokes {count} certificates"
             _log.info(text, path=self.crl, callers=self.callers, count=self.revoked)
         return self.problem
@@ -171,6 +172,7 @@ class ListenerTls:
         Handshakes and decryption have their own share of the event loop's time and of memory, so that they delay no
         heartbeat. If there are too many handshakes at once, the oldest are aborted.
         """
+        self._reactor = reactor
         return TlsListener(lambda: TlsConnection(self._loaded.context), self._log_refusal, factory, reactor)
 
     def _log_refusal(self, peer: str, what: str, reason: str) -> None:

@@ -11,7 +11,9 @@ from typing import Any, Final, Protocol, TypeAlias
 from weakref import WeakKeyDictionary
 
 from cryptography import x509
+from twisted.internet.interfaces import IReactorTime
 
+from ..admission import abort_all
 from ..errors import ConfigError
 from ._files import WatchedFiles, read_file
 
@@ -72,17 +74,27 @@ class Revocations:
         self._connections.setdefault(connection, []).append(serial)
         return not self._has(serial)
 
-    def refresh(self) -> bool:
+    def refresh(self, clock: IReactorTime | None = None) -> bool:
         """Read the file if it has changed, and abort the connections that it revokes; return whether it is different.
 
         If it is missing, empty or damaged, the previous lists stay in force.
+
+        :param clock: for a listener, whose connections may be too many to abort in one turn of the event loop.
         """
         before = self._file.content
         if not self._file.refresh() or self._file.content == before:
             return False
-        for connection, serials in list(self._connections.items()):
-            if any(map(self._has, serials)):
+        numbers = set[int]().union(*self._file.content.values())  # comparing the issuers takes much longer
+        revoked = [
+            connection
+            for connection, serials in self._connections.items()
+            if any(serial[1] in numbers and self._has(serial) for serial in serials)
+        ]
+        if clock is None:
+            for connection in revoked:
                 connection.abort()
+        else:
+            _ = abort_all(clock, revoked, lambda connection: connection.abort())
         return True
 
     def _has(self, serial: _Serial) -> bool:

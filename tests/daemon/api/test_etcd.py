@@ -10,6 +10,7 @@ from twisted.internet.defer import fail, succeed
 from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus import errors
+from zlayer_consensus.admission import ABORTS_PER_TURN
 from zlayer_consensus.kv import MAX_KEY_BYTES, MAX_LEASES, Client, Right
 
 ALL = {"key": "AA==", "range_end": "AA=="}
@@ -409,6 +410,18 @@ class RightsTests(EtcdCase):
         (self.directory / "alice").write_text("")
         self.clients.refresh()
         self.assertEqual([wire.aborted for wire in wires], [True, False])
+
+    def test_many_watches_of_a_revoked_token_end_in_several_turns_with_one_log_line(self) -> None:
+        wires = [self.watch("alice", self.alice) for _ in range(ABORTS_PER_TURN + 2)]
+        other, lines = self.watch("bob", self.bob), log_lines(self)
+        (self.directory / "alice").write_text("")
+        self.clients.refresh()
+        self.assertEqual(sum(wire.aborted for wire in wires), ABORTS_PER_TURN)
+        wires.pop().hang_up()
+        self.cluster.until(lambda: all(wire.aborted for wire in wires))
+        self.assertFalse(other.aborted)
+        [line] = [line for line in lines if "Abort" in line]
+        self.assertIn(f"{ABORTS_PER_TURN + 2} open requests of client alice", line)
 
     def test_token_that_moves_to_another_client_ends_its_watches(self) -> None:
         wires = self.watch("alice", self.alice), self.watch("bob", self.bob)

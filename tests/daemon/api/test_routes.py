@@ -10,13 +10,14 @@ import pytest
 from treq.testing import StubTreq
 from twisted.internet.address import IPv4Address
 from twisted.web.resource import Resource
+from twisted.web.server import NOT_DONE_YET
 
 from tests.daemon.api.test_access import ALL, AccessCase, Page
 from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.heads import head_for
 from tests.kits.turns import turn
 from tests.web.test_server import Wire
-from zlayer_consensus.admission import Kind, Turns
+from zlayer_consensus.admission import ABORTS_PER_TURN, Kind, Turns
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api._access import Policy
 from zlayer_consensus.daemon.api._components import Components
@@ -82,6 +83,22 @@ class BrowserHeaderTests(RouteCase):
             self.assertEqual(response.code, status)
             self.assertEqual(response.headers.getRawHeaders("x-content-type-options"), ["nosniff"])
             self.assertEqual(response.headers.getRawHeaders("cross-origin-resource-policy"), ["same-origin"])
+
+
+class MountTests(RouteCase):
+    def test_closing_aborts_many_requests_in_several_turns(self) -> None:
+        unfinished = Resource()
+        unfinished.isLeaf = True
+        self.patch(unfinished, "render", lambda _request: NOT_DONE_YET)
+        root, mounted = Resource(), MountedResource(unfinished, ErrorResponses(self.node))
+        root.putChild(b"node", mounted)
+        self.site.serve(root, lambda _head: Route())
+        wires = [self.send(self.request(b"GET /node/stream")) for _ in range(ABORTS_PER_TURN + 1)]
+        closing = mounted.close(self.clock)
+        self.assertEqual(sum(wire.disconnecting for wire in wires), ABORTS_PER_TURN)
+        turn(self.clock)
+        self.assertEqual(sum(wire.disconnecting for wire in wires), len(wires))
+        self.successResultOf(closing)
 
 
 class DeclarationTests(RouteCase):

@@ -6,16 +6,18 @@ Most checks need only the head of the request, so the body of a refused request 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
 import attrs
 from cryptography.x509.oid import NameOID
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
-from ...admission import WITHOUT_SLOT, Kind, RefusalLog
+from ...admission import WITHOUT_SLOT, Kind, RefusalLog, abort_all
 from ...errors import DomainError, RequestRefused, WrongCluster
 from ...kv import Client, Right
 from ...node import ConsensusNode
@@ -108,18 +110,19 @@ class Gate:
 
     :param node: provides the members' host names and the cluster id.
     :param allowed_hosts: other DNS names at which clients reach this node.
-    :param seconds: returns monotonic seconds, to limit the rate of log lines.
+    :param clock: for the rate of log lines, and to spread aborts over several turns of the event loop.
     """
 
     _log = Logger()
 
     def __init__(
-        self, node: ConsensusNode, clients: Clients, allowed_hosts: Iterable[str], seconds: Callable[[], float]
+        self, node: ConsensusNode, clients: Clients, allowed_hosts: Iterable[str], clock: IReactorTime
     ) -> None:
         self._node = node
         self._browsers = BrowserRules(node, allowed_hosts)
         self._clients = clients
-        self._refusals = RefusalLog(self._log, seconds)
+        self._clock = clock
+        self._refusals = RefusalLog(self._log, clock.seconds)
         self._open: dict[Any, tuple[Head, Client]] = {}
         """The unfinished requests passed to :meth:`follow`, with their clients."""
         self.revocations = 0
@@ -165,7 +168,11 @@ class Gate:
         """:meth:`follow` a request whose response is starting, some time after it was admitted."""
         if request not in self._open:
             self.follow(request, head, principal)
-            self._abort_if_revoked(request)
+            if request in self._open and self.identify(head) is not principal.client:
+                self._refusals.log(
+                    "Aborted a request of client {name}, whose token is revoked", name=principal.client.name
+                )
+                self._abort(request)
 
     def check_password(self, principal: Principal, name: str, password: str) -> None:
         """Check that a password is a token of the client with this name.
@@ -184,15 +191,22 @@ class Gate:
 
     def _abort_revoked(self) -> None:
         self.revocations += 1
-        for request in list(self._open):
-            self._abort_if_revoked(request)
+        owners: dict[bytes, Client | None] = {}  # thousands of requests may have the same token
+        revoked: dict[Any, str] = {}
+        for request, (head, client) in self._open.items():
+            if authorization := head.header(b"authorization"):
+                if authorization not in owners:
+                    owners[authorization] = self.identify(head)
+                if owners[authorization] is not client:
+                    revoked[request] = client.name
+        for name, count in Counter(revoked.values()).items():
+            text = "Aborting {count} open requests of client {name}, whose token is revoked"
+            self._log.warn(text, count=count, name=name)
+        _ = abort_all(self._clock, list(revoked), self._abort)
 
-    def _abort_if_revoked(self, request: Any) -> None:
+    def _abort(self, request: Any) -> None:
         if request in self._open:
-            head, client = self._open[request]
-            if self.identify(head) is not client:
-                self._log.warn("Aborted a request of client {name}, whose token is revoked", name=client.name)
-                request.channel.transport.abortConnection()
+            request.channel.transport.abortConnection()
 
     def identify(self, head: Head) -> Client | None:
         """Return the client of a request, or None if it is unknown."""

@@ -6,9 +6,12 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote
 
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 from twisted.web.resource import IResource, Resource
 
+from ...admission import abort_all
 from ...errors import NodeStopped
 from ...web import BROWSER_HEADERS
 from ._errors import ErrorResponses
@@ -50,8 +53,11 @@ class MountedResource(Resource):
             request.write(self._errors.reply(request, reason.value))
             request.finish()
 
-    def close(self) -> None:
+    def close(self, clock: IReactorTime) -> Deferred[None]:
         """Abort unfinished requests, such as the web page's stream, and refuse new ones."""
         self.target = self._errors.resource(NodeStopped())
-        for request in list(self._unfinished):
+        return abort_all(clock, list(self._unfinished), self._abort)
+
+    def _abort(self, request: Any) -> None:
+        if request in self._unfinished:
             request.transport.abortConnection()

@@ -72,7 +72,7 @@ def client_resource(
     components = components or Components()
     errors = components.errors or ErrorResponses(node)
     clients = Clients() if clients is None else clients
-    gate, turns = Gate(node, clients, allowed_hosts, clock.seconds), turns or Turns(clock)
+    gate, turns = Gate(node, clients, allowed_hosts, clock), turns or Turns(clock)
     router, store = Router(errors), components.store
     if isinstance(machine, KeyValueMachine):
         store = store or KeyValueService(node, turns)

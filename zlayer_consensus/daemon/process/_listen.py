@@ -28,7 +28,7 @@ from twisted.python.failure import Failure
 from zope.interface import directlyProvides, providedBy
 
 from ..._clock import monotonic
-from ...admission import Turns
+from ...admission import ABORTS_PER_TURN, Turns
 from ...errors import AddressInUse, StorageError
 from ...storage import RealFileSystem
 from ...storage.log.recovery import Layout
@@ -44,8 +44,6 @@ _ACCEPTING_SECONDS = 0.005
 """How long a listener may accept connections in one turn of the event loop. With TLS, each takes about 0.6 ms."""
 _ACCEPTS = 4
 """How many connections are accepted between two readings of the clock."""
-_ABORTS = 64
-"""How many connections are aborted in one turn of the event loop."""
 _CLOSING_SECONDS = 0.005
 """How long a listener may handle closed connections in one turn of the event loop."""
 _POLL_SECONDS = 0.02
@@ -105,7 +103,7 @@ class SiteListener:
         while self.site.connections and clock.seconds() < end:
             await deferLater(clock, _POLL_SECONDS)
         while self.site.connections:
-            self.site.abort_connections(_ABORTS)
+            self.site.abort_connections(ABORTS_PER_TURN)
             await deferLater(clock, 0)
 
 
