@@ -325,7 +325,7 @@ class CollectorTests(SynchronousTestCase):
 
     def test_frozen_cycles_are_collected_when_any_measure_of_memory_has_grown_by_half(self) -> None:
         clock, memory = Clock(), (100, 100)
-        collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: memory)
+        collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: 0, lambda: memory)
         for too_little, enough in (((150, 150), (151, 100)), ((200, 150), (200, 151))):
             cycle, memory = self.frozen_cycle(), too_little
             clock.advance(2)
@@ -336,9 +336,21 @@ class CollectorTests(SynchronousTestCase):
             self.assertIsNone(cycle())
             self.assertLess(len(gc.get_objects()), 1000, "the survivors are frozen again")
 
+    def test_growth_that_comes_with_more_connections_does_not_count(self) -> None:
+        clock, connections, memory = Clock(), 0, 100
+        collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: connections, lambda: (memory,))
+        cycle = self.frozen_cycle()
+        for connections in (1000, 12_000, 0, 12_000):
+            memory = 100 + connections
+            clock.pump([2, 2])
+        self.assertIsNotNone(cycle())
+        memory *= 2
+        clock.advance(2)
+        self.assertIsNone(cycle())
+
     def test_memory_that_was_unknown_has_not_grown(self) -> None:
         clock, memory = Clock(), 0
-        collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: (memory,))
+        collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: 0, lambda: (memory,))
         cycle, memory = self.frozen_cycle(), 100
         clock.advance(2)
         self.assertIsNotNone(cycle())

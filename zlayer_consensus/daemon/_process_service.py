@@ -79,8 +79,13 @@ class ProcessService(MultiService):
             collect_periodically(node.repeat)
             # The recovered state lives as long as the node, so full collections need not visit it.
             recovered = node.wait.metrics(lambda metrics: bool(metrics.incarnation))
-            _ = recovered.addCallbacks(lambda _: collect_on_growth(node.repeat), lambda _stopped: None)
+            _ = recovered.addCallbacks(
+                lambda _: collect_on_growth(node.repeat, self._connections), lambda _stopped: None
+            )
         super().startService()
+
+    def _connections(self) -> int:
+        return len(self._reactor.getReaders())
 
     def _exit(self, error: BaseException | None) -> None:
         if error is not None:

@@ -35,6 +35,9 @@ _OLDER: Final = 4
 """Every fourth round collects the second generation, too, and every 16th the third."""
 _GROWTH: Final = 1.5
 """Frozen objects are collected, too, when the memory has grown by this factor."""
+_MORE_CONNECTIONS: Final = 1.2
+_FEW_CONNECTIONS: Final = 100
+"""Growth is put down to connections if there are more than a few, and their number has grown by that factor."""
 _GROWTH_INTERVAL: Final = 2.0
 """Seconds between two measurements of the memory."""
 
@@ -124,24 +127,31 @@ def _memory() -> tuple[int, int]:
     return sys.getallocatedblocks(), resident
 
 
-def collect_on_growth(repeat: _Repeat, memory: Callable[[], tuple[int, ...]] = _memory) -> None:
+def collect_on_growth(
+    repeat: _Repeat, connections: Callable[[], int], memory: Callable[[], tuple[int, ...]] = _memory
+) -> None:
     """Freeze all objects. Collect the frozen ones, too, whenever the memory has grown by half since the last time.
 
     So cycles that were frozen while in use take a bounded share of the memory, and a level state causes no long pause.
+    Growth that comes with more connections does not count: thousands of them make the collection take a second, and
+    any client could cause that.
 
     :param repeat: the node's method of this name.
+    :param connections: returns the number of open connections.
     :param memory: returns measures of the process's memory. The growth of any one counts.
     """
     gc.freeze()
-    baseline = memory()
+    baseline, connected = memory(), connections()
 
     def collect() -> None:
-        nonlocal baseline
-        if any(now > _GROWTH * before > 0 for now, before in zip(memory(), baseline, strict=True)):
+        nonlocal baseline, connected
+        if connections() > max(_FEW_CONNECTIONS, _MORE_CONNECTIONS * connected):
+            baseline, connected = tuple(map(max, baseline, memory())), connections()
+        elif any(now > _GROWTH * before > 0 for now, before in zip(memory(), baseline, strict=True)):
             gc.unfreeze()
             gc.collect()
             gc.freeze()
             gc.collect()  # as in tune_collector
-            baseline = memory()
+            baseline, connected = memory(), connections()
 
     repeat("collecting frozen garbage", collect, _GROWTH_INTERVAL)
