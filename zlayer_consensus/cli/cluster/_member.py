@@ -62,7 +62,7 @@ def _address(_ctx: click.Context, _param: click.Parameter, value: str | None) ->
 
 def _new_member(ctx: click.Context, param: click.Parameter, value: str) -> int | str:
     if value.isdecimal():
-        return click.IntRange(1, (1 << 63) - 1).convert(value, param, ctx)
+        return click.IntRange(1, (1 << 63) - 1).convert(int(value), param, ctx)
     if rule := name_rule(value):
         raise click.BadParameter(f"{value!r} {rule}")
     return value
