@@ -85,7 +85,11 @@ def plain(value: Any) -> Any:
         names = [field.name for field in dataclasses.fields(kind)]
     else:
         return {"repr": repr(value)}
-    return {"type": kind.__name__, **{name: plain(getattr(value, name)) for name in names}}
+    fields = {name: plain(getattr(value, name)) for name in names}
+    if kind.__module__.startswith("zlayer_consensus.kv."):  # lease ids are strings, which no JSON parser rounds
+        lease = "operand" if fields.get("target") == "LEASE" else "lease"
+        fields |= {lease: str(fields[lease])} if lease in fields else {}
+    return {"type": kind.__name__, **fields}
 
 
 class Output:

@@ -167,7 +167,7 @@ class Backend:
         def ended(result: object) -> None:
             del self._revocations[running]
             if isinstance(result, Failure) and not result.check(CancelledError):
-                _log.failure("Revoking the lease {lease} has failed; it will run out", result, lease=lease)
+                _log.failure("Revoking the lease {lease} has failed; it will run out", result, lease=str(lease))
             report(result if isinstance(result, int) else None)
 
         running: Deferred[Any] = Deferred.fromCoroutine(run())

@@ -423,7 +423,7 @@ class KeyValueMachine:
     def _new_lease(self, grant: Grant, context: ApplyContext) -> Lease:
         leases = self._store.leases
         if grant.lease in leases:
-            raise DomainError("lease_exists", f"the lease {grant.lease} exists already", {"lease": grant.lease})
+            raise DomainError("lease_exists", f"the lease {grant.lease} exists already", {"lease": str(grant.lease)})
         if len(leases) >= MAX_LEASES:
             raise DomainError("too_many_leases", f"the store has at most {MAX_LEASES} leases", {"limit": MAX_LEASES})
         lease_id = grant.lease or (context.time_ms << _INDEX_BITS | context.index % (1 << _INDEX_BITS)) & _MAX_ID
@@ -436,17 +436,17 @@ class KeyValueMachine:
         lease = self._store.leases.get(lease_id)
         if lease is None:
             raise DomainError(
-                "lease_not_found", f"there is no lease {lease_id}; it may have ended", {"lease": lease_id}
+                "lease_not_found", f"there is no lease {lease_id}; it may have ended", {"lease": str(lease_id)}
             )
         if self._client and lease.owner not in ("", self._client):
-            raise DomainError("forbidden", f"the lease {lease_id} belongs to another client", {"lease": lease_id})
+            raise DomainError("forbidden", f"the lease {lease_id} belongs to another client", {"lease": str(lease_id)})
         return lease
 
     def _check_attachment(self, lease_id: int, old: bytes | None) -> None:
         _ = self._own_lease(lease_id)
         if lease_of(old) != lease_id and self._store.leases.key_count(lease_id) >= MAX_LEASE_KEYS:
             message = f"the lease {lease_id} has {MAX_LEASE_KEYS} keys, which is the limit"
-            raise DomainError("too_many_lease_keys", message, {"lease": lease_id, "limit": MAX_LEASE_KEYS})
+            raise DomainError("too_many_lease_keys", message, {"lease": str(lease_id), "limit": MAX_LEASE_KEYS})
 
     def _end_lease(self, lease_id: int) -> int:
         """Remove a lease, and delete its keys; return their number."""

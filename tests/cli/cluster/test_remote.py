@@ -182,6 +182,17 @@ class LeaseCommandTests(RemoteTestCase):
         self.run_program("get", "a", exit_code=1)
         self.assertEqual(self.run_json("lease", "list"), [])
 
+    def test_lease_ids_are_strings_in_json(self) -> None:
+        """jq and JavaScript round numbers above 2**53."""
+        [granted] = self.run_json("lease", "grant", 60)
+        lease = granted["id"]
+        self.assertIsInstance(lease, str)
+        self.run_program("put", "a", "b", "--lease", lease)
+        for command in (("get", "a"), ("range",)):
+            self.assertEqual([each["lease"] for each in self.run_json(*command) if each["kind"] == "key"], [lease])
+        for command in (("list",), ("ttl", lease), ("keep-alive", lease, "--once"), ("revoke", lease)):
+            self.assertEqual([each["id"] for each in self.run_json("lease", *command)], [lease])
+
     def test_missing_lease(self) -> None:
         for arguments, exit_code in (
             (["ttl"], 1),

@@ -29,7 +29,7 @@ from tests.kits.cli import (
 )
 from tests.kits.log_store import result
 from zlayer_consensus import Application
-from zlayer_consensus.kv import AsClient, Grant, KeepAlive, Put, Txn, encode
+from zlayer_consensus.kv import AsClient, Compare, Comparison, Grant, KeepAlive, Put, Target, Txn, encode
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite
 from zlayer_consensus.types import declare_raft_types
 
@@ -76,7 +76,7 @@ class DumpTests(CliTestCase):
         make_log(self.data, 5)
         [entry] = self.of_kind("entry", "dump", self.data, "--from", 4, "--to", 4, "--payload", "decoded")
         record = next(each for each in records(segments(self.data)[0]) if each.first == 4)
-        options = {"lease": 0, "prev_kv": False, "ignore_value": False, "ignore_lease": False}
+        options = {"lease": "0", "prev_kv": False, "ignore_value": False, "ignore_lease": False}
         payload = {"type": "Put", "key": {"utf8": "key-4"}, "value": {"utf8": "value-4"}, **options}
         self.assertEqual(
             {
@@ -206,16 +206,18 @@ class DumpTests(CliTestCase):
         self.run_log("dump", self.data, "--application", "kv", "--payload", "masked", exit_code=2)
 
     def test_commands_with_leases_are_masked_and_decoded(self) -> None:
-        nested = Txn(success=(Txn(success=(Put(b"key", b"secret", lease=7),)),))
+        compare = tuple(Compare(b"key", target, Comparison.EQUAL, 7) for target in (Target.LEASE, Target.VERSION))
+        nested = Txn(compare, (Txn(success=(Put(b"key", b"secret", lease=7),)),))
         commands: tuple[Any, ...] = (AsClient("anna", Grant(30)), KeepAlive(7), nested)
         with log_in(self.data) as log:
             write(log, *(Entry.make(n, 1, EntryKind.COMMAND, encode(each), 5) for n, each in enumerate(commands, 1)))
         masked = self.run_log("dump", self.data).output
         self.assertNotRegex(masked, "anna|secret")
         grant, keep_alive, txn = (e["payload"] for e in self.of_kind("entry", "dump", self.data, "--application", "kv"))
-        self.assertEqual((grant["name"], grant["command"]), ("anna", {"type": "Grant", "ttl": 30, "lease": 0}))
-        self.assertEqual(keep_alive, {"type": "KeepAlive", "lease": 7})
+        self.assertEqual((grant["name"], grant["command"]), ("anna", {"type": "Grant", "ttl": 30, "lease": "0"}))
+        self.assertEqual(keep_alive, {"type": "KeepAlive", "lease": "7"})
         self.assertEqual(txn["success"][0]["success"][0]["value"], {"utf8": "secret"})
+        self.assertEqual([each["operand"] for each in txn["compare"]], ["7", 7])
 
     def test_text_cannot_move_the_cursor(self) -> None:
         """A-34: what a client sent must not act on the terminal of who looks."""

@@ -219,6 +219,7 @@ class LeaseTests(EtcdCase):
         self.assertEqual((wire.status, wire.json), (404, {"error": text, "code": 5, "message": text}))
         wire = self.ask("lease/revoke", lease, NATIVE)
         self.assertEqual((wire.status, wire.json["code"]), (404, "lease_not_found"))
+        self.assertIsInstance(wire.json["attributes"]["lease"], str)
 
     def test_most_leases_are_listed_in_parts(self) -> None:
         ids = list(range(1, MAX_LEASES + 1))

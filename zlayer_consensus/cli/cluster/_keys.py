@@ -67,9 +67,13 @@ _REVISION = click.option(
 _STALE = click.option("--stale", is_flag=True, help="Read from one member, without a leader. The data may be stale.")
 
 
+def _fields(kv: KeyValue) -> dict[str, Any]:
+    """Return a key as JSON. The id of its lease is a string, because many JSON parsers round numbers above 2**53."""
+    return {**kv._asdict(), "key": plain(kv.key), "value": plain(kv.value), "lease": str(kv.lease)}
+
+
 def _show(out: Output, kv: KeyValue) -> None:
-    fields = {**kv._asdict(), "key": plain(kv.key), "value": plain(kv.value)}
-    out.put("key", fields, lambda: f"{out.heading(text_of(kv.key))}  {text_of(kv.value)}")
+    out.put("key", _fields(kv), lambda: f"{out.heading(text_of(kv.key))}  {text_of(kv.value)}")
 
 
 def _written(result: PutResult) -> dict[str, int]:
@@ -278,7 +282,7 @@ def _show_event(out: Output, event: Event) -> None:
         fields = {"revision": kv.mod_revision, "key": plain(kv.key)}
         out.put("delete", fields, f"{kv.mod_revision}  {out.warning('del')}  {out.heading(text_of(kv.key))}")
     else:
-        fields = {"revision": kv.mod_revision, **kv._asdict(), "key": plain(kv.key), "value": plain(kv.value)}
+        fields = {"revision": kv.mod_revision, **_fields(kv)}
         text = f"{kv.mod_revision}  {out.good('put')}  {out.heading(text_of(kv.key))}  {text_of(kv.value)}"
         out.put("put", fields, text)
 

@@ -18,8 +18,8 @@ from ._remote import Remote, cluster_command
 _LEASE: Final = click.argument("lease", metavar="ID", type=LEASE_ID)
 
 
-def _fields(result: LeaseResult) -> dict[str, int]:
-    return {"id": result.lease, "ttl": result.ttl, "granted_ttl": result.granted_ttl}
+def _fields(result: LeaseResult) -> dict[str, int | str]:
+    return {"id": str(result.lease), "ttl": result.ttl, "granted_ttl": result.granted_ttl}
 
 
 def _missing(lease: int, exit_code: ExitCode) -> CommandFailed:
@@ -88,7 +88,7 @@ def list_command(remote: Remote, out: Output) -> None:
     """Print the ids of all leases."""
     leases = remote.ask(lambda client: client.leases())
     for lease in leases:
-        out.put("lease", {"id": lease}, str(lease))
+        out.put("lease", {"id": str(lease)}, str(lease))
     if out.is_terminal:
         out.text(out.faint(amount(len(leases), "lease")))
 
@@ -111,4 +111,4 @@ def revoke_command(remote: Remote, out: Output, lease: int) -> None:
             raise
 
     revision = remote.ask(revoke)
-    out.put("revoke", {"id": lease, "revision": revision}, f"lease {lease} {out.good('is revoked')}")
+    out.put("revoke", {"id": str(lease), "revision": revision}, f"lease {lease} {out.good('is revoked')}")
