@@ -79,8 +79,8 @@ class PeerStatus(Struct, frozen=True):
     :param last_contact: seconds since it last responded; None if it never did.
     :param alarmed: whether it has lost acknowledged entries, so that it does not count towards a quorum.
     :param full: whether its disk is full.
-    :param transport: how requests get to it: ``stream``, ``quic`` or ``http``. It is ``http`` while no stream or QUIC
-        connection is open, as with a member that is down, or behind a proxy that accepts no streams.
+    :param transport: how requests get to it: ``stream``, ``quic`` or ``http``. It is ``http`` while heartbeats or
+        entries use no stream or QUIC connection, as with a member that is down, or behind a proxy that accepts none.
     """
 
     match_index: int

@@ -7,7 +7,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.node_cluster import NodeCluster, NodeTestCase, log_lines, problems_of
+from tests.kits.node_cluster import NodeCluster, NodeTestCase, log_lines, parts, problems_of
 from zlayer_consensus.errors import OutcomeUnknown
 from zlayer_consensus.node import ConsensusNode
 
@@ -34,6 +34,17 @@ class LargeRequestTests(NodeTestCase):
         other = cluster.leader()
         self.assertIsNot(other, self.lead)
         cluster.result(other.propose(LARGE))
+
+    def test_problems_of_a_link_name_quic_if_it_is_used(self) -> None:
+        cluster = self.cluster
+        cluster.crash(self.follower.node_id)
+        drop_large(cluster, self.lead)
+        _ = self.lead.propose(LARGE).addErrback(lambda _: None)
+        cluster.run(30.0, step=0.05)
+        for transport in ("stream", "quic"):
+            self.patch(parts(self.lead).peers, "transport", lambda _, transport=transport: transport)
+            named = {each.kind: "QUIC" in each.text for each in self.lead.metrics().problems}
+            self.assertEqual([named["no_commits"], named["link_failing"]], [transport == "quic"] * 2)
 
     def test_leader_stays_if_the_others_are_no_majority(self) -> None:
         cluster = self.cluster

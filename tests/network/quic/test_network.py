@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from twisted.internet import reactor as _reactor
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import Deferred, fail, maybeDeferred
 from twisted.internet.error import CannotListenError
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SkipTest, TestCase
@@ -130,6 +130,19 @@ class FallbackTests(Sockets):
         blocked.restore()
         self.clock.advance(10)
         await self.call("vote")
+        await self.reaches("quic")
+
+    async def test_transport_is_not_quic_while_entries_use_tcp(self) -> None:
+        """Heartbeats have their own connection, which may be the only one that works."""
+        await self.start()
+        await self.call("heartbeat")
+        await self.reaches("quic")
+        refusing = self.patch(self.network._quic, "_connect", lambda *_: fail(ConnectionError("no handshake")))
+        self.assertEqual(await self.call("append"), REPLIES["append"])
+        self.assertIn(self.network.transport(self.address), ("stream", "http"))
+        refusing.restore()
+        self.clock.advance(2)
+        await self.call("append")
         await self.reaches("quic")
 
     async def test_quic_ends(self) -> None:

@@ -52,8 +52,8 @@ class StreamNetwork(HttpNetwork):
         return self._pool.call(address, envelope, request, timeout, progress)
 
     def transport(self, address: str) -> str:
-        """Return ``stream`` if the peer has accepted one, or else ``http``."""
-        return "stream" if self._pool.has_stream(address) else super().transport(address)
+        """Return ``stream`` while streams to the peer are in use, or else ``http``."""
+        return "stream" if self._pool.is_used(address) else super().transport(address)
 
     def stop(self) -> Deferred[None]:
         """End all calls and close the connections; see :class:`~zlayer_consensus.network.INetwork`."""

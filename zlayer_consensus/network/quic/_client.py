@@ -75,8 +75,8 @@ class QuicNetwork(StreamNetwork):
         return pool.call(address, envelope, request, timeout, progress)
 
     def transport(self, address: str) -> str:
-        """Return ``quic`` if the peer has accepted a QUIC connection, or else ``stream`` or ``http``."""
-        return "quic" if self._quic.has_stream(address) else super().transport(address)
+        """Return ``quic`` unless heartbeats or entries go over TCP; then ``stream`` or ``http``."""
+        return "quic" if self._quic.is_used(address) else super().transport(address)
 
     def stop(self) -> Deferred[None]:
         """End all calls and close the connections; see :class:`~zlayer_consensus.network.INetwork`."""

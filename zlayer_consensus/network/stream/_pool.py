@@ -43,6 +43,8 @@ class _Link:
     """The state of one lane to one peer."""
 
     stream: ClientStream | None = None
+    bypassed: bool = True
+    """Whether a call was sent without a stream, and none has been opened since."""
     attempt: Deferred[None] | None = None
     """The pending attempt to open a stream."""
     next_at: float = -math.inf
@@ -132,6 +134,8 @@ class StreamPool:
             return reply  # each needs a new connection
         if isinstance(request, IdentifyRequest):
             return reply  # a node serves this even before it joins the cluster, when it accepts no streams
+        if link is not None and link.stream is None:
+            link.bypassed = True
         return reply.addCallback(self._reached, address, lane, envelope)
 
     async def open(self, address: str, lane: str, envelope: Envelope) -> ClientStream:
@@ -149,9 +153,11 @@ class StreamPool:
             raise ConnectionError("it accepts no stream")
         return link.stream
 
-    def has_stream(self, address: str) -> bool:
-        """Return whether a stream to this peer is open."""
-        return any(link.stream for (other, _), link in self._links.items() if other == address)
+    def is_used(self, address: str) -> bool:
+        """Return whether a stream to this peer is open, and neither heartbeats nor entries are sent without one."""
+        links = {lane: link for (other, lane), link in self._links.items() if other == address}
+        bypassed = any(links[lane].bypassed for lane in ("control", "append") if lane in links)
+        return not bypassed and any(link.stream for link in links.values())
 
     def stop(self) -> None:
         """Close all streams, which fails their calls, and open no more."""
@@ -196,7 +202,7 @@ class StreamPool:
             traffic=self._traffic,
         )
         stream = await self._connect(address, envelope, make_stream)
-        link.stream, link.attempt = stream, None
+        link.stream, link.attempt, link.bypassed = stream, None, False
         self._streams[stream] = None
         self._logged.discard(address)
         self._schedule_check(self._clock.seconds() + self._idle_timeout)

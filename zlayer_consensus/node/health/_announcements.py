@@ -75,8 +75,9 @@ class Announcements(Part):
         if core.commit_wait(self._clock.seconds()) <= self._limit or core.full_members:
             return ""
         durable = {peer: each.match_index for peer, each in core.progress().items()} | {self._me.node_id: core.durable}
-        lacking = [str(voter) for voter in sorted(core.membership.all_voters) if durable[voter] < core.last.index]
-        return f"writes do not commit, because these voters have not stored them: {', '.join(lacking)}"
+        lacking = [voter for voter in sorted(core.membership.all_voters) if durable[voter] < core.last.index]
+        who = ", ".join(map(str, lacking))
+        return f"writes do not commit, because these voters have not stored them: {who}{self._peers.quic_hint(lacking)}"
 
     def stepped_down(self, event: SteppedDown) -> None:
         """Log why this node no longer leads."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, cast
@@ -189,7 +189,9 @@ class Peers(Part):
             lasts = last >= since and last - first >= self._config.election_timeout_max
             if is_needed and lasts and node_id not in self._silent:
                 task = f"{what} to node {node_id}"
-                yield Found(LINK_FAILING, f"keeps failing at {task}, which responds to other requests: {reason}", task)
+                hint = "" if what == _BULK[SnapshotChunk] else self.quic_hint([node_id])  # snapshots use TCP
+                text = f"keeps failing at {task}, which responds to other requests: {reason}{hint}"
+                yield Found(LINK_FAILING, text, task)
         limit_ms = self._config.control_timeout * 1000
         for node_id, count in self._slow_round_trips.items():
             if count >= _SLOW_ROUND_TRIPS and status.leader_id == status.node_id and status.member(node_id):
@@ -203,6 +205,12 @@ class Peers(Part):
         """Return how requests get to a member; see :meth:`INetwork.transport`."""
         member = self._book.member(node_id)
         return "" if member is None else self._network.transport(self._book.address(member))
+
+    def quic_hint(self, node_ids: Iterable[int]) -> str:
+        """Return a sentence to append to a problem with these members, if QUIC may be its cause; else ''."""
+        if all(self.transport(node_id) != "quic" for node_id in node_ids):
+            return ""
+        return '. QUIC is in use: if the network limits the rate of UDP, set transport = "stream"'
 
     def _handle_failure(self, failure: Failure, node_id: int, address: str) -> Failure:
         """Act on a failure: look for a member that has moved, stop if this node was removed, or log a refusal."""
