@@ -9,7 +9,7 @@ slowest clock, and allows for:
 - 20 maximum election timeouts: old timers have to expire, votes may split, and a slow disk may cost a term;
 - requests that were sent earlier: 2 ``rpc_timeout`` and 2 ``snapshot_timeout``;
 - catching up: two round trips, with their writes, for every message of the log or the snapshot;
-- the waits of a node that no setting shortens (``_FIXED_WAITS``). Each may start only when another has ended.
+- the waits of a node that no setting shortens, if the run has their cause. Each may start when another has ended.
 
 The quorum does not count as converged while messages from the fault phase may still arrive. One of them may ask a node
 to take over, for a leadership transfer that was aborted long ago.
@@ -51,15 +51,6 @@ from .coordination._coordination import Coordination
 
 _ELECTIONS = 20
 _ENTRY_BYTES = 100
-_FIXED_WAITS = {
-    "a full disk is checked again": 1.0,
-    "it has had enough space for five seconds, at one of these checks": 5.0 + 1.0,
-    "the search for a member that has moved is repeated": 5.0,
-    "a node asks again to join the cluster": 1.0,
-    "the leader offers a refused snapshot again": 2.0,
-    "the members compare their states, so that the feature levels can rise": 1.0,
-}
-"""The most seconds until each of these happens. They are not imported, so that a node that waits longer fails."""
 _STALE_STREAM = ("the connection was lost", "it has stopped responding", "another connection to it has died")
 """The reasons with which a stream is closed if it broke before the calm phase."""
 _NEVER_MS = 10**12
@@ -107,6 +98,8 @@ class Calm:
         self._latest = 0.0
         """The time by which all messages of the fault phase have arrived."""
         self._rest_since: float | None = None
+        self._joining = False
+        """Whether a node that was healed had not completed its bootstrap or join."""
         self._core: set[int] = set()
         """The ids of the nodes in the healed quorum."""
 
@@ -186,6 +179,7 @@ class Calm:
         if host.upgraded is not self._context.upgrading or host.holds_back:
             host.upgraded, host.holds_back = self._context.upgrading, False
             host.kill()
+        self._joining |= not host.has_belonged
         host.start()
         if host.process is not None:
             host.process.listen_everywhere()
@@ -219,7 +213,7 @@ class Calm:
             _ELECTIONS * config.election_timeout_max
             + 2 * config.bulk_timeout
             + 2 * config.effective_snapshot_timeout
-            + sum(_FIXED_WAITS.values())
+            + self._fixed_waits()
         )
         disk = 4 * (0.0 if knobs.inline_disk else knobs.disk_latency)
         step = 2 * (2 * knobs.delay[1] + disk)
@@ -236,6 +230,24 @@ class Calm:
         # A node that is far behind with applying reads the entries from its disk again.
         reads = max(logs) / max(1, knobs.apply_bytes // _ENTRY_BYTES)
         return self._slow * (seconds + step * (max(logs) / batch + snapshots) + disk * reads)
+
+    def _fixed_waits(self) -> float:
+        """Return the sum of the waits that no setting shortens, and that this run can cause, in seconds.
+
+        The durations are not imported, so that a node that waits longer fails.
+        """
+        hosts, seconds = self._cluster.hosts.values(), 0.0
+        if self._context.counts["disk full"]:
+            seconds += 1.0 + 5.0 + 1.0  # the disk is checked again, and has had space for 5 s at a later check
+        if any(host.moved for host in hosts):
+            seconds += 5.0  # the search for a member is repeated
+        if self._joining:
+            seconds += 1.0  # a node asks again to bootstrap or join the cluster
+        if self._checker.offered:
+            seconds += 2.0  # the leader repeats a part of a snapshot that was lost or refused
+        if self._context.upgrading:
+            seconds += 1.0  # the members compare their states, so that the feature levels can rise
+        return seconds
 
     def _processes(self) -> list[Process]:
         hosts = self._cluster.hosts

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ...network import SnapshotChunkReply
+from ...network import SnapshotChunk, SnapshotChunkReply
 from ...raft import (
     FIRST_LEVELS,
     AppendReply,
@@ -100,6 +100,8 @@ class Checker:
         """How often a node took or received a newer snapshot than it had."""
         self.received = 0
         """How often a node installed a snapshot that it received."""
+        self.offered = False
+        """Whether a leader has started to send a snapshot."""
         self.raised = 0
         """How often the feature levels were raised."""
         self.violation: Violation | None = None
@@ -234,6 +236,8 @@ class Checker:
             self.evidence.asked(message.term, sender, message.round)
         elif isinstance(message, ReadIndexRequest):
             self.evidence.followed(message.term, sender)
+        elif isinstance(message, SnapshotChunk):
+            self.offered = True
 
     def _reply(self, sender: int, target: int, message: Any, request: Any) -> None:
         """Check a reply from ``target`` to ``sender``."""
