@@ -190,8 +190,8 @@ class LeaseCommandTests(RemoteTestCase):
         self.run_program("put", "a", "b", "--lease", lease)
         for command in (("get", "a"), ("range",)):
             self.assertEqual([each["lease"] for each in self.run_json(*command) if each["kind"] == "key"], [lease])
-        for command in (("list",), ("ttl", lease), ("keep-alive", lease, "--once"), ("revoke", lease)):
-            self.assertEqual([each["id"] for each in self.run_json("lease", *command)], [lease])
+        for arguments in (("list",), ("ttl", lease), ("keep-alive", lease, "--once"), ("revoke", lease)):
+            self.assertEqual([each["id"] for each in self.run_json("lease", *arguments)], [lease])
 
     def test_missing_lease(self) -> None:
         for arguments, exit_code in (
