@@ -214,9 +214,10 @@ class CertificateStatus(Struct, frozen=True):
 
 
 class BackupStatus(Struct, frozen=True):
-    """A scheduled backup.
+    """The newest scheduled backup.
 
-    :param time_ms: when it was due, in milliseconds since 1970.
+    :param file: its name; empty if there is none yet.
+    :param time_ms: when it was due, in milliseconds since 1970; 0 if there is none yet.
     """
 
     file: str
@@ -286,7 +287,7 @@ class Status(Struct, frozen=True, kw_only=True):
     :param open: whether the node serves all clients without authentication; see :doc:`/security`.
     :param rights: the rights of each configured client, by name; None unless the caller may administer.
     :param certificates: for each listener with TLS, ``peer`` and ``client``.
-    :param backup: the newest scheduled backup, or None.
+    :param backup: the newest scheduled backup; None without a schedule.
     """
 
     node_id: int = field(name="id")

@@ -11,7 +11,6 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, Final, TypeVar
 
-import attrs
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger, LogLevel
@@ -21,7 +20,7 @@ from ..errors import ConsensusError, ExitCode
 from ..node import ConsensusNode
 from ..node._problems import Found, ProblemKind
 from ..offline.backup import BackupDamage, BackupFile, BackupHeader, encode_backup_head
-from ..status import Status
+from ..status import BackupStatus, Status
 from ..storage import IExecutor, ISnapshotReader, RealFileSystem
 from .config._tables import BackupConfig
 
@@ -83,17 +82,6 @@ async def copy_backup(
     await write(digest.digest())
 
 
-@attrs.frozen
-class LastBackup:
-    """The newest backup in the directory.
-
-    :param time_ms: when it was due, in milliseconds since 1970.
-    """
-
-    file: str
-    time_ms: int
-
-
 class ScheduledBackups:
     """Takes the backups that are due, and deletes old ones once there is a new good one.
 
@@ -132,7 +120,7 @@ class ScheduledBackups:
         self._due_since = 0.0
         self._skip = self._next_skip = 0
         """The number of checks still to skip, and the number to skip after the next failure."""
-        self.last: LastBackup | None = None
+        self.last: BackupStatus | None = None
         self.problem = ""
         """Why the last attempt failed, or why the current one is stalled; otherwise empty."""
         self.interval_seconds = 60 * config.every_minutes
@@ -258,12 +246,12 @@ class ScheduledBackups:
         names = filter(pattern.fullmatch, os.listdir(self._config.directory))
         return sorted(names, key=lambda name: (name <= latest, name))
 
-    def _newest(self, latest: str) -> LastBackup | None:
+    def _newest(self, latest: str) -> BackupStatus | None:
         names = self._backups(latest)
         if not names or names[-1] > latest:
             return None
         time = datetime.strptime(names[-1].split("-")[1], f"{_TIME}.backup").replace(tzinfo=UTC)
-        return LastBackup(names[-1], int(time.timestamp()) * 1000)
+        return BackupStatus(names[-1], int(time.timestamp()) * 1000)
 
     def _make_room(self, suffix: str, size: int, node_needs: int) -> None:
         """Delete what a killed process of this node has left, and refuse a backup that would fill the node's disk.

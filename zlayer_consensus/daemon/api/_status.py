@@ -64,7 +64,6 @@ def full_status(node: ConsensusNode, components: Components, clients: Clients, c
     if store is not None and caller.may(Right.READ):
         store = replace(store, digest=node.machine.digest().hex())
     stats, site, tls = components.collector_stats, components.site, components.certificates.get("client")
-    backup = components.backups and components.backups.last
     return replace(
         status,
         time_ms=int(time.time() * 1000),
@@ -77,7 +76,7 @@ def full_status(node: ConsensusNode, components: Components, clients: Clients, c
             name: CertificateStatus(int(each.expires.timestamp() * 1000), each.revoked)
             for name, each in components.certificates.items()
         },
-        backup=backup and BackupStatus(backup.file, backup.time_ms),
+        backup=components.backups and (components.backups.last or BackupStatus("", 0)),
     )
 
 
