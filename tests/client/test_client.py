@@ -509,10 +509,14 @@ class SessionTests(ClientTestCase):
     def test_writes_at_the_same_time_stay_within_the_window(self) -> None:
         self.result(self.client.put(b"a", b""))
         self.node.hold = True
-        for each in range(100):
-            _ = self.client.put(b"k%d" % each, b"")
+        writes = [self.client.put(b"k%d" % each, b"") for each in range(100)]
         self.assertEqual(len(self.cluster.asked), 2 + 64)
         self.assertEqual(len(self.node.sessions), 1)
+        self.node.hold = False
+        self.node.release()
+        self.wait(1)
+        for each in writes:
+            self.result(each)
 
     def test_writes_that_begin_together_share_a_session(self) -> None:
         self.cluster.silent = {ONE}

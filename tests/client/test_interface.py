@@ -6,14 +6,14 @@ import itertools
 import runpy
 from typing import Any
 
-from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults
+from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults, succeed
 from twisted.internet.task import deferLater
 
 from tests import DOCS
 from tests.kits.node_cluster import log_lines
 from tests.kits.store_clients import StoreTestCase
 from zlayer_consensus import kv
-from zlayer_consensus.client import KeyValueClient, Lock
+from zlayer_consensus.client import KeyValueClient, Lock, _backend, _caller, _lock_watch
 from zlayer_consensus.errors import (
     ClientClosed,
     DeadlineExceeded,
@@ -439,6 +439,19 @@ class LockTests(StoreTestCase):
         self.result(self.other.delete(lock.key))
         self.assertIsInstance(self.result(lock.when_ended(), 1), LockLost)
 
+    def test_deletion_before_a_contender_joins_the_shared_watch(self) -> None:
+        """The watch that the first waiter has opened reports the deletion before the second waits for it."""
+        holder = self.acquire(self.other)
+        _, first = self.enqueue(self.client)
+        for remembered in (1000, 0):
+            self.patch(_lock_watch, "_REMEMBERED", remembered)
+            self.delay_results(Txn, 1, count=1)
+            lock, acquiring = self.enqueue(self.client)
+            self.result(self.other.delete(lock.key))
+            self.error(LockLost, acquiring, 1.5)
+        self.result(holder.release())
+        self.result(first, 1)
+
     def test_close(self) -> None:
         holder = self.acquire(self.client, ttl=3)
         _, waiting = self.enqueue(self.client)
@@ -576,3 +589,77 @@ class HttpLeaseTests(LeaseTests):
 
 class HttpLockTests(LockTests):
     over_http = True
+
+
+class ConnectionLimitTests(StoreTestCase):
+    over_http = True
+
+    def open_watches(self) -> int:
+        return sum(each.is_watch and each.is_open for each in self.connections)
+
+    def test_contenders_for_one_lock_share_a_watch(self) -> None:
+        holder = self.result(self.client.lock(b"x").acquire())
+        waiters = [self.client.lock(b"x").run(lambda lock: succeed(lock.token)) for _ in range(20)]
+        self.wait(1)
+        self.assertEqual(self.open_watches(), 1)
+        self.result(holder.release())
+        tokens = self.result(gatherResults(waiters), 5)
+        self.assertEqual(len(set(tokens)), 20)
+        self.wait(0.1)
+        self.assertEqual(self.open_watches(), 0)
+
+    def test_locks_beyond_the_limit_are_polled(self) -> None:
+        self.client._backend.max_lock_watches = 1
+        watched, polled = (self.result(self.client.lock(name, ttl=5).acquire()) for name in (b"a", b"b"))
+        waiter = self.client.lock(b"b", ttl=5).acquire()
+        self.wait(1.5)
+        self.assertEqual((self.open_watches(), polled.held), (1, True))
+        self.assertNoResult(waiter)
+        self.result(self.other.delete(polled.key))
+        self.assertIsInstance(self.result(polled.when_ended(), 1.2), LockLost)
+        successor = self.result(waiter, 0.2)
+        self.result(watched.release())
+        self.wait(1.2)
+        self.assertEqual(self.open_watches(), 1, "the connection that has become free is used")
+        self.result(self.other.delete(successor.key))
+        self.assertIsInstance(self.result(successor.when_ended(), 0.2), LockLost)
+
+    def test_watch_beyond_the_limit_is_refused(self) -> None:
+        self.client._backend.max_watches = 2
+        watches = [self.result(self.client.watch(b"a").start()) for _ in range(2)]
+        self.assertEqual(self.error(RequestRefused, self.client.watch(b"a").start()).reason, "too_many_watches")
+        self.result(self.client.lock(b"x").run(lambda _: deferLater(self.clock, 0.5)))
+        watches[0].close()
+        self.result(self.client.watch(b"a").start())
+
+    def test_calls_wait_for_a_connection_but_keepalives_do_not(self) -> None:
+        self.patch(_caller, "_CALLS", 2)
+        client = self.make(alone=True)
+        lease = self.result(client.lease(2).grant())
+        self.delay_results(Put, 2.5)
+        writes = [client.put(b"a", b"") for _ in range(2)]
+        reads = [client.get(b"a") for _ in range(10)]
+        self.error(DeadlineExceeded, client.put(b"b", b"", timeout=1), 1.1)
+        reads.pop(0).addErrback(lambda failure: failure.trap(CancelledError)).cancel()
+        self.result(gatherResults(writes))
+        self.result(gatherResults(reads))
+        self.assertEqual((lease.alive, len(self.connections)), (True, 3))
+        self.assertEqual(self.keys(), [b"a"])
+
+    def test_keepalives_of_waiters_do_not_crowd_out_the_holder(self) -> None:
+        self.patch(_caller, "_KEEPALIVES", 2)
+        self.patch(_backend, "_WAITER_KEEPALIVES", 1)
+        client = self.make(alone=True)
+        self.delay_results(kv.KeepAlive, 0.2)
+        holder = self.result(client.lock(b"x", ttl=2).acquire())
+        for _ in range(30):
+            _ = client.lock(b"x", ttl=2).acquire().addErrback(lambda failure: failure.trap(LockLost, ClientClosed))
+        self.wait(4)
+        self.assertTrue(holder.held)
+
+    def test_close_fails_all_calls_that_wait_for_a_connection(self) -> None:
+        """There are more of them than Python allows nested calls."""
+        reads = [self.client.get(b"a") for _ in range(1100)]
+        self.result(self.client.close())
+        for each in reads:
+            self.failureResultOf(each, ClientClosed)

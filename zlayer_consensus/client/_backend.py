@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from copy import copy
 from typing import Any, Final, Protocol, TypeVar
@@ -15,7 +16,7 @@ from twisted.python.failure import Failure
 from .._backoff import backoff
 from ..errors import ClientClosed, ConsensusError, DomainError, RequestRefused, WrongCluster
 from ..kv import Changes, Command, DeleteResult, Range, RangeResult, Result, Revoke, Watch, validate
-from ._waiting import Ending
+from ._waiting import Ending, Slots
 
 _log = Logger()
 _T = TypeVar("_T")
@@ -26,6 +27,8 @@ SILENCE_TIMEOUT: Final = 3.0
 """Seconds of silence after which a first attempt ends."""
 _CLOSE_SECONDS: Final = 1.0
 """How long closing waits for revocations."""
+_WAITER_KEEPALIVES: Final = 32
+"""How many keepalives of contenders that wait for a lock are in progress at a time. Holders need the rest."""
 
 
 class OpenWatch(Protocol):
@@ -67,6 +70,15 @@ class Backend:
         self.clock = clock
         self.timeout = timeout
         self.closed = Ending()
+        self.max_watches = self.max_lock_watches = math.inf
+        """The limits for ``streams`` and ``lock_streams``, if each of them needs a connection."""
+        self.streams: set[object] = set()
+        """The program's watches that have started."""
+        self.lock_streams: set[object] = set()
+        """Those of locks, which the program's own must not crowd out."""
+        self.lock_watches: dict[tuple[Backend, Watch], Any] = {}
+        """The ``LockWatch`` of each lock that has contenders."""
+        self.waiter_slots = Slots(_WAITER_KEEPALIVES)
         self._execute = execute
         self._read = read
         self._open_watch = open_watch

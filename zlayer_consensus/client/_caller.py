@@ -33,9 +33,13 @@ from ..web import (
     reason_of,
 )
 from ._responses import Response
+from ._waiting import Slots
 
 _T = TypeVar("_T")
 _CONNECT_TIMEOUT: Final = 5.0
+_CALLS: Final = 64
+"""How many requests are in progress at a time, apart from keepalives and watches."""
+_KEEPALIVES: Final = 64
 _IDLE_CONNECTIONS: Final = 64
 _IDLE_TIMEOUT: Final = 50.0
 """Seconds. Nodes close idle connections after 75, and a request that races with that would have an unknown outcome."""
@@ -55,7 +59,7 @@ class Request:
     :param target: path and query, already percent-encoded.
     :param waits: whether the node may wait for the cluster before it responds, and so takes a ``timeout``.
     :param is_long: whether a healthy node may be silent for minutes before it responds.
-    :param silence: seconds of silence that end the first attempt, if the request is more urgent than others.
+    :param silence: seconds of silence that end the first attempt, if the request is urgent, as a keepalive is.
     :param stream: for a response without an end: returns a protocol for its body, given the node's URL. The request is
         then complete with the head of a successful response.
     """
@@ -101,6 +105,8 @@ class Caller:
     ) -> None:
         self.cluster_id = cluster_id
         self.closed = False
+        self.slots = Slots(_CALLS)
+        self.urgent_slots = Slots(_KEEPALIVES)
         self._reactor = reactor
         self._clock = clock
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}

@@ -29,6 +29,8 @@ from ._stream import HttpWatch
 
 _JSON: Final = {"Content-Type": "application/json"}
 _V3: Final = {**_JSON, "X-ZLayer-Errors": "native"}
+_LOCK_WATCHES: Final = 64
+"""For how many locks the client opens a watch. It polls the others."""
 
 
 class ConsensusClient(KeyValueClient):
@@ -50,6 +52,7 @@ class ConsensusClient(KeyValueClient):
     :param tls: for ``https``, which is then the default. The nodes' certificates are checked.
     :param token: the client's token, if the nodes ask for one.
     :param timeout: the default timeout of each call, in seconds.
+    :param max_watches: how many watches the program may have at a time. Each needs a connection.
     :param agent: sends the requests, for tests without a network.
     :raises ValueError: if an address, the cluster's id or the token is invalid.
     """
@@ -65,6 +68,7 @@ class ConsensusClient(KeyValueClient):
         tls: ClientTls | None = None,
         token: str = "",
         timeout: float = 10.0,
+        max_watches: int = 256,
         agent: IAgent | None = None,
     ) -> None:
         if not re.fullmatch("([0-9a-f]{32})?", cluster_id):
@@ -72,6 +76,7 @@ class ConsensusClient(KeyValueClient):
         if not re.fullmatch("[!-~]*", token):
             raise ValueError("a token has only printable ASCII characters, and no spaces or line breaks")
         super().__init__(IReactorTime(reactor) if clock is None else clock, timeout)
+        self._backend.max_watches, self._backend.max_lock_watches = max_watches, _LOCK_WATCHES
         self._scheme = "http" if tls is None else "https"
         self._caller = Caller(reactor, self.clock, tls, token, cluster_id, agent)
         self._members = Members(self._caller, self.clock, addresses, self._scheme, discover)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, Self
 
 from twisted.internet.defer import Deferred, succeed
@@ -32,13 +33,15 @@ class Lease:
     is lost, but it then ends with :exc:`~zlayer_consensus.errors.LeaseLost`. An object is used for one lease only.
     """
 
-    def __init__(self, backend: Backend, ttl: int) -> None:
+    def __init__(self, backend: Backend, ttl: int, is_waiting: Callable[[], bool] = lambda: False) -> None:
         if type(ttl) is not int or not MIN_TTL <= ttl <= MAX_TTL:
             raise ValueError(f"ttl must be a whole number of seconds from {MIN_TTL} to {MAX_TTL}, not {ttl!r}")
         self._id = 0
         self.ttl = ttl
         """The time to live, in seconds."""
         self._backend = backend
+        self._is_waiting = is_waiting
+        """Whether the lease only keeps a place in the queue of a lock."""
         self._clock = backend.clock
         self._ended = Ending()
         self._sent = 0.0
@@ -173,14 +176,19 @@ class Lease:
         pause = self._sent + _RENEW_AFTER * self.ttl - self._clock.seconds()
         while self.alive:
             await self._backend.pause(max(0.0, pause))
+            if is_waiting := self._is_waiting():
+                await self._backend.waiter_slots.acquire()
             sent, left = self._clock.seconds(), self.remaining
-            if not left:
-                break
             try:
+                if not left:
+                    break
                 result = await self._backend.execute(KeepAlive(self._id), min(left, self._backend.timeout), silence)
             except ConsensusError as error:
                 self._problem, pause = f" ({error})", next(delays)
                 continue
+            finally:
+                if is_waiting:
+                    self._backend.waiter_slots.release()
             if not result.granted_ttl:
                 self.abandon("it was revoked, or has run out")
             elif self.alive:  # a late response revives nothing

@@ -19,6 +19,7 @@ from ..errors import ConsensusError, DeadlineExceeded, LeaseLost, LockLost, Requ
 from ..kv import Compare, Comparison, KeyValue, Put, Range, RangeResult, Target, Txn, TxnResult, Watch, prefix_end
 from ._backend import Backend
 from ._lease import Lease
+from ._lock_watch import is_deleted
 from ._waiting import Ending, in_caller
 from ._watch import has_event
 
@@ -40,7 +41,7 @@ class _Queue:
         self.text = name.decode(errors="backslashreplace")
         self.range = Range(self.prefix, prefix_end(self.prefix), sort=Target.CREATE_REVISION)
         self._backend = backend
-        self._progress_seconds = min(ttl / 5, 5.0)
+        self._watch = Watch(self.prefix, self.range.range_end, progress_seconds=min(ttl / 5, 5.0), require_leader=True)
 
     def contenders(self, result: RangeResult) -> list[KeyValue]:
         """Return the keys that belong to this lock, and not to one such as ``NAME/other``."""
@@ -61,12 +62,14 @@ class _Queue:
         """Like :meth:`read`, but wait for a cluster that is not available."""
         return await self._backend.persist(f"reading the lock {self.text}", partial(self.read, request))
 
-    async def changes(self, key: bytes, revision: int, *, range_end: bytes = b"", puts: bool = False) -> bool:
-        """Wait until a key is deleted, or also put, after a revision. Return False if that is no longer known."""
-        request = Watch(
-            key, range_end, revision + 1, puts=puts, progress_seconds=self._progress_seconds, require_leader=True
-        )
-        return await has_event(self._backend, request)
+    async def is_deleted(self, key: bytes, revision: int) -> bool:
+        """Wait until a contender's key is deleted after a revision. Return False if that is no longer known."""
+        return await is_deleted(self._backend, attrs.evolve(self._watch, puts=False), key, revision)
+
+    async def changes(self, key: bytes, range_end: bytes, revision: int) -> None:
+        """Wait until a key or a range may have changed after a revision."""
+        request = attrs.evolve(self._watch, key=key, range_end=range_end, start_revision=revision + 1)
+        await has_event(self._backend, request)
 
 
 class Lock:
@@ -84,7 +87,7 @@ class Lock:
             raise ValueError(f"timeout must be None, or seconds from 0 on, not {timeout!r}")
         self.name = name
         """The name of the lock."""
-        self.lease = Lease(backend, ttl)
+        self.lease = Lease(backend, ttl, lambda: not self._is_acquired)
         """The lease of this acquisition. Keys that are attached to it are deleted when the lock is released."""
         self.key = b""
         """The key of this contender; empty until its lease is granted."""
@@ -253,7 +256,7 @@ class Lock:
             elif self._timeout == 0:
                 self._time_out()
             self._ended.check()
-            await queue.changes(found[1].key, result.revision)
+            await queue.is_deleted(found[1].key, result.revision)
             result = None
 
     async def _enter(self, request: Range) -> RangeResult | None:
@@ -277,7 +280,7 @@ class Lock:
         """Wait until this contender's key is gone."""
         await self._backend.pause(_MONITOR_DELAY)
         revision = self._created
-        while not await self._queue.changes(self.key, revision):
+        while not await self._queue.is_deleted(self.key, revision):
             result = await self._queue.read_persistently(Range(self.key, keys_only=True))
             if [each.create_revision for each in result.kvs] != [self._created]:
                 break
@@ -370,6 +373,6 @@ class Election:
         queue, leader = self._queue, self._leader_in(result)
         key, range_end = (queue.prefix, queue.range.range_end) if leader is None else (leader.key, b"")
         while self._leader_in(result) == leader:
-            await queue.changes(key, result.revision, range_end=range_end, puts=True)
+            await queue.changes(key, range_end, result.revision)
             result = await queue.read_persistently(self._first)
         return result

@@ -15,6 +15,7 @@ from ..errors import (
     ClientClosed,
     ClusterUnreachable,
     ConsensusError,
+    DeadlineExceeded,
     NotLeader,
     OutcomeUnknown,
     PeerUnreachable,
@@ -101,8 +102,28 @@ class Members:
 
         :param on_chunk: see :meth:`Caller.call`. With it, ``timeout`` limits only the silence of the response.
         :raises ConsensusError: the last error. It is :exc:`OutcomeUnknown` if one of the attempts may have changed
-            something.
+            something, and :exc:`DeadlineExceeded` if other requests have occupied all connections.
         """
+        if request.stream is not None:  # watches have limits of their own
+            return await self._send(request, timeout, retry, on_chunk)
+
+        def timed_out(_result: object, _seconds: float) -> None:
+            raise DeadlineExceeded("the wait for other calls of this client", timeout)
+
+        slots = self._caller.urgent_slots if request.silence else self._caller.slots
+        turn, left = slots.acquire(), timeout
+        if not turn.called:
+            end = self._clock.seconds() + timeout
+            await turn.addTimeout(max(0.0, timeout - reply_margin(timeout)), self._clock, timed_out)
+            left = end - self._clock.seconds()
+        try:
+            return await self._send(request, left, retry, on_chunk)
+        finally:
+            slots.release()
+
+    async def _send(
+        self, request: Request, timeout: float, retry: Retry, on_chunk: Callable[[bytes], object] | None
+    ) -> Response:
         end = self._clock.seconds() + timeout
         # A write that is sent at the last moment would only turn a definite failure into an unknown outcome.
         last_start = end - reply_margin(timeout)

@@ -1,8 +1,9 @@
-"""Helpers for waiting: an end that interrupts work, and Deferreds in asyncio tasks."""
+"""Helpers for waiting: an end that interrupts work, a limit for concurrent work, and Deferreds in asyncio tasks."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -66,6 +67,35 @@ class Ending:
             raise
         finally:
             unsubscribe()
+
+
+class Slots:
+    """A semaphore. Unlike Twisted's, it does not recurse when thousands of waiters release their slots at once."""
+
+    def __init__(self, count: int) -> None:
+        self._free = count
+        self._waiting: deque[Deferred[None]] = deque()
+        self._is_waking = False
+
+    def acquire(self) -> Deferred[None]:
+        """Wait for a slot, in the order of arrival. Cancelling the Deferred leaves the queue."""
+        turn: Deferred[None] = Deferred(self._waiting.remove)
+        self._waiting.append(turn)
+        self._wake()
+        return turn
+
+    def release(self) -> None:
+        """Give a slot back."""
+        self._free += 1
+        self._wake()
+
+    def _wake(self) -> None:
+        if not self._is_waking:
+            self._is_waking = True
+            while self._waiting and self._free:
+                self._free -= 1
+                self._waiting.popleft().callback(None)
+            self._is_waking = False
 
 
 async def in_caller(deferred: Deferred[_T]) -> _T:

@@ -30,8 +30,10 @@ class WatchStream:
     ``async with`` starts the watch, and closes it at the end of the block.
     """
 
-    def __init__(self, backend: Backend, request: Watch) -> None:
+    def __init__(self, backend: Backend, request: Watch, *, for_lock: bool = False) -> None:
         self._backend = backend
+        self._started = backend.lock_streams if for_lock else backend.streams
+        self._limit = backend.max_lock_watches if for_lock else backend.max_watches
         self._request = request
         self._next = request.start_revision
         """The first revision that has not been fetched; 0 until the watch has started."""
@@ -54,6 +56,8 @@ class WatchStream:
 
         For that it reads the present revision, and fails like any other call if the cluster does not respond. The first
         read starts a watch, too.
+
+        :raises RequestRefused: with the reason ``too_many_watches``, if the client has ``max_watches`` already.
         """
 
         async def run() -> Self:
@@ -150,6 +154,10 @@ class WatchStream:
                 self._wake()
 
         if self._unsubscribe is None:
+            if len(self._started) >= self._limit:
+                message = f"the client has {self._limit} watches; watch a prefix instead, or raise max_watches"
+                raise RequestRefused("too_many_watches", message)
+            self._started.add(self)
             self._unsubscribe = self._backend.closed.subscribe(self._client_closed)
         if self._fetching is None and not self._events and self._failure is None and not self._closed.has_happened:
             what = f"the watch of {self._request.key!r}"
@@ -199,6 +207,7 @@ class WatchStream:
         watch, self._open = self._open, None
         if watch is not None:
             watch.close()
+        self._started.discard(self)
         unsubscribe, self._unsubscribe = self._unsubscribe, None
         if unsubscribe is not None:
             unsubscribe()
