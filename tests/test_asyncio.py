@@ -8,6 +8,7 @@ import runpy
 import signal
 import tempfile
 import threading
+import time
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack
 from typing import Any
@@ -15,7 +16,9 @@ from typing import Any
 from aiohttp.test_utils import TestClient as HttpClient
 from aiohttp.test_utils import TestServer as HttpServer
 from twisted.internet import reactor as global_reactor
+from twisted.internet.base import ReactorBase
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
@@ -128,6 +131,18 @@ class AsyncioTests(SynchronousTestCase):
                 await asyncio.gather(in_twisted, *map(count, (remote, local, remote, local)))
                 self.assertEqual([each.value async for each in remote.scan()], [b"|||||", b"node 1"])
                 await remote.close().asFuture(loop)
+
+        self.run_loop(story())
+
+    def test_timers_fire_after_the_clock_is_set_back(self) -> None:
+        steps = [0.0]
+        self.patch(ReactorBase, "seconds", staticmethod(lambda: time.time() + sum(steps)))
+
+        async def story() -> None:
+            async with zc.asyncio_reactor() as reactor:
+                timer: Deferred[None] = deferLater(reactor, 0.01)
+                steps.append(-600)
+                await asyncio.wait_for(timer.asFuture(asyncio.get_running_loop()), 10)
 
         self.run_loop(story())
 

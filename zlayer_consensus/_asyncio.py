@@ -12,6 +12,8 @@ from twisted.internet.error import ConnectionDone, ReactorNotRunning
 from twisted.internet.posixbase import PosixReactorBase
 from twisted.python.failure import Failure
 
+from ._clock import install_monotonic_clock
+
 
 class _GuestReactor(AsyncioSelectorReactor):
     def crash(self) -> None:
@@ -24,12 +26,13 @@ async def asyncio_reactor() -> AsyncIterator[Any]:
     """Provide a running Twisted reactor on the current asyncio event loop: ``async with asyncio_reactor() as reactor``.
 
     At the end of the block, the reactor runs its shutdown triggers and waits for them. The event loop keeps running.
-    The reactor installs no signal handlers, so it cannot ``spawnProcess``.
+    The reactor installs no signal handlers, so it cannot ``spawnProcess``. Its clock is monotonic.
 
     It is not the global ``twisted.internet.reactor``. So the order of imports does not matter, and each event loop can
     have its own. Pass it to everything that needs a reactor.
     """
     reactor: Any = _GuestReactor(asyncio.get_running_loop())
+    install_monotonic_clock(reactor)
     stopped = asyncio.Event()
     reactor.addSystemEventTrigger("after", "shutdown", stopped.set)
     reactor.startRunning(installSignalHandlers=False)

@@ -28,6 +28,20 @@ def monotonic_source() -> Callable[[], float]:
     return time.monotonic
 
 
+def install_monotonic_clock(reactor: Any) -> None:
+    """Make a reactor's timers independent of the time of day. Call it when your program starts.
+
+    Otherwise, if the system's clock is set back, all timers of the reactor stand still for that long, including those
+    of nodes and clients.
+
+    ``reactor.seconds()`` continues from its present value, so calls that are scheduled already keep their delays. It no
+    longer follows when the clock is set: use :func:`time.time` for the time of day.
+    """
+    source = monotonic_source()
+    offset = reactor.seconds() - source()
+    reactor.seconds = lambda: source() + offset
+
+
 @implementer(IReactorTime)
 class _MonotonicClock:
     """Reads monotonic time, and leaves the timers to a reactor."""

@@ -27,6 +27,7 @@ def stopped(error):
         reactor.callWhenRunning(reactor.stop)
 
 
+zc.install_monotonic_clock(reactor)
 application = service.Application("shop")
 
 counter = zc.Application({"count": 0}, increment, main=count_starts)

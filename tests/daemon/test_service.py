@@ -28,13 +28,12 @@ from twisted.web.test.requesthelper import DummyRequest
 
 from tests.kits.pki import issue, write
 from zlayer_consensus import errors
-from zlayer_consensus._clock import monotonic_source
+from zlayer_consensus._clock import install_monotonic_clock, monotonic_source
 from zlayer_consensus.application import Application
 from zlayer_consensus.daemon._application import application_resource
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.config._model import ConfigFileError
-from zlayer_consensus.daemon.process._clock import install_monotonic_clock
 from zlayer_consensus.daemon.process._exit import explain
 from zlayer_consensus.daemon.process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
 from zlayer_consensus.daemon.service import Options
@@ -236,16 +235,15 @@ class ClockTests(SynchronousTestCase):
         with mock.patch.object(time, "clock_gettime", side_effect=OSError(22, "Invalid argument")):
             self.assertIs(monotonic_source(), time.monotonic)
 
-    def test_reactor_schedules_by_it(self) -> None:
-        clock = Clock()
-        install_monotonic_clock(clock)
-        self.assertApproximates(clock.seconds(), monotonic_source()(), 5)
-
-    def test_not_under_what_is_scheduled(self) -> None:
-        """Its time was reckoned by the other clock: it would come decades late."""
-        clock = Clock()
-        clock.callLater(1, lambda: None)
-        self.assertRaises(RuntimeError, install_monotonic_clock, clock)
+    def test_reactor_continues_from_its_time_and_ignores_steps(self) -> None:
+        """Calls that are scheduled already would otherwise come decades late."""
+        clock, now = Clock(), [50.0]
+        clock.advance(1000)
+        with mock.patch("zlayer_consensus._clock.monotonic_source", return_value=lambda: now[0]):
+            install_monotonic_clock(clock)
+        clock.rightNow -= 600
+        now[0] += 2
+        self.assertEqual(clock.seconds(), 1002)
 
 
 class CollectorTests(SynchronousTestCase):

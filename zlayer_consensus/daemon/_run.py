@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from .._clock import install_monotonic_clock
 from ..application import Application
 from ..config import ConsensusConfig
 
@@ -35,7 +36,7 @@ def run(
     same arguments, except that each member needs a client address. In addition, it sets up the process. The node logs
     to standard output. On Ctrl-C, SIGTERM or SIGHUP it transfers its leadership and stops; the process ends with the
     node. The garbage collector, the interpreter's switch interval and the limit of open files are tuned. The reactor's
-    clock becomes monotonic, so schedule nothing before this call.
+    clock becomes monotonic (:func:`~zlayer_consensus.install_monotonic_clock`).
 
     :param log_level: the lowest level that is logged. None leaves logging to the program.
     :param log_format: ``text``, or ``json`` for one JSON object per line.
@@ -50,7 +51,6 @@ def run(
 
     from ._process_service import ProcessService
     from .config._arguments import config_from_arguments
-    from .process._clock import install_monotonic_clock
     from .process._exit import ProcessExit, exit_on_error, stop_on_signals
     from .process._log import observer_for
 

@@ -150,9 +150,9 @@ def makeService(options: Options) -> IService:
     """
     from twisted.internet import reactor
 
+    from .._clock import install_monotonic_clock
     from ._application import load_application
     from ._process_service import ProcessService
-    from .process._clock import install_monotonic_clock
     from .process._exit import ProcessExit, exit_on_error, stop_on_signals
 
     process = ProcessExit()

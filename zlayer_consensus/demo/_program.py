@@ -14,6 +14,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.internet.task import react
 
+from .._clock import install_monotonic_clock
 from ..errors import ExitCode
 from ._local_cluster import ClusterFailed, LocalCluster
 
@@ -46,6 +47,7 @@ def run_with_cluster(
     outcome: list[str] = []
 
     async def run(reactor: Any) -> None:
+        install_monotonic_clock(reactor)
         token = os.environ.get("ZCONSENSUS_TOKEN", "")
         cluster = make_cluster(directory, reactor, raft=raft, storage=storage, application=application, token=token)
         # The nodes must stop however the program ends.

@@ -18,6 +18,7 @@ from click.exceptions import Exit
 from click.shell_completion import ShellComplete
 from click.testing import Result
 from msgspec import structs
+from twisted.internet.base import ReactorBase
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SynchronousTestCase
@@ -215,6 +216,19 @@ class LeaseCommandTests(RemoteTestCase):
         with patch.object(_lease, "deferLater", pause):
             self.assertEqual(len(self.run_json("lease", "keep-alive", lease, exit_code=16)), 2)
         self.assertEqual(pauses, [20, 20])
+
+
+class ClockTests(SynchronousTestCase):
+    def test_commands_do_not_follow_the_time_of_day(self) -> None:
+        steps = [0.0]
+        self.patch(ReactorBase, "seconds", staticmethod(lambda: sum(steps)))
+
+        async def step_back(reactor: Any) -> float:
+            before = reactor.seconds()
+            steps.append(-600)
+            return float(reactor.seconds() - before)
+
+        self.assertGreaterEqual(_remote.run(step_back), 0)
 
 
 class LockCommandTests(RemoteTestCase):

@@ -20,6 +20,7 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, global
 from twisted.python.failure import Failure
 from zope.interface import provider
 
+from ..._clock import install_monotonic_clock
 from ...client import ClientTls, ConsensusClient
 from ...errors import (
     ClusterUnreachable,
@@ -55,6 +56,7 @@ def run(action: Callable[[Any], Awaitable[_T]]) -> _T:
     from twisted.internet.selectreactor import SelectReactor
 
     reactor = SelectReactor()
+    install_monotonic_clock(reactor)
     results: list[Any] = []
     interrupted: list[Deferred[None]] = []
 
