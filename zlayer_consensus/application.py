@@ -50,7 +50,8 @@ class Application(Generic[Request, Response, State]):
         the resource raises a :class:`~zlayer_consensus.ConsensusError`, the client gets the same response as from the
         node's own interface.
     :param main: the program's own work: a coroutine function that is called with the node, once the node is ready for
-        the first time. When the node stops, it is cancelled. If it raises an exception, the node stops, too.
+        the first time. Before the node stops, it is cancelled, and has five seconds to end. If it raises an
+        exception, the node stops, too.
     :param while_leader: a coroutine function ``work(node, leadership)`` that runs only while the node leads; see
         :meth:`ConsensusNode.while_leader <zlayer_consensus.node.ConsensusNode.while_leader>`.
     :raises TypeError: if an argument has the wrong type.

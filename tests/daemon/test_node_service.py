@@ -314,6 +314,41 @@ class StopTests(Case):
         await service.stopService()
         self.assertEqual((ended, service.error), ([CancelledError], None))
 
+    async def test_main_can_use_the_node_while_it_cleans_up(self) -> None:
+        begun, results = Deferred[None](), list[int]()
+
+        async def main(node: zc.ConsensusNode) -> None:
+            try:
+                begun.callback(None)
+                await Deferred()
+            finally:
+                await deferLater(reactor, 0.05)
+                results.append(await node.propose(1))
+
+        service = self.service(members(1), application=zc.Application({"count": 0}, increment, main=main))
+        service.startService()
+        await begun
+        await service.stopService()
+        self.assertEqual((results, service.error), ([1], None))
+
+    async def test_main_that_does_not_end_is_left_behind(self) -> None:
+        self.patch(_node_service, "_MAIN_SECONDS", 0.05)
+        begun, lines = Deferred[None](), log_lines(self)
+
+        async def main(node: zc.ConsensusNode) -> None:
+            try:
+                begun.callback(None)
+                await Deferred()
+            finally:
+                await Deferred()
+
+        service = self.service(members(1), application=zc.Application({}, increment, main=main))
+        service.startService()
+        await begun
+        await service.stopService()
+        self.assertIsNone(service.error)
+        self.assertIn("main has not ended within 0.05 s", "".join(lines))
+
     async def test_from_main(self) -> None:
         cluster = members(1, clients=False)
         application: zc.Application = zc.Application({}, increment, main=lambda _: service.stopService())

@@ -10,11 +10,12 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, NamedTuple
 
 from twisted.application.service import Service
-from twisted.internet.defer import Deferred, maybeDeferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred, succeed
 from twisted.internet.interfaces import IAddress
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -52,6 +53,8 @@ _REFRESH_SECONDS = 10.0
 """How often the files of certificates are checked for changes."""
 _TOKEN_SECONDS = 1.0
 """How often the files of tokens are checked for changes."""
+_MAIN_SECONDS = 5.0
+"""How long a stopping node waits for the application's ``main`` after it has cancelled it."""
 _DRAIN_SECONDS = 1.0
 """How long a stopped node keeps refusing requests before it disconnects its clients. Each response closes its
 connection. Without a response, a client could not know whether its last request was executed."""
@@ -185,6 +188,8 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._bound: dict[str, IAddress] = {}
         self._tasks: list[Deferred[None]] = []
         """Cancelled when the service stops."""
+        self._main: Deferred[None] | None = None
+        """The application's ``main``, once it has started."""
         self._used = False
         """Whether ``startService`` or ``stopService`` was called."""
         self._stopping = self._stopped = False
@@ -246,7 +251,9 @@ class NodeService(Service, Generic[Request, Response, State]):
             self._tasks.append(Deferred.fromCoroutine(self._start()).addErrback(self._fail))
 
     def stopService(self) -> Deferred[None]:
-        """Accept no new clients, transfer leadership, close the stores, and then all connections.
+        """End ``main``, accept no new clients, transfer leadership, close the stores, and then all connections.
+
+        The application's ``main`` is cancelled, and has five seconds to end while the node still works.
 
         The Deferred fires when that is done, and never fails. Repeated calls are harmless.
         """
@@ -293,7 +300,8 @@ class NodeService(Service, Generic[Request, Response, State]):
             await node.join(list(config.join))
         if self._application.main is not None:
             await node.wait.ready()
-            await self._run_main(self._application.main)
+            if not self._stopping:
+                self._main = Deferred.fromCoroutine(self._run_main(self._application.main)).addErrback(self._fail)
 
     def _log_settings(self) -> None:
         config = self._config
@@ -312,7 +320,8 @@ class NodeService(Service, Generic[Request, Response, State]):
                 _log.warn("listen.{name}: {near}", name=name, near=near)
 
     async def _run_main(self, main: Callable[[ConsensusNode[Request, Response, State]], object]) -> None:
-        """Run the application's ``main``. It is cancelled together with ``_start``, whose last step it is."""
+        """Run the application's ``main``."""
+        await deferLater(self._reactor, 0)  # so that ``_main`` is set if it stops the service at once
         try:
             await maybeDeferred(main, self.node)
         except Exception as error:
@@ -357,7 +366,20 @@ class NodeService(Service, Generic[Request, Response, State]):
         super().stopService()
         _ = Deferred.fromCoroutine(self._stop()).addBoth(self._has_stopped)
 
+    async def _end_main(self, main: Deferred[None]) -> None:
+        """Cancel ``main``, and give it time to clean up, for example to release its locks."""
+        await deferLater(self._reactor, 0)  # it may be what stops the service, and cannot be cancelled while it runs
+        timer: Deferred[None] = deferLater(self._reactor, _MAIN_SECONDS)
+        _ = main.addCallback(lambda _: timer.cancel())
+        main.cancel()
+        with suppress(CancelledError):
+            await timer
+            text = "the application's main has not ended within {seconds:g} s; node {id} stops without it"
+            _log.warn(text, seconds=_MAIN_SECONDS, id=self.node.node_id)
+
     async def _stop(self) -> None:
+        if self._main is not None:
+            await self._end_main(self._main)
         if self._listener is not None:
             await self._listener.stop_listening()  # requests in progress are still served
         for task in self._tasks:
