@@ -514,6 +514,27 @@ class LockTests(StoreTestCase):
 
 
 class LocalTests(StoreTestCase):
+    def test_thread_example_holds_the_lock_until_the_thread_has_ended(self) -> None:
+        in_thread = runpy.run_path(str(DOCS / "examples" / "lock_thread.py"))["in_thread"]
+        thread, events = Deferred[None](), list[Any]()
+
+        def start(_function: object, stop: object) -> Deferred[None]:
+            events.append(stop)
+            return thread
+
+        in_thread.__globals__["deferToThread"] = start
+        running = self.client.lock(b"x").run(lambda _: in_thread(print))
+        self.cluster.until(lambda: bool(events))
+        rival = self.other.lock(b"x").acquire()
+        for _ in range(2):
+            running.cancel()
+            self.wait(0.3)
+        self.assertTrue(events[0].is_set())
+        self.assertNoResult(rival)
+        thread.callback(None)
+        self.error(CancelledError, running)
+        self.result(rival, 1)
+
     def test_watch_that_keeps_failing_is_logged(self) -> None:
         lines = log_lines(self)
         collect(self.result(self.client.watch(b"a", progress_seconds=1).start()))

@@ -159,7 +159,8 @@ class Lock:
         """Acquire the lock unless that is done, run ``work(lock)``, and release the lock; return the work's result.
 
         :param work: a coroutine function for Twisted, or one that returns a Deferred. It is cancelled as soon as the
-            lock is lost.
+            lock is lost, or this call is cancelled. That does not stop a thread that it has started, so it has to wait
+            for the thread itself; see :doc:`/coordination`.
         :raises LockLost: if the lock was lost before the work had ended.
         """
 
