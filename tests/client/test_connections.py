@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from base64 import b64encode
 from typing import Any
@@ -85,6 +86,21 @@ class SlowLinkTests(SynchronousTestCase):
             self.protocol.dataReceived(b64encode(b"vvv"))
         self.protocol.dataReceived(end)
         self.assertEqual(self.successResultOf(reading).value, b"v" * 30)
+
+    def test_token_function_is_called_for_each_request(self) -> None:
+        tokens = ["old"]
+        client = ConsensusClient(
+            self.reactor, ["10.0.0.1:8000"], discover=False, cluster_id="c" * 32, token=lambda: tokens[-1]
+        )
+        self.transport = StringTransport()
+        _ = client.get(b"a")
+        self.accept()
+        self.respond(b'{"header": {"revision": "2"}}')
+        tokens.append("new")
+        _ = client.get(b"a")
+        self.assertEqual(re.findall(rb"Bearer (\w+)", self.transport.value()), [b"old", b"new"])
+        tokens.append("two\nlines")
+        self.failureResultOf(client.get(b"a"), ValueError)
 
     def test_redirect_of_a_proxy_is_no_result(self) -> None:
         reading = self.client.get(b"a", timeout=0.05)

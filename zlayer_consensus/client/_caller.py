@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
@@ -89,7 +90,7 @@ class Caller:
     """Manages the connections to nodes, and adds the token and the cluster id to each request.
 
     :param clock: for the timeouts.
-    :param token: the client's token; empty if it has none.
+    :param token: the client's token, or a function that returns it; empty if it has none.
     :param cluster_id: empty if it is not known yet.
     :param agent: replaces the default agent and its connection pool.
     """
@@ -99,7 +100,7 @@ class Caller:
         reactor: Any,
         clock: IReactorTime,
         tls: ClientTls | None,
-        token: str,
+        token: str | Callable[[], str],
         cluster_id: str,
         agent: IAgent | None,
     ) -> None:
@@ -109,7 +110,8 @@ class Caller:
         self.urgent_slots = Slots(_KEEPALIVES)
         self._reactor = reactor
         self._clock = clock
-        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._token = token
+        self._authorization()  # refuses an invalid token at once
         # A call tries the members in turn, and cannot afford to wait on a dead connection to each of them.
         self._endpoints = Endpoints(reactor, _CONNECT_TIMEOUT, tls, together=True)
         self._pool = make_pool(reactor, _IDLE_CONNECTIONS, _IDLE_TIMEOUT)
@@ -139,12 +141,18 @@ class Caller:
         """
         if self.closed:
             return fail(PeerUnreachable(url, str(ClientClosed()), sent=False))
-        headers = {**self._headers, **request.headers}
+        headers = {**self._authorization(), **request.headers}
         if self.cluster_id:
             headers["X-ZLayer-Cluster"] = self.cluster_id
         exchange = _Exchange(self._clock, url, request, silence, timeout, on_chunk)
         response = exchange.start(self._client(url), headers, self._reactor)
         return self._until_closed(response, lambda: exchange.abandon(str(ClientClosed())))
+
+    def _authorization(self) -> dict[str, str]:
+        token = self._token() if callable(self._token) else self._token
+        if not re.fullmatch("[!-~]*", token):
+            raise ValueError("a token has only printable ASCII characters, and no spaces or line breaks")
+        return {"Authorization": f"Bearer {token}"} if token else {}
 
     def pause(self, seconds: float) -> Deferred[None]:
         """Wait, but no longer than until :meth:`close`."""

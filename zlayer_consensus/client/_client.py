@@ -50,7 +50,8 @@ class ConsensusClient(KeyValueClient):
         first of ``addresses`` that responds. It never changes, and nodes of other clusters refuse the requests.
     :param clock: for all timeouts, pauses and leases. The default is the reactor, with monotonic time.
     :param tls: for ``https``, which is then the default. The nodes' certificates are checked.
-    :param token: the client's token, if the nodes ask for one.
+    :param token: the client's token, if the nodes ask for one. To replace it while the client runs, pass a function
+        that returns it, which is called for each request.
     :param timeout: the default timeout of each call, in seconds.
     :param max_watches: how many watches the program may have at a time. Each needs a connection.
     :param agent: sends the requests, for tests without a network.
@@ -66,15 +67,13 @@ class ConsensusClient(KeyValueClient):
         cluster_id: str = "",
         clock: IReactorTime | None = None,
         tls: ClientTls | None = None,
-        token: str = "",
+        token: str | Callable[[], str] = "",
         timeout: float = 10.0,
         max_watches: int = 256,
         agent: IAgent | None = None,
     ) -> None:
         if not re.fullmatch("([0-9a-f]{32})?", cluster_id):
             raise ValueError("a cluster id has 32 hexadecimal digits in lower case")
-        if not re.fullmatch("[!-~]*", token):
-            raise ValueError("a token has only printable ASCII characters, and no spaces or line breaks")
         super().__init__(IReactorTime(reactor) if clock is None else clock, timeout)
         self._backend.max_watches, self._backend.max_lock_watches = max_watches, _LOCK_WATCHES
         self._scheme = "http" if tls is None else "https"

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from enum import Enum
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
@@ -215,7 +215,7 @@ class Members:
         waiting = self._probes.setdefault((url, silence), [])
         waiting.append(status)
         if len(waiting) == 1:
-            _ = self._caller.call(url, STATUS, silence).addCallback(check).addBoth(share)
+            _ = maybeDeferred(self._caller.call, url, STATUS, silence).addCallback(check).addBoth(share)
         return status
 
     def avoid(self, url: str) -> None:

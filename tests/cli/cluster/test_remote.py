@@ -530,10 +530,21 @@ class OptionsTests(RemoteTestCase):
         self.assertEqual(self.remote().addresses, ("127.0.0.1:8001",))
         variables = {"ZCONSENSUS_ENDPOINTS": "a:1, b:2", "ZCONSENSUS_TOKEN": "secret"}
         remote = self.remote(env=variables)
-        self.assertEqual((remote.addresses, remote.token, remote.tls), (("a:1", "b:2"), "secret", None))
+        self.assertEqual((remote.addresses, remote.token(), remote.tls), (("a:1", "b:2"), "secret", None))
         self.assertEqual(self.remote("--endpoints", "c:3", env=variables).addresses, ("c:3",))
         for empty in ("", " , "):  # as from an unset shell variable
             self.assertIn("it is empty", self.run_program("del", "a", "--endpoints", empty, exit_code=2).stderr)
+
+    def test_token_file_is_read_again(self) -> None:
+        """While the file is being replaced, the last token is used."""
+        path = self.root / "token"
+        path.write_text("old\nnew\n")
+        token = self.remote("--token-file", path).token
+        for text, expected in (("old\nnew\n", "old"), ("new\n", "new"), ("", "new"), ("\0", "new")):
+            path.write_text(text)
+            self.assertEqual(token(), expected)
+        path.unlink()
+        self.assertEqual(token(), "new")
 
     def test_token_from_a_pipe(self) -> None:
         """As with --token-file <(pass show cluster)."""
@@ -541,7 +552,7 @@ class OptionsTests(RemoteTestCase):
         self.addCleanup(os.close, reading)
         with open(writing, "w") as pipe:
             pipe.write("secret\n")
-        self.assertEqual(self.remote("--token-file", f"/dev/fd/{reading}").token, "secret")
+        self.assertEqual(self.remote("--token-file", f"/dev/fd/{reading}").token(), "secret")
 
     def test_tls(self) -> None:
         authority, certificate, key = self.files()
@@ -604,14 +615,14 @@ members = [
         (folder / "other").chmod(0o600)
         remote = self.remote("--config", folder / "node.toml")
         self.assertEqual(remote.addresses, ("127.0.0.1:8001", "127.0.0.1:8002"))
-        self.assertEqual(remote.token, "t" * 32)
+        self.assertEqual(remote.token(), "t" * 32)
         self.assertIsNotNone(remote.tls)
         config, alice = ("--config", folder / "node.toml"), self.root / "alice"
         for token_of_the_user in ("own", ""):
             self.assertEqual(self.remote(*config, env={"ZCONSENSUS_TOKEN": token_of_the_user}).token, token_of_the_user)
         remote = self.remote(*config, "--certificate", alice / "certificate.pem", "--key", alice / "key.pem")
         assert remote.tls is not None
-        self.assertEqual(remote.token, "")
+        self.assertEqual(remote.token(), "")
         expected = folder / "authority.pem", alice / "certificate.pem", alice / "key.pem"
         self.assertEqual(tuple(map(Path, remote.tls.files[:3])), expected)
 

@@ -7,7 +7,7 @@ import re
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import wraps
 from typing import Any, TypeVar
 
@@ -130,6 +130,7 @@ class Remote:
     """A cluster, as the options of a command describe it.
 
     :param addresses: client addresses of members.
+    :param token: returns the present token, or an empty string.
     :param address_hint: a hint about what may be wrong with the addresses, shown if no member responds.
     :param timeout: the timeout of each request in seconds; None for the defaults.
     :param discover, cluster_id: see :class:`ConsensusClient`.
@@ -137,7 +138,7 @@ class Remote:
 
     addresses: tuple[str, ...]
     tls: ClientTls | None
-    token: str
+    token: Callable[[], str]
     timeout: float | None
     address_hint: str
     discover: bool = True
@@ -405,8 +406,22 @@ def remote_from(
         # The configured revocation list belongs to the configured CA, so it is not used with --authority.
         tls = ClientTls(authority or configured[0], *own, crl=crl or ("" if authority else configured[3]))
     return Remote(
-        tuple(addresses), tls, _token(token_file), timeout, address_hint, not only_endpoints, cluster_id or ""
+        tuple(addresses), tls, _token_reader(token_file), timeout, address_hint, not only_endpoints, cluster_id or ""
     )
+
+
+def _token_reader(path: str | None) -> Callable[[], str]:
+    """Return a function that reads a token file each time, so that a long command survives the token's rotation."""
+    token = _token(path)
+
+    def read() -> str:
+        nonlocal token
+        if path is not None and os.path.isfile(path):  # a pipe can be read only once
+            with suppress(OSError, click.UsageError):  # the file is being replaced
+                token = _token(path) or token
+        return token
+
+    return read
 
 
 def _token(path: str | None) -> str:
