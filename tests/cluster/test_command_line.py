@@ -161,6 +161,25 @@ class CommandTests(ProcessesTestCase):
         self.assertTrue((self.directory / "terminated").exists())
         self.assert_dead()
 
+    async def test_waiter_outlasts_an_outage_that_is_longer_than_its_ttl(self) -> None:
+        holder = await self.client.lock(b"job", ttl=600).acquire()
+        waiter = self.lock("echo ran", "--ttl", "3")
+        await self.contenders(2)
+        self.cluster.kill(1, signal.SIGSTOP)
+        assert waiter.stderr is not None
+        line = waiter.stderr.readline()
+        self.cluster.kill(1, signal.SIGCONT)
+        self.assertIn("joining the queue again", line)
+        await holder.release()
+        self.assertIn("ran\n", self.finish(waiter, 0))
+
+    @pytest.mark.skipif(sys.platform != "linux", reason="needs prctl")
+    def test_orphans_are_reaped(self) -> None:
+        """A subreaper inherits orphans, as the first process of a container does."""
+        subreaper = "import ctypes, os, sys; ctypes.CDLL(None).prctl(36, 1); os.execv(sys.argv[1], sys.argv[1:])"
+        script = "orphan=$(sleep 0.1 >/dev/null & echo $!); while kill -0 $orphan 2>/dev/null; do sleep 0.05; done"
+        self.finish(self.lock(script, before=(sys.executable, "-c", subreaper)), 0)
+
     def test_terminal(self) -> None:
         """The command can read it, is not suspended by Ctrl-Z, and gives it back to the calling script."""
         ours, theirs = os.openpty()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
 import signal
 import socket
@@ -15,12 +16,13 @@ from typing import Any, Final
 import click
 from twisted.internet.defer import Deferred
 from twisted.internet.protocol import Factory, connectionDone
-from twisted.internet.task import LoopingCall
+from twisted.internet.task import LoopingCall, deferLater
 from twisted.protocols.basic import LineOnlyReceiver
 from twisted.python.failure import Failure
 
 from ...client import ConsensusClient, Lock
-from ...errors import DeadlineExceeded, ExitCode, LockLost
+from ...client._backend import is_temporary
+from ...errors import ConsensusError, DeadlineExceeded, ExitCode, LockLost
 from ...kv import MAX_TTL, MIN_TTL
 from .._exit import CommandFailed
 from .._output import Output, printable
@@ -31,6 +33,8 @@ _GRACE: Final = 1 / 5
 """The share of the lease's time to live between SIGTERM and SIGKILL."""
 _REPORT_INTERVAL: Final = 1 / 50
 """The share after which the guard gets the lease's deadline again."""
+_RETRY_SECONDS: Final = 1.0
+"""The pause before a waiter that has lost its place joins the queue again."""
 
 
 class _GuardChannel(LineOnlyReceiver):
@@ -70,7 +74,8 @@ class _GuardChannel(LineOnlyReceiver):
 class _LockedCommand:
     """One run of a command under a lock."""
 
-    def __init__(self, name: str, command: tuple[str, ...], ttl: int, wait: float | None) -> None:
+    def __init__(self, name: str, command: tuple[str, ...], ttl: int, wait: float | None, out: Output) -> None:
+        self._out = out
         self._name = name
         self._command = command
         self._ttl = ttl
@@ -92,22 +97,35 @@ class _LockedCommand:
             if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, on_signal)
         holder = f"process {os.getpid()} on {socket.gethostname()}".encode()
-        lock = client.lock(os.fsencode(self._name), ttl=self._ttl, timeout=self._wait, value=holder)
-        try:
-            async with lock:
-                self._has_lock = True
-                if self._is_interrupted:  # at the moment of the handover
-                    await Deferred()  # the reactor is about to stop, which cancels this
-                return await self._supervise(lock, reactor)
-        except DeadlineExceeded:
-            if self._wait is None or not lock.key:  # the cluster has not responded
-                raise
+        end = reactor.seconds() + (math.inf if self._wait is None else self._wait)
+        left, has_queued = self._wait, False
+        while True:
+            lock = client.lock(os.fsencode(self._name), ttl=self._ttl, timeout=left, value=holder)
+            try:
+                async with lock:
+                    self._has_lock = True
+                    if self._is_interrupted:  # at the moment of the handover
+                        await Deferred()  # the reactor is about to stop, which cancels this
+                    return await self._supervise(lock, reactor)
+            except ConsensusError as error:
+                # A cluster that has never responded may be a wrong address, which must not look like a busy lock.
+                has_queued = has_queued or bool(lock.key)
+                may_succeed = has_queued and (isinstance(error, LockLost) or is_temporary(error))
+                if self._has_lock or not may_succeed or reactor.seconds() >= end:
+                    raise self._explained(error, lock) from None
+                self._out.note(f"{error}; joining the queue again")
+            await deferLater(reactor, _RETRY_SECONDS)
+            left = None if self._wait is None else max(0.0, end - reactor.seconds())
+
+    def _explained(self, error: ConsensusError, lock: Lock) -> Exception:
+        if isinstance(error, DeadlineExceeded) and self._wait is not None and lock.key:
             message = f"the lock {self._name} was not acquired within {self._wait:g} s; the command has not run"
-            raise CommandFailed(message, ExitCode.LOCKED) from None
-        except LockLost as error:
-            if self._has_lock:
-                raise CommandFailed(f"{error}; the command has ended", ExitCode.LOST) from None
-            raise CommandFailed(f"{error}; the command has not run", ExitCode.UNAVAILABLE) from None
+            return CommandFailed(message, ExitCode.LOCKED)
+        if not isinstance(error, LockLost):
+            return error
+        if self._has_lock:
+            return CommandFailed(f"{error}; the command has ended", ExitCode.LOST)
+        return CommandFailed(f"{error}; the command has not run", ExitCode.UNAVAILABLE)
 
     async def _supervise(self, lock: Lock, reactor: Any) -> int:
         def deadline() -> str:
@@ -132,6 +150,9 @@ class _LockedCommand:
                 close_fds=False,
                 process_group=0,
             )
+        # As the first process of a container, this one inherits the command's orphans. This makes the kernel reap
+        # them. It comes only now because the guard would inherit it.
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
         reports = LoopingCall(report)
         reports.clock = reactor
         reporting = reports.start(_REPORT_INTERVAL * self._ttl)
@@ -154,7 +175,7 @@ class _LockedCommand:
 
 @contextmanager
 def _handlers_restored() -> Iterator[None]:
-    handlers = {each: signal.getsignal(each) for each in (*_guard.FORWARDED, signal.SIGTSTP)}
+    handlers = {each: signal.getsignal(each) for each in (*_guard.FORWARDED, signal.SIGTSTP, signal.SIGCHLD)}
     try:
         yield
     finally:
@@ -206,4 +227,4 @@ def lock_command(
     if wait is not None and not 0 <= wait <= MAX_TTL:  # which is false for nan, too
         raise click.BadParameter(f"{wait:g} is not from 0 to {MAX_TTL}", param_hint="--wait")
     with _handlers_restored(), warnings_shown(out):
-        ctx.exit(remote.ask_with_reactor(_LockedCommand(name, command, ttl, wait).run))
+        ctx.exit(remote.ask_with_reactor(_LockedCommand(name, command, ttl, wait, out).run))
