@@ -619,7 +619,9 @@ members = [
         self.assertIsNotNone(remote.tls)
         config, alice = ("--config", folder / "node.toml"), self.root / "alice"
         for token_of_the_user in ("own", ""):
-            self.assertEqual(self.remote(*config, env={"ZCONSENSUS_TOKEN": token_of_the_user}).token, token_of_the_user)
+            self.assertEqual(
+                self.remote(*config, env={"ZCONSENSUS_TOKEN": token_of_the_user}).token(), token_of_the_user
+            )
         remote = self.remote(*config, "--certificate", alice / "certificate.pem", "--key", alice / "key.pem")
         assert remote.tls is not None
         self.assertEqual(remote.token(), "")
