@@ -30,11 +30,13 @@ from zlayer_consensus.kv import (
     Comparison,
     Delete,
     DeleteResult,
+    HistoryResult,
     KeyValue,
     Put,
     PutResult,
     Range,
     RangeResult,
+    ResizeHistory,
     Target,
     Txn,
     TxnResult,
@@ -229,6 +231,10 @@ class WatchTests(StoreTestCase):
             each.limit = 5_000_000 if each.is_watch else each.limit  # after the first fragment
         self.result(self.other.delete_prefix(b"k"))
         self.assertEqual([each.kv.key for each in self.result(watch.read())], [b"k%d" % each for each in range(7)])
+
+    def test_history_can_be_resized(self) -> None:
+        result = self.result(self.client.execute(ResizeHistory(2000, 1 << 20)))
+        self.assertEqual(result, HistoryResult(1, 2000, 1 << 20, 1))
 
     def test_compaction_is_reported(self) -> None:
         quiet, _ = collect(self.result(self.client.watch(b"quiet", progress_seconds=0.2).start()))

@@ -111,6 +111,7 @@ class Model:
                 self._at(command.revision)
                 self.compacted = command.revision
                 return kv.CompactResult(self.revision, self.compacted)
+        assert not isinstance(command, kv.ResizeHistory)
         return self._lease(command, now_ms)
 
     def _put(self, put: kv.Put) -> kv.PutResult:

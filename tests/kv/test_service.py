@@ -58,6 +58,7 @@ class RightsTests(ServiceTestCase):
             for command in (operation, Txn((), (), (Txn((), (), (operation,)),))):
                 self.assertEqual(self.execute(command, ALICE), "forbidden", command)
         self.assertEqual(self.execute(Compact(1), ALICE), "forbidden")
+        self.assertEqual(self.execute(kv.ResizeHistory(2000), ALICE), "forbidden")
         self.assertEqual(self.result(self.service.range(ALICE, Range(b"a/", b"b"))), "forbidden")
         self.assertEqual(self.result(self.service.watch(ALICE, Watch(b"r/", TO_THE_END))), "forbidden")
         self.assertEqual((self.cluster.node().machine.index, self.service.watches), (index, 0))

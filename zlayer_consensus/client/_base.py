@@ -23,6 +23,7 @@ from ..kv import (
     Delete,
     DeleteResult,
     Grant,
+    HistoryResult,
     KeepAlive,
     KeyValue,
     LeaseResult,
@@ -31,6 +32,7 @@ from ..kv import (
     PutResult,
     Range,
     RangeResult,
+    ResizeHistory,
     Result,
     Revoke,
     TimeToLive,
@@ -229,6 +231,8 @@ class KeyValueClient(ABC):
     def execute(self, command: Txn, *, timeout: float | None = None) -> Deferred[TxnResult]: ...
     @overload
     def execute(self, command: Compact, *, timeout: float | None = None) -> Deferred[CompactResult]: ...
+    @overload
+    def execute(self, command: ResizeHistory, *, timeout: float | None = None) -> Deferred[HistoryResult]: ...
     @overload
     def execute(
         self, command: Grant | KeepAlive | TimeToLive, *, timeout: float | None = None

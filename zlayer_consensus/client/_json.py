@@ -16,6 +16,7 @@ from ..kv import (
     DeleteResult,
     Event,
     Grant,
+    HistoryResult,
     KeepAlive,
     KeyValue,
     LeaseResult,
@@ -25,6 +26,7 @@ from ..kv import (
     PutResult,
     Range,
     RangeResult,
+    ResizeHistory,
     Result,
     Revoke,
     Target,
@@ -42,6 +44,7 @@ PATHS: Final[Mapping[type, str]] = {
     Range: "/v3/kv/range",
     Txn: "/v3/kv/txn",
     Compact: "/v3/kv/compaction",
+    ResizeHistory: "/v3/kv/history",
     Grant: "/v3/lease/grant",
     KeepAlive: "/v3/lease/keepalive",
     Revoke: "/v3/lease/revoke",
@@ -88,6 +91,8 @@ def request_of(command: Command) -> dict[str, Any]:
         }
     if isinstance(command, Compact):
         return {"revision": command.revision}
+    if isinstance(command, ResizeHistory):
+        return _options(command, "changes", "size")
     if isinstance(command, Grant):
         return {"TTL": command.ttl, "ID": command.lease}
     return {"ID": command.lease} | (_options(command, "keys") if isinstance(command, TimeToLive) else {})
@@ -137,6 +142,8 @@ def result_of(command: Command, body: Json) -> Result:
         return _operation_result(command, body, revision)
     if isinstance(command, Compact):
         return CompactResult(revision, command.revision)
+    if isinstance(command, ResizeHistory):
+        return HistoryResult(revision, *(_number(body, name) for name in ("changes", "size", "compact_revision")))
     if isinstance(command, Revoke):
         return DeleteResult(revision, _number(body, "deleted"))
     ttl = _number(body, "TTL")

@@ -26,6 +26,7 @@ from ..kv import (
     Operation,
     Put,
     Range,
+    ResizeHistory,
     Revoke,
     Target,
     TimeToLive,
@@ -320,6 +321,12 @@ def parse_compaction(body: bytes) -> Compact:
     message = _load(body)
     message.flag("physical")  # it has no effect
     return Compact(max(1, message.integer("revision")))
+
+
+def parse_history(body: bytes) -> ResizeHistory:
+    """Parse ``kv/history``, which etcd does not have."""
+    message = _load(body)
+    return ResizeHistory(message.integer("changes"), message.integer("size"))
 
 
 # Leases

@@ -15,6 +15,7 @@ from ..kv import (
     CompactResult,
     DeleteResult,
     Event,
+    HistoryResult,
     KeyValue,
     LeaseResult,
     OperationResult,
@@ -98,6 +99,11 @@ class Encoder(NamedTuple):
     def compaction(self, result: CompactResult) -> bytes:
         """Return the response to ``kv/compaction``."""
         return b"{%b}" % self._header(result.revision)
+
+    def history(self, result: HistoryResult) -> bytes:
+        """Return the response to ``kv/history``."""
+        fields = {"changes": result.changes, "size": result.size, "compact_revision": result.compacted}
+        return self.message(fields, result.revision)
 
     # Leases
 

@@ -9,6 +9,8 @@ from ._machine import APPLICATION as APPLICATION
 from ._machine import TYPES as TYPES
 from ._machine import KeyValueMachine as KeyValueMachine
 from ._machine import Page as Page
+from ._model import MAX_HISTORY_BYTES as MAX_HISTORY_BYTES
+from ._model import MAX_HISTORY_CHANGES as MAX_HISTORY_CHANGES
 from ._model import MAX_KEY_BYTES as MAX_KEY_BYTES
 from ._model import MAX_LEASE_KEYS as MAX_LEASE_KEYS
 from ._model import MAX_LEASES as MAX_LEASES
@@ -31,6 +33,7 @@ from ._model import Delete as Delete
 from ._model import DeleteResult as DeleteResult
 from ._model import Event as Event
 from ._model import Grant as Grant
+from ._model import HistoryResult as HistoryResult
 from ._model import KeepAlive as KeepAlive
 from ._model import KeyValue as KeyValue
 from ._model import LeaseResult as LeaseResult
@@ -40,6 +43,7 @@ from ._model import Put as Put
 from ._model import PutResult as PutResult
 from ._model import Range as Range
 from ._model import RangeResult as RangeResult
+from ._model import ResizeHistory as ResizeHistory
 from ._model import Result as Result
 from ._model import Revoke as Revoke
 from ._model import Target as Target

@@ -24,6 +24,7 @@ from ._model import (
     Delete,
     DeleteResult,
     Grant,
+    HistoryResult,
     KeyValue,
     LeaseResult,
     Put,
@@ -37,7 +38,7 @@ from ._model import (
 )
 from ._validation import validate
 
-PUT, DELETE, RANGE, TXN, COMPACT, LEASE = 1, 2, 3, 4, 5, 6
+PUT, DELETE, RANGE, TXN, COMPACT, LEASE, HISTORY = 1, 2, 3, 4, 5, 6, 7
 """The first item of a result, which names its kind."""
 _COMPACT_PUT: Final = 1
 _DECLARED: Final = 2
@@ -129,7 +130,8 @@ def decode_result(plain: list[Any]) -> Result:
     - ``[3, revision, pairs, more, (count)]`` for a range;
     - ``[4, revision, succeeded, results]`` for a transaction;
     - ``[5, revision, compacted]`` for a compaction;
-    - ``[6, revision, lease, granted_ttl, ttl, keys]`` for the other commands about a lease.
+    - ``[6, revision, lease, granted_ttl, ttl, keys]`` for the other commands about a lease;
+    - ``[7, revision, changes, size, compacted]`` for the size of the history.
     """
     number, revision = plain[0], plain[1]
     if number == PUT:
@@ -140,6 +142,8 @@ def decode_result(plain: list[Any]) -> Result:
         return DeleteResult(revision, plain[2], _key_values(plain[3]) if len(plain) > 3 else ())
     if number == COMPACT:
         return CompactResult(revision, plain[2])
+    if number == HISTORY:
+        return HistoryResult(*plain[1:])
     if number == LEASE:
         return LeaseResult(revision, plain[2], plain[3], plain[4], tuple(plain[5]))
     return RangeResult(revision, _key_values(plain[2]), *plain[3:])

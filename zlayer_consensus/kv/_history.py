@@ -2,14 +2,17 @@
 
 The history serves watches, and reads at a past revision. It covers a window: the oldest revisions are dropped first,
 and never in part. The window depends only on counts and sizes, so every replica drops the same events.
+
+One command drops a limited number of events. Those that it leaves to later commands are still replicated state, and are
+in snapshots, because they affect how many keys a read at a past revision visits.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import deque
 from collections.abc import Iterator
-from itertools import islice, takewhile
+from itertools import takewhile
+from operator import itemgetter
 from typing import Final
 
 from ._ordered import OrderedMap
@@ -18,6 +21,13 @@ Event = tuple[int, bytes, bytes | None, bytes | None]
 """Revision, key, record before, record after. A record is None if the key did not exist. A plain tuple, because the
 garbage collector can stop tracking it."""
 
+_revision: Final = itemgetter(0)
+_DROPPED: Final[Event] = (0, b"", None, None)
+"""Stands for a dropped event at the start of a list, until these are half of it. Removing one would move all others."""
+_TRIMMED_EVENTS: Final = 4096
+"""A write drops no further revision once it has dropped so many events, which takes a few milliseconds."""
+_COMPACTED_EVENTS: Final = 1 << 14
+"""The same for a compaction. It is half of the default size, so a history of that size is always compacted at once."""
 _EVENTS_PER_STEP: Final = 512
 """Events that :meth:`History.free_in_steps` frees in one step, which takes a fraction of a millisecond."""
 _EVENT_OVERHEAD: Final = 200
@@ -36,15 +46,17 @@ class History:
         """The oldest revision that can still be read."""
         self.dropped = 0
         """The newest revision whose events are lost: ``compacted``, or the one before. A watch can start after it."""
-        self._changes = changes
-        self._size = size
-        self._events: deque[Event] = deque()
+        self.changes = changes
+        self.size = size
+        self._events: list[Event] = []
+        self._first = 0
+        """The position of the oldest event that is not dropped."""
         self._of_key: dict[bytes, list[Event]] = {}
         self._gone = OrderedMap()  # a set of the keys whose last event was a deletion
         self._bytes = 0
 
     def __len__(self) -> int:
-        return len(self._events)
+        return len(self._events) - self._first
 
     def add(self, event: Event) -> None:
         """Append an event, which must be the newest."""
@@ -76,65 +88,63 @@ class History:
             self._gone.set(key, b"")
         return event
 
-    def trim(self, keep: int) -> None:
-        """Drop the events outside the window, except those from the revision ``keep`` on.
+    def trim(self, keep: int, step: int = 0) -> None:
+        """Drop the oldest revisions that are compacted or outside the window, except those from ``keep`` on.
 
         Call it only between commands, so that no revision is split.
+
+        :param step: the number of events after which no further revision is dropped; 0 for that of a write.
         """
-        count, size, last = len(self._events), self._bytes, 0
-        for event in self._events:
-            if event[0] > last and (event[0] >= keep or (count <= self._changes and size <= self._size)):
-                break
-            count, size, last = count - 1, size - _cost(event), event[0]
-        if last:
-            self.compacted = self.dropped = last
-            self._drop_up_to(last, len(self._events) - count)
+        least = max(0, len(self) - (step or _TRIMMED_EVENTS))
+        while (count := len(self)) > least and (revision := self._events[self._first][0]) < keep:
+            if revision > self.dropped:
+                if count <= self.changes and self._bytes <= self.size:
+                    break
+                self.compacted = self.dropped = revision
+            while len(self) and self._events[self._first][0] == revision:
+                self._drop_oldest()
 
     def compact(self, revision: int) -> None:
-        """Drop everything that only reads before a revision need. Call it only between commands.
+        """Give up everything that only reads before a revision need. Call it only between commands.
 
         A watch can still start at that revision, but its events lose their previous values.
         """
-        last = revision - 1
-        self._drop_up_to(last, bisect_right(self._events, last, key=_revision))
-        self.compacted, self.dropped = revision, max(self.dropped, last)
-        for position, event in enumerate(list(takewhile(lambda each: each[0] == revision, self._events))):
-            _, key, before, after = event
+        self.compacted, self.dropped = revision, max(self.dropped, revision - 1)
+        kept = len(self._events) - self._position(revision)
+        if kept <= min(len(self) // 2, _COMPACTED_EVENTS):
+            self._rebuild_from(revision)
+        else:
+            self.trim(revision, _COMPACTED_EVENTS)
+        for position in range(self._position(revision), self._position(revision + 1)):
+            _, key, before, after = self._events[position]
             if before is not None:
                 self._bytes -= len(before)
-                self._events[position] = self._of_key[key][0] = (revision, key, None, after)
+                of_key, event = self._of_key[key], (revision, key, None, after)
+                self._events[position] = of_key[bisect_left(of_key, revision, key=_revision)] = event
 
-    def _rebuild_after(self, revision: int) -> None:
-        """Start anew with the events after a revision. Removing a whole window one by one would take over 50 ms."""
-        events = self._events
-        self._events, self._of_key, self._gone, self._bytes = deque(), {}, OrderedMap(), 0
+    def _position(self, revision: int) -> int:
+        """Return the position of the first event from a revision on."""
+        return bisect_left(self._events, revision, self._first, key=_revision)
+
+    def _rebuild_from(self, revision: int) -> None:
+        """Start anew with the events from a revision on. If they are few, that is faster than dropping the others."""
+        events = self._events[self._position(revision) :]
+        self._events, self._of_key, self._gone, self._bytes, self._first = [], {}, OrderedMap(), 0, 0
         for event in events:
-            if event[0] > revision:
-                self.add(event)
+            self.add(event)
 
-    def _drop_up_to(self, revision: int, count: int) -> None:
-        """Drop the events up to a revision, which are the first ``count``."""
-        events = self._events
-        if count > len(events) // 2:
-            self._rebuild_after(revision)
+    def _drop_oldest(self) -> None:
+        event = self._events[self._first]
+        self._first = _drop(self._events, self._first)
+        self._bytes -= _cost(event)
+        key = event[1]
+        of_key = self._of_key[key]
+        if of_key[-1][0] > event[0]:
+            _drop(of_key, bisect_left(of_key, event[0], key=_revision))
             return
-        dropped: dict[bytes, int] = {}
-        for _ in range(count):
-            event = events.popleft()
-            key = event[1]
-            self._bytes -= _cost(event)
-            dropped[key] = dropped.get(key, 0) + 1
-        self._forget(dropped)
-
-    def _forget(self, dropped: dict[bytes, int]) -> None:
-        for key, count in dropped.items():
-            left = self._of_key[key]
-            if count < len(left):
-                del left[:count]
-                continue
-            del self._of_key[key]
-            if left[-1][3] is None:
-                self._gone.remove(key)
+        del self._of_key[key]
+        if event[3] is None:
+            self._gone.remove(key)
 
     def at(self, key: bytes, revision: int, now: bytes | None) -> bytes | None:
         """Return a key's record as of a revision, or None. ``now`` is the key's current record."""
@@ -150,11 +160,7 @@ class History:
 
     def since(self, revision: int, skip: int = 0) -> Iterator[Event]:
         """Iterate over the events from a revision on, without the first ``skip``. Nothing may change meanwhile."""
-        events = self._events
-        position = bisect_left(events, revision, key=_revision) + skip
-        # A deque is slow to reach its middle, and most readers are near its end.
-        left = max(0, len(events) - position)
-        return islice(events, position, None) if position < left else reversed(list(islice(reversed(events), left)))
+        return map(self._events.__getitem__, range(self._position(revision) + skip, len(self._events)))
 
     def keys_since(self, revision: int) -> list[bytes]:
         """Return the keys of the events from a recent revision on, in no particular order."""
@@ -172,12 +178,12 @@ class History:
 
     def all(self) -> list[Event]:
         """Return all events, oldest first."""
-        return list(self._events)
+        return self._events[self._first :]
 
     def prepend(self, event: Event) -> None:
         """Add an event that is older than all others, while loading a snapshot. Call :meth:`loaded` at the end."""
         key = event[1]
-        self._events.appendleft(event)
+        self._events.append(event)
         self._bytes += _cost(event)
         events = self._of_key.setdefault(key, [])
         events.append(event)
@@ -191,21 +197,28 @@ class History:
 
     def loaded(self) -> None:
         """Finish loading, after the last :meth:`prepend`."""
+        self._events.reverse()
         for events in self._of_key.values():
             events.reverse()
 
     def free_in_steps(self) -> Iterator[None]:
         """Free the events in small steps, even if something still refers to this object."""
+        self._first = 0
         while self._events:
             for _ in range(min(_EVENTS_PER_STEP, len(self._events))):
-                _ = self._of_key.pop(self._events.popleft()[1], None)
+                _ = self._of_key.pop(self._events.pop()[1], None)
             yield
         yield from self._gone.free_in_steps()
 
 
+def _drop(events: list[Event], position: int) -> int:
+    """Drop the oldest event of a list, which is at ``position``; return the position of the next one."""
+    if 2 * (position + 1) >= len(events):
+        del events[: position + 1]
+        return 0
+    events[position] = _DROPPED
+    return position + 1
+
+
 def _cost(event: Event) -> int:
     return _EVENT_OVERHEAD + len(event[1]) + len(event[2] or b"")
-
-
-def _revision(event: Event) -> int:
-    return event[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 import struct
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from hashlib import sha256
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
@@ -17,6 +18,7 @@ from ..types import declare_raft_types
 from ._commands import (
     COMPACT,
     DELETE,
+    HISTORY,
     LEASE,
     PUT,
     RANGE,
@@ -43,6 +45,7 @@ from ._model import (
     KeyValue,
     Put,
     Range,
+    ResizeHistory,
     Revoke,
     Target,
     TimeToLive,
@@ -53,7 +56,7 @@ from ._records import Pair, field_of, lease_of, within_bounds
 from ._snapshot import BLOCK_ITEMS, Snapshot, SnapshotLoader
 from ._store import HISTORY_BYTES, HISTORY_CHANGES, Store
 
-_NUMBERS = struct.Struct("<QQQQ")
+_NUMBERS = struct.Struct("<7Q")
 _LEASES_PER_TIMER: Final = 256
 """Maximum number of leases that one timer entry ends."""
 _KEYS_PER_RANGE: Final = 10
@@ -99,8 +102,8 @@ class KeyValueMachine:
     :func:`~zlayer_consensus.kv.decode_result`. For reads that bypass the log, call :meth:`get` and :meth:`range` from
     within ``read_state``. A refused command (:class:`~zlayer_consensus.errors.DomainError`) changes nothing.
 
-    :param history_changes: number of changes to keep in the history, for watches and for reads at a past revision.
-    :param history_bytes: maximum size of the history.
+    :param history_changes, history_bytes: the limits of an empty store's history. Like any initial state, they must be
+        the same on all members. A snapshot has its own, and :class:`~zlayer_consensus.kv.ResizeHistory` changes them.
     """
 
     digest_kind = "zlayer kv 1"
@@ -187,12 +190,13 @@ class KeyValueMachine:
     def state_digest(self) -> bytes:
         """Return a digest of the whole state; see :class:`~zlayer_consensus.storage.IStateDigest`.
 
-        It covers the history's range of revisions, but not its contents: each change in the history was part of an
-        earlier digest.
+        It covers the history's limits, length and range of revisions, but not its contents: each change in the history
+        was part of an earlier digest.
         """
-        store = self._store
-        numbers = _NUMBERS.pack(store.revision, store.compacted, store.history.dropped, self.index)
-        return store.digest() + store.leases.digest() + numbers
+        store, history = self._store, self._store.history
+        window = (history.compacted, history.dropped, history.changes, history.size, len(history))
+        numbers = _NUMBERS.pack(store.revision, *window, self.index)
+        return store.digest() + store.leases.digest() + sha256(numbers).digest()
 
     def apply(self, command: bytes, context: ApplyContext) -> list[Any]:
         """Apply a command atomically.
@@ -230,8 +234,10 @@ class KeyValueMachine:
             if ended and keys > MAX_VISITED_KEYS:
                 break
             self._end_lease(first[1])
-            store.commit(keep=first_revision)
+            store.commit(trim=False)
             ended.append(first[1])
+        if store.revision >= first_revision:
+            store.history.trim(first_revision)
         self.expired_leases += len(ended)
         self.index = context.index
         return ended
@@ -293,6 +299,11 @@ class KeyValueMachine:
         if isinstance(command, Compact):
             self._store.compact(command.revision)
             return [COMPACT, self._store.revision, self._store.compacted]
+        if isinstance(command, ResizeHistory):
+            history = self._store.history
+            history.changes, history.size = command.changes or history.changes, command.size or history.size
+            history.trim(self._store.revision)
+            return [HISTORY, self._store.revision, history.changes, history.size, history.compacted]
         return self._lease_command(command, context)
 
     def _operation(self, operation: Put | Delete | Range | _Branch) -> list[Any]:

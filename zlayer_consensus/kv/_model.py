@@ -35,6 +35,10 @@ MAX_LEASES: Final = 100_000
 """Maximum number of leases in the store."""
 MAX_LEASE_KEYS: Final = 2000
 """Maximum number of keys that are attached to one lease. One command must be able to delete them all."""
+MAX_HISTORY_CHANGES: Final = 1 << 18
+"""The most changes that the history can be set to keep. Some reads examine them all without yielding."""
+MAX_HISTORY_BYTES: Final = 1 << 30
+"""The most bytes that the history can be set to keep."""
 MIN_TTL: Final = 2
 """The shortest time to live of a lease, in seconds. A lease that asks for less gets this."""
 MAX_TTL: Final = 9_000_000_000
@@ -209,6 +213,20 @@ class Compact:
 
 
 @attrs.frozen
+class ResizeHistory:
+    """Set how much the history keeps, on all members. The result is a :class:`HistoryResult`.
+
+    A history that is too large shrinks in steps: this command and each later write drop about 4,000 changes.
+
+    :param changes: the number of changes, from 1,024 to :data:`MAX_HISTORY_CHANGES`; 0 to leave it as it is.
+    :param size: the number of bytes, from 1 MiB to :data:`MAX_HISTORY_BYTES`; 0 to leave it as it is.
+    """
+
+    changes: int = 0
+    size: int = 0
+
+
+@attrs.frozen
 class Grant:
     """Create a lease. The result is a :class:`LeaseResult`.
 
@@ -245,7 +263,7 @@ class TimeToLive:
     keys: bool = False
 
 
-Command = Put | Delete | Range | Txn | Compact | Grant | KeepAlive | Revoke | TimeToLive
+Command = Put | Delete | Range | Txn | Compact | ResizeHistory | Grant | KeepAlive | Revoke | TimeToLive
 
 
 def parts_of(command: Command) -> Iterator[Command | Compare]:
@@ -328,6 +346,20 @@ class CompactResult:
 
 
 @attrs.frozen
+class HistoryResult:
+    """The result of a :class:`ResizeHistory`.
+
+    :param changes, size: the limits of the history from now on.
+    :param compacted: the oldest revision that can still be read.
+    """
+
+    revision: int
+    changes: int
+    size: int
+    compacted: int
+
+
+@attrs.frozen
 class LeaseResult:
     """The state of a lease after a :class:`Grant`, a :class:`KeepAlive` or a :class:`TimeToLive`.
 
@@ -344,7 +376,7 @@ class LeaseResult:
     keys: tuple[bytes, ...] = ()
 
 
-Result = OperationResult | CompactResult | LeaseResult
+Result = OperationResult | CompactResult | HistoryResult | LeaseResult
 
 
 # Watches

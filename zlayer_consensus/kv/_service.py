@@ -26,6 +26,7 @@ from ._model import (
     Put,
     Range,
     RangeResult,
+    ResizeHistory,
     Result,
     Revoke,
     TimeToLive,
@@ -278,7 +279,7 @@ def _check_rights(client: Client, part: Command | Compare) -> None:
             _need(client, Right.READ, part)
     elif isinstance(part, Range | Compare):
         _need(client, Right.READ, part)
-    elif isinstance(part, Compact):
+    elif isinstance(part, Compact | ResizeHistory):
         if not client.may(Right.ADMINISTER):
             raise client.forbidden(Right.ADMINISTER)
     elif isinstance(part, Grant | KeepAlive | Revoke) and not (

@@ -31,7 +31,7 @@ _CHUNK_BYTES: Final = 256 << 10
 
 _KEY: Final = struct.Struct("<II")  # length of the key, length of the record
 _EVENT: Final = struct.Struct("<QII")  # revision, length of the key, length of the old record plus 1, or 0 for none
-_HEADER_KEYS: Final = {"format", "revision", "compacted", "dropped", "index"}
+_HEADER_KEYS: Final = {"format", "revision", "compacted", "dropped", "history_changes", "history_bytes", "index"}
 _END_KEYS: Final = {"keys", "events", "digest", "leases"}
 
 
@@ -50,6 +50,8 @@ class Snapshot(Iterator[bytes]):
             "revision": store.revision,
             "compacted": store.compacted,
             "dropped": store.history.dropped,
+            "history_changes": store.history.changes,
+            "history_bytes": store.history.size,
             "index": index,
         }
         self._end = {"keys": len(store), "digest": store.digest(), "leases": store.leases.digest()}
@@ -250,7 +252,7 @@ class SnapshotLoader:
         if found != self._end:
             wrong = ", ".join(sorted(name for name in found if found[name] != self._end[name]))
             raise ValueError(f"the snapshot's contents do not match its final block: {wrong}")
-        store.loaded(self._header["revision"], self._header["compacted"], self._header["dropped"])
+        store.loaded(**{name: self._header[name] for name in _HEADER_KEYS - {"format", "index"}})
         index: int = self._header["index"]
         return index
 

@@ -184,15 +184,16 @@ class Store:
         self._change(key, old, None)
         return 1
 
-    def commit(self, keep: int = 0) -> None:
-        """Commit the uncommitted changes as one revision, and trim the history.
+    def commit(self, trim: bool = True) -> None:
+        """Commit the uncommitted changes as one revision.
 
-        :param keep: the revision from which the history keeps all events, however large; by default the new one.
+        :param trim: whether to trim the history, which keeps the events of the new revision however large they are.
         """
         if self._pending:
             self._pending = 0
             self.revision += 1
-            self.history.trim(keep or self.revision)
+            if trim:
+                self.history.trim(self.revision)
 
     def rollback(self) -> None:
         """Undo the changes of a command that failed."""
@@ -269,10 +270,11 @@ class Store:
         event: Event = (revision, key, before, self.get(key) if later is None else later[2])
         self.history.prepend(event)
 
-    def loaded(self, revision: int, compacted: int, dropped: int) -> None:
+    def loaded(self, revision: int, compacted: int, dropped: int, history_changes: int, history_bytes: int) -> None:
         """Finish loading a snapshot."""
         self.revision = revision
         self.history.compacted, self.history.dropped = compacted, dropped
+        self.history.changes, self.history.size = history_changes, history_bytes
         # Not trimmed: the history may exceed its window, and has to be that of the replica that took the snapshot.
         self.history.loaded()
 

@@ -7,6 +7,8 @@ from typing import Final
 
 from ..errors import DomainError
 from ._model import (
+    MAX_HISTORY_BYTES,
+    MAX_HISTORY_CHANGES,
     MAX_KEY_BYTES,
     MAX_TTL,
     MAX_TXN_DEPTH,
@@ -20,6 +22,7 @@ from ._model import (
     Operation,
     Put,
     Range,
+    ResizeHistory,
     Target,
     Txn,
     Watch,
@@ -29,6 +32,7 @@ from ._model import (
 
 _MAX_INT: Final = (1 << 63) - 1
 _MIN_INT: Final = -(1 << 63)
+_HISTORY_LIMITS: Final = {"changes": (1 << 10, MAX_HISTORY_CHANGES), "size": (1 << 20, MAX_HISTORY_BYTES)}
 _REVISION_FIELDS: Final = (
     "revision",
     "min_mod_revision",
@@ -80,6 +84,8 @@ def validate(request: Command | Compare | Watch) -> None:
             raise DomainError("invalid_compare", "the operand of value must be bytes")
     elif isinstance(request, Compact):
         _validate_number(request.revision, 1, "invalid_revision", "the revision")
+    elif isinstance(request, ResizeHistory):
+        _validate_history(request)
     elif isinstance(request, Grant):
         _validate_number(request.lease, 0, "invalid_lease", "the id of a lease")
         if type(request.ttl) is not int or not _MIN_INT <= request.ttl <= MAX_TTL:
@@ -98,6 +104,13 @@ def _validate_put(put: Put) -> None:
         if put.ignore_lease:
             raise DomainError("lease_provided", "a put with ignore_lease must not have a lease")
         _validate_number(put.lease, _MIN_INT, "invalid_lease", "the id of a lease")
+
+
+def _validate_history(request: ResizeHistory) -> None:
+    for name, (least, most) in _HISTORY_LIMITS.items():
+        number = getattr(request, name)
+        if type(number) is not int or (number and not least <= number <= most):
+            raise DomainError("invalid_limit", f"{name} must be an integer from {least} to {most}", {"field": name})
 
 
 def _validate_number(number: object, least: int, reason: str, name: str) -> None:

@@ -49,6 +49,9 @@ _HALF_CLOSED_SECONDS: Final = 10.0
 """Time for responses after the client has closed its side. We cannot tell whether it is waiting or gone."""
 _CLOSING_SECONDS: Final = 15.0
 _KEEPALIVE_SECONDS: Final = 60
+_WATCH_SEND_BYTES: Final = 8 << 20
+"""How much the connection of a watch may send in one turn of the event loop. With Twisted's 128 KiB, it would fall
+behind any three writers, each of whose connections reads 64 KiB."""
 _NO_ROUTE: Final = Route()
 
 _log = Logger()
@@ -369,6 +372,7 @@ class Connection(Protocol):
         self._is_stream = is_stream
         if self._route.kind is Kind.WATCH:
             _probe_when_idle(self.transport)
+            getattr(self.transport, "transport", self.transport).SEND_LIMIT = _WATCH_SEND_BYTES  # below TLS
         if is_stream and self._half_closed is not None:
             self._clock.callLater(0, self._abort_stream)
         self.write(b"%b%b\r\n" % (self._status_line(status, reason), headers))

@@ -1,11 +1,15 @@
 """etcd's protocol, from the bytes of a request to those of its response, on a simulated cluster."""
 
 import json
+import socket
 import tempfile
 from pathlib import Path
 from typing import Any
 
+from twisted.internet import tcp
+from twisted.internet.address import IPv4Address
 from twisted.internet.defer import fail, succeed
+from twisted.internet.testing import MemoryReactor
 
 from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
 from tests.kits.node_cluster import log_lines
@@ -299,6 +303,44 @@ class WatchTests(EtcdCase):
         self.cluster.stop(self.node.node_id)
         self.cluster.until(lambda: plain.is_complete and native.is_complete)
         self.assertEqual((len(plain.messages), native.messages[1]["error"]["code"]), (1, "node_stopped"))
+
+
+class FastSocket(socket.socket):
+    """A socket whose peer reads everything at once."""
+
+    sent = 0
+
+    def send(self, data: Any, flags: int = 0) -> int:
+        self.sent += len(data)
+        return len(data)
+
+
+class HistoryTests(EtcdCase):
+    def test_size_is_set_on_all_members(self) -> None:
+        expected = {"changes": "32768", "size": str(1 << 28), "compact_revision": "1"}
+        self.assertEqual(without_header(self.call("kv/history", {"size": 1 << 28})), expected)
+        self.assertEqual(without_header(self.call("kv/history")), expected)
+        self.cluster.settle()
+        self.assertEqual({node.machine.store.history.size for node in self.cluster.nodes.values()}, {1 << 28})
+        self.assertIn("size must be an integer from", self.ask("kv/history", {"size": 256}).json["message"])
+
+    def test_watch_sends_a_large_message_in_one_turn(self) -> None:
+        """Otherwise a few writers outrun a fast reader, whose watch then falls out of the history."""
+        fast = FastSocket()
+        self.addCleanup(fast.close)
+        protocol = self.sites[self.node.node_id].buildProtocol(IPv4Address("TCP", "192.0.2.1", 1))
+        arguments: Any = (fast, protocol, ("192.0.2.1", 1), None, 0, MemoryReactor())
+        transport: Any = tcp.Server(*arguments)
+        protocol.makeConnection(transport)
+        self.addCleanup(protocol.connectionLost)
+        body = b'{"create_request":{"key":"YQ=="}}'
+        head = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(body)
+        protocol.dataReceived(head + body)
+        self.cluster.run(0.1)
+        self.put("a", bytes(1 << 20))
+        self.cluster.run(0.5)
+        transport.doWrite()
+        self.assertGreater(fast.sent, 1 << 20)
 
 
 class BudgetTests(EtcdCase):

@@ -99,6 +99,10 @@ class EtcdApi:
     def _compact(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, etcd.parse_compaction(body), etcd.Encoder.compaction)
 
+    @v3("kv/history", ADMINISTER)
+    def _resize_history(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
+        return self._execute(head, principal, etcd.parse_history(body), etcd.Encoder.history)
+
     @v3("lease/grant", _LEASE)
     def _grant(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, etcd.parse_grant(body), etcd.Encoder.grant)
