@@ -308,7 +308,8 @@ def _etcd_body(data: bytes) -> None:
         if name.startswith("parse_"):
             with suppress(errors.RequestRefused, errors.DomainError):
                 parsed = getattr(etcd, name)(data)
-                request = parsed[0] if isinstance(parsed, tuple) else parsed
+                first = parsed[0] if isinstance(parsed, list) else parsed
+                request = first[0] if isinstance(first, tuple) else first
                 if isinstance(request, kv.Watch):
                     kv.validate(request)
                 elif isinstance(request, kv.Command):

@@ -10,6 +10,7 @@ import json
 import re
 from binascii import a2b_base64
 from collections.abc import Callable, Mapping
+from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
 
 from .._encoding._json import STRICT_NUMBERS
@@ -38,6 +39,7 @@ _T = TypeVar("_T")
 
 MAX_JSON_VALUES: Final = 16_000
 """Maximum number of values in a body. The largest transaction has about 8000, if every field is spelled out."""
+_MAX_WATCH_REQUESTS: Final = 128
 _INTEGER: Final = re.compile(r"-?(0|[1-9][0-9]{0,18})", re.ASCII)
 _PROGRESS_NOTIFY_SECONDS: Final = 600.0
 _MIN_PROGRESS_SECONDS: Final = 0.1
@@ -81,7 +83,7 @@ _CAMEL_CASE: Final = frozenset(_FROM_CAMEL_CASE)
 
 
 class WatchRequest(NamedTuple):
-    """A watch, and the id that the client wants to see in its messages, or 0."""
+    """A watch, and the id that its messages have."""
 
     watch: Watch
     watch_id: int
@@ -191,16 +193,28 @@ _DECODER: Final = json.JSONDecoder(**STRICT_NUMBERS)
 
 
 def _load(body: bytes) -> _Message:
+    return _load_several(body, 1)[0]
+
+
+def _load_several(body: bytes, limit: int) -> list[_Message]:
+    """Return the messages that follow each other in a body. An empty body is one empty message."""
     # Every value but the first follows one of these characters, and base64 has none of them. A million values would
     # block the event loop for half a second.
     if len(body) > MAX_JSON_VALUES and len(body) - len(body.translate(None, b",[{")) > MAX_JSON_VALUES:
         message = f"a JSON body has at most {MAX_JSON_VALUES} values"
         raise RequestRefused("too_many_values", message, {"limit": MAX_JSON_VALUES})
+    messages: list[_Message] = []
     try:
-        value = _DECODER.decode(body.decode()) if body and not body.isspace() else None
+        rest = body.decode()
+        while rest := rest.lstrip(" \t\r\n"):
+            if len(messages) == limit:
+                raise ValueError(f"it continues after message {limit}, which is the limit")
+            value, end = _DECODER.raw_decode(rest)
+            messages.append(_Message({} if value is None else value))
+            rest = rest[end:]
     except (ValueError, RecursionError) as error:
         raise RequestRefused("invalid_json", f"the body is not valid JSON: {error}") from None
-    return _Message({} if value is None else value)
+    return messages or [_Message({})]
 
 
 def _before_all(revision: int) -> int:
@@ -357,9 +371,22 @@ def parse_time_to_live(body: bytes) -> TimeToLive:
 # Others
 
 
-def parse_watch(body: bytes) -> WatchRequest:
-    """Parse ``watch``, which must have one ``create_request``."""
-    message = _load(body).child("create_request")
+def parse_watch(body: bytes) -> list[WatchRequest]:
+    """Parse ``watch``: one or more messages, each with a ``create_request``.
+
+    As in etcd, a watch without an id gets the least one that no earlier watch has.
+    """
+    watches: dict[int, Watch] = {}
+    for each in _load_several(body, _MAX_WATCH_REQUESTS):
+        message = each.child("create_request")
+        watch_id = message.integer("watch_id") or next(number for number in count() if number not in watches)
+        if watch_id in watches:
+            raise _invalid(message.path_of("watch_id"), "is that of an earlier watch")
+        watches[watch_id] = _watch(message)
+    return [WatchRequest(watch, watch_id) for watch_id, watch in watches.items()]
+
+
+def _watch(message: _Message) -> Watch:
     filters = message.items("filters", lambda value, path: _member(value, path, _FILTERS))
     seconds = message.fields.get("progress_seconds")
     if seconds is not None and not (
@@ -369,7 +396,7 @@ def parse_watch(body: bytes) -> WatchRequest:
         raise _invalid(message.path_of("progress_seconds"), rule)
     message.flag("fragment")  # it has no effect
     notify_seconds = _PROGRESS_NOTIFY_SECONDS if message.flag("progress_notify") else 0.0
-    watch = Watch(
+    return Watch(
         message.binary("key") or b"\0",  # the least key
         message.binary("range_end"),
         start_revision=_before_all(message.integer("start_revision")),
@@ -379,7 +406,6 @@ def parse_watch(body: bytes) -> WatchRequest:
         progress_seconds=float(seconds or notify_seconds),
         require_leader=seconds is not None,
     )
-    return WatchRequest(watch, message.integer("watch_id"))
 
 
 def parse_authenticate(body: bytes) -> tuple[str, str]:

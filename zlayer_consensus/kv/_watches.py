@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext, suppress
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, TimeoutError
+from twisted.internet.defer import Deferred, DeferredLock, TimeoutError
 
 from ..errors import DomainError
 from ..node import Change, SnapshotRestored
@@ -35,6 +35,8 @@ _WOKEN_PER_STEP: Final = 500
 """So many reads are resumed in one step of the event loop, which takes a few milliseconds."""
 
 _Bounds = tuple[bytes, bytes | None]
+_Send = Callable[[Changes], Awaitable[object]]
+_Lock = DeferredLock | nullcontext[None]
 
 
 class _Index:
@@ -198,9 +200,20 @@ class Watcher:
         :raises NotLeader, DeadlineExceeded: with ``require_leader``, if the node cannot confirm that it is up to date.
         :raises RuntimeError: at once, if the watch is closed, or if a read is in progress.
         """
+        return self._start_reading(None, nullcontext())
+
+    def forward(self, send: Callable[[Changes], Awaitable[object]], lock: DeferredLock) -> Deferred[Any]:
+        """Pass each result of :meth:`read` to a function, and wait for that, until there is an error.
+
+        :param lock: is held from before the events are taken until ``send`` is done. Watches that share a connection
+            share the lock, so that they take turns, and hold no events in memory while they wait.
+        """
+        return self._start_reading(send, lock)
+
+    def _start_reading(self, send: _Send | None, lock: _Lock) -> Deferred[Changes]:
         if self._is_closed or (self._reading is not None and not self._reading.called):
             raise RuntimeError("the watch is closed, or is being read already")
-        self._reading = Deferred.fromCoroutine(self._read())
+        self._reading = Deferred.fromCoroutine(self._read(send, lock))
         return self._reading
 
     def close(self) -> None:
@@ -227,7 +240,7 @@ class Watcher:
         if woken is not None and not woken.called:
             woken.callback(None)
 
-    async def _read(self) -> Changes:
+    async def _read(self, send: _Send | None, lock: _Lock) -> Changes:
         request, reader = self._request, self._reader
         due = reader.clock.seconds() + request.progress_seconds
         is_due = False
@@ -239,11 +252,18 @@ class Watcher:
                     is_due = True
                     if request.require_leader:
                         await reader.node.ensure_linearizable()
-                await reader.turn(self._caller)
-                changes = await self._next_slice()
-                if changes.events or is_due:
+                async with lock:
+                    await reader.turn(self._caller)
+                    changes = await self._next_slice()
+                    if not (changes.events or is_due):
+                        continue
                     self._watches.events += len(changes.events)
-                    return changes
+                    if send is None:
+                        return changes
+                    sending = send(changes)
+                    del changes  # the client may be slow
+                    await sending
+                due, is_due = reader.clock.seconds() + request.progress_seconds, False
         except BaseException:
             self._release()
             raise

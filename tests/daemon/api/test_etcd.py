@@ -15,6 +15,7 @@ from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus import errors
 from zlayer_consensus.admission import ABORTS_PER_TURN
+from zlayer_consensus.daemon.api import _etcd
 from zlayer_consensus.kv import MAX_KEY_BYTES, MAX_LEASES, Client, Right
 
 ALL = {"key": "AA==", "range_end": "AA=="}
@@ -303,6 +304,69 @@ class WatchTests(EtcdCase):
         self.cluster.stop(self.node.node_id)
         self.cluster.until(lambda: plain.is_complete and native.is_complete)
         self.assertEqual((len(plain.messages), native.messages[1]["error"]["code"]), (1, "node_stopped"))
+
+
+class SeveralWatchesTests(EtcdCase):
+    def open(self, *requests: dict[str, Any]) -> Wire:
+        wire = self.send("watch", "\n".join(json.dumps({"create_request": each}) for each in requests).encode())
+        self.cluster.run(0.5)
+        return wire
+
+    def summary(self, wire: Wire) -> list[tuple[int, str]]:
+        """Return the id and the last field of each message."""
+        return [(int(each["result"].get("watch_id", 0)), list(each["result"])[-1]) for each in wire.messages]
+
+    def test_each_request_of_a_body_opens_a_watch(self) -> None:
+        wire = self.open({"key": b64("a"), "watch_id": 1}, {"key": b64("b")}, {"key": b64("c")})
+        for key in "cab":
+            self.put(key)
+            self.cluster.run(0.5)
+        created = [(number, "created") for number in (1, 0, 2)]
+        self.assertEqual(self.summary(wire), [*created, (2, "events"), (1, "events"), (0, "events")])
+        wire.hang_up()
+        self.assertEqual(self.stores[self.node.node_id].watches, 0)
+
+    def test_cancelled_watch_does_not_end_the_others(self) -> None:
+        self.call("kv/compaction", {"revision": [self.put("a"), self.put("a")][1]})
+        empty = {"key": b64("b"), "range_end": b64("a")}
+        wire = self.open({"key": b64("a"), "start_revision": 1}, {"key": b64("b")}, empty)
+        self.put("b")
+        self.cluster.run(0.5)
+        self.assertEqual(self.summary(wire)[2:], [(-1, "cancel_reason"), (0, "compact_revision"), (1, "events")])
+        self.assertFalse(wire.is_complete)
+
+    def test_no_watch_takes_events_while_the_client_does_not_read(self) -> None:
+        store, wire = self.stores[self.node.node_id], self.open(*[{"key": b64("a")}] * 3)
+        wire.reads = False
+        self.put("a")
+        self.cluster.run(0.5)
+        self.assertEqual(store.watch_events, 1)
+        wire.read_again()
+        self.cluster.run(0.5)
+        self.assertEqual(self.summary(wire)[3:], [(number, "events") for number in range(3)])
+        wire.reads = False
+        self.put("a")
+        self.cluster.run(0.5)
+        wire.hang_up()
+        self.assertEqual(store.watches, 0)
+
+    def test_response_ends_when_the_node_stops(self) -> None:
+        wire = self.open({"key": b64("a")}, {"key": b64("b")})
+        self.cluster.stop(self.node.node_id)
+        self.cluster.until(lambda: wire.is_complete)
+        self.assertEqual(len(wire.messages), 2)
+
+    def test_refused_request_opens_no_watch(self) -> None:
+        self.patch(_etcd, "_MAX_WATCHES", 3)
+        first = {"key": b64("a")}
+        for others, status in (
+            ([{"watch_id": 1}] * 2, 400),
+            ([{"key": b64(bytes(5000))}], 400),
+            ([first] * 128, 400),
+            ([first] * 3, 429),
+        ):
+            self.assertEqual(self.open(first, *others).status, status)
+            self.assertEqual(self.stores[self.node.node_id].watches, 0)
 
 
 class FastSocket(socket.socket):

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
 from attrs import evolve
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, DeferredLock, FirstError, gatherResults, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from ... import etcd
 from ...admission import Kind, RefusalLog, Turns
-from ...errors import ConsensusError, DomainError
-from ...kv import Changes, Command, KeyValue, KeyValueService, Range, RangeResult, Right
+from ...errors import ConsensusError, DomainError, Overloaded
+from ...kv import Changes, Command, KeyValue, KeyValueService, Range, RangeResult, Right, Watcher
 from ...node import Applied, ConsensusNode
 from ...raft import Member
 from ...web import Head, HttpResponse, Response
@@ -27,6 +29,8 @@ from ._streams import JSON_HEADERS, STALL_TIMEOUT, Stream
 _VERSIONS: Final = to_json({"etcdserver": etcd.SERVER_VERSION, "etcdcluster": etcd.CLUSTER_VERSION})
 _TINY: Final = 1 << 10
 """Longest body of a request that needs no token, or no slot."""
+_MAX_WATCHES: Final = 20_000
+"""With so many watches open at a node, a request may open only one. The others take no slot that would limit them."""
 _LEASE: Final = Policy(None, Kind.DATA, "lease", MAX_JSON_BYTES)
 _TXN: Final = Policy(None, Kind.DATA, "txn", 256 << 10, proposes_body=True, in_base64=True)
 
@@ -188,39 +192,45 @@ class EtcdApi:
 
     @v3("watch", Policy(Right.READ, Kind.WATCH, "watch", MAX_JSON_BYTES, some_keys=True))
     def watch(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
-        """Serve ``watch``, until the client disconnects or the watch fails."""
-        request, timeout = etcd.parse_watch(body), read_options(head).get("timeout")
+        """Serve ``watch``, until the client disconnects or a watch fails."""
+        requests, timeout = etcd.parse_watch(body), read_options(head).get("timeout")
         stream = self._stream(head, principal, timeout=None)
-        watching = Deferred.fromCoroutine(self._watch(head, principal, request, timeout, stream))
+        watching = Deferred.fromCoroutine(self._watch(head, principal, requests, timeout, stream))
         return stream.respond(watching.addErrback(principal.log_forbidden))
 
     async def _watch(
-        self, head: Head, principal: Principal, request: etcd.WatchRequest, timeout: float | None, stream: Stream
+        self, head: Head, principal: Principal, requests: list[etcd.WatchRequest], timeout: float | None, stream: Stream
     ) -> bytes:
-        """Write the messages of a watch, and return the last one."""
-        encoder, watch_id = partial(self._encoder, head, stale=True), request.watch_id
-
-        def send(changes: Changes) -> Awaitable[None]:
-            return stream.write(encoder().watch_changes(changes, watch_id))
-
-        try:
-            watcher = await self._store.watch(principal.client, request.watch, timeout=timeout)
-        except DomainError as error:
-            if error.reason != "invalid_range" or wants_native(head):
-                raise
-            await stream.write(encoder().watch_of_nothing(await self._revision(timeout)))
-            return b""
-        try:
-            await stream.write(encoder().watch_created(watcher.revision, watch_id))
-            while True:
-                await send(await watcher.read())  # no variable holds the events while the client is slow
-        except ConsensusError as error:
-            if isinstance(error, DomainError) and error.reason == "compacted":
-                return encoder().watch_compacted(error.details["oldest"], watch_id)
-            # Clients of etcd take the end of the response as the sign to watch again.
-            return b'{"error":%b}\n' % self._errors.response(error, head).body.strip() if wants_native(head) else b""
-        finally:
-            watcher.close()
+        """Write the messages of some watches, and return the last one. Either all watches are opened, or none."""
+        encoder = partial(self._encoder, head, stale=True)
+        with ExitStack() as cleanup:
+            watchers: dict[int, Watcher] = {}
+            first_messages: list[bytes] = []
+            for request, watch_id in requests:
+                if first_messages and self._store.watches >= _MAX_WATCHES:
+                    raise Overloaded("watches", _MAX_WATCHES)
+                try:
+                    watcher = watchers[watch_id] = await self._store.watch(principal.client, request, timeout=timeout)
+                except DomainError as error:
+                    if error.reason != "invalid_range" or wants_native(head):
+                        raise
+                    first_messages.append(encoder().watch_of_nothing(await self._revision(timeout)))
+                else:
+                    cleanup.callback(watcher.close)
+                    first_messages.append(encoder().watch_created(watcher.revision, watch_id))
+            while first_messages:
+                await stream.write(first_messages.pop(0))
+            lock = DeferredLock()
+            tasks = [Deferred.fromCoroutine(_follow(*each, stream, lock, encoder)) for each in watchers.items()]
+            for task in tasks:
+                cleanup.callback(task.cancel)
+            try:
+                await gatherResults(tasks, consumeErrors=True).addErrback(_first_error)
+            except ConsensusError as error:
+                # Clients of etcd take the end of the response as the sign to watch again.
+                if wants_native(head):
+                    return b'{"error":%b}\n' % self._errors.response(error, head).body.strip()
+        return b""
 
     def _revision(self, timeout: float | None) -> Deferred[int]:
         return self._node.read_state(lambda machine: machine.revision, timeout, linearizable=False)
@@ -291,6 +301,31 @@ class EtcdApi:
         name, password = etcd.parse_authenticate(body)
         self._gate.check_password(principal, name, password)
         return _json(self._encoder(head).message({"token": password.strip()}))
+
+
+async def _follow(
+    watch_id: int, watcher: Watcher, stream: Stream, lock: DeferredLock, encoder: Callable[[], etcd.Encoder]
+) -> None:
+    """Write the messages of one watch, until it is compacted.
+
+    :param lock: shared by the watches of the stream, so that none takes events while the client does not read.
+    """
+
+    def send(changes: Changes) -> Awaitable[None]:
+        return stream.write(encoder().watch_changes(changes, watch_id))
+
+    try:
+        await watcher.forward(send, lock)
+    except DomainError as error:
+        if error.reason != "compacted":
+            raise
+        async with lock:
+            await stream.write(encoder().watch_compacted(error.details["oldest"], watch_id))
+
+
+def _first_error(failure: Failure) -> Failure:
+    assert isinstance(failure.value, FirstError)
+    return failure.value.subFailure
 
 
 def _json(body: bytes) -> Deferred[HttpResponse]:
