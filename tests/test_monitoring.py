@@ -48,6 +48,7 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusStoreNearlyFull": (
         {"zconsensus_store_memory_bytes": "79x8 81x80", "zconsensus_store_quota_bytes": "100x99"}, 11, 13,
     ),
+    "ZconsensusSharedLimit": ({'zconsensus_problem{kind="leases_near"}': "_x9 1x40"}, 6, 8),
     "ZconsensusSlowDisk": (
         {
             'etcd_disk_wal_fsync_duration_seconds_bucket{le="0.5"}': "0+9x99",

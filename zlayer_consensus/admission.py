@@ -204,6 +204,10 @@ class Admission:
             self._slots[kind] = free - 1
         return True
 
+    def free_slots(self, kind: Kind) -> int:
+        """Return how many slots of a limited kind are free."""
+        return self._slots[kind]
+
     def leave(self, kind: Kind) -> None:
         """Release a slot."""
         if kind is Kind.WATCH:

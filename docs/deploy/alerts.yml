@@ -82,6 +82,14 @@ groups:
           summary: "The store of {{ $labels.instance }} takes {{ $value | humanizePercentage }} of its quota"
           runbook: "When the store is full (docs/troubleshooting.rst)"
 
+      - alert: ZconsensusSharedLimit
+        expr: zconsensus_problem{kind=~"leases_near|leases_reached|many_watches|many_connections|overloaded"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clients of {{ $labels.instance }} are at or near a limit that they share: {{ $labels.kind }}"
+          runbook: "The problems that a node reports (docs/troubleshooting.rst)"
+
       - alert: ZconsensusSlowDisk
         expr: >-
           histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~"zconsensus.*"}[5m])) > 0.5

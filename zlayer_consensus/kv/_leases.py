@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from collections import Counter
 from collections.abc import Iterator
 from hashlib import sha256
 from typing import Final, NamedTuple
@@ -57,6 +58,8 @@ class Leases:
         """The deadline of each lease, followed by the bits of its id."""
         self._keys: dict[int, set[bytes]] = {}
         """For the leases that have any. This follows from the keys' records, so it is not part of a snapshot."""
+        self.by_owner: Counter[str] = Counter()
+        """The number of leases of each owner."""
         self._attached = 0
         self._sum = 0
 
@@ -96,6 +99,7 @@ class Leases:
         """Add a lease, or replace the one with the same id, whose keys it keeps."""
         self.remove(lease.id)
         packed = self._packed[lease.id] = lease.pack()
+        self.by_owner[lease.owner] += 1
         self._by_deadline.add(lease.deadline_ms << _ID_BITS | lease.id)
         self._sum = (self._sum + _share(packed)) & _SUM_MASK
 
@@ -103,7 +107,9 @@ class Leases:
         """Remove a lease, if it exists. The caller has to detach its keys."""
         packed = self._packed.pop(lease_id, None)
         if packed is not None:
-            self._by_deadline.remove(_HEAD.unpack_from(packed)[2] << _ID_BITS | lease_id)
+            lease = Lease.unpack(packed)
+            self.by_owner[lease.owner] -= 1
+            self._by_deadline.remove(lease.deadline_ms << _ID_BITS | lease_id)
             self._sum = (self._sum - _share(packed)) & _SUM_MASK
 
     def key_count(self, lease_id: int) -> int:

@@ -9,11 +9,25 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.etcd_wire import EtcdCase
 from tests.kits.fake_node import FakeNode
+from tests.kits.kv_model import Replica
 from zlayer_consensus.daemon import _backups
 from zlayer_consensus.daemon.api import _status
 from zlayer_consensus.daemon.api._components import Components
-from zlayer_consensus.kv import KeyValueMachine, KeyValueService
+from zlayer_consensus.daemon.api._errors import ErrorResponses
+from zlayer_consensus.errors import Overloaded
+from zlayer_consensus.kv import (
+    AsClient,
+    Client,
+    Grant,
+    KeepAlive,
+    KeyValueMachine,
+    KeyValueService,
+    Revoke,
+    Right,
+    Watch,
+)
 from zlayer_consensus.node import _problems
 from zlayer_consensus.status import Problem, Status
 
@@ -38,6 +52,22 @@ class ProblemTests(SynchronousTestCase):
             found = problems(role, node.machine, store=KeyValueService(node), quota_bytes=quota)
             self.assertEqual([(each.kind, each.severity) for each in found], expected)
 
+    def test_leases_near_their_limit_name_the_client_that_has_the_most(self) -> None:
+        self.patch(_status, "MAX_LEASES", 5)
+        replica, store = Replica(), KeyValueService(FakeNode())
+        for lease, name in enumerate(("mail", "shop", "shop", "shop", "shop"), 1):
+            replica.apply(AsClient(name, Grant(60, lease)))
+        replica.reload()
+        replica.apply(KeepAlive(2))
+        self.assertEqual([each.kind for each in problems("follower", replica.machine, store=store)], ["leases_near"])
+        [found] = problems("leader", replica.machine, store=store)
+        self.assertEqual((found.kind, found.severity), ("leases_reached", "error"))
+        replica.apply(Revoke(2))
+        [found] = problems("leader", replica.machine, store=store)
+        self.assertEqual(found.text, "has 4 of 5 possible leases; the client shop has the most, 3")
+        replica.apply(Revoke(3))
+        self.assertEqual(problems("leader", replica.machine, store=store), [])
+
     def test_certificate_is_a_warning_before_it_expires_and_an_error_after(self) -> None:
         self.assertEqual(problems(certificates={"peer": SimpleNamespace(warning="", valid=True)}), [])
         for valid, severity in ((True, "warning"), (False, "error")):
@@ -56,3 +86,37 @@ class ProblemTests(SynchronousTestCase):
         kinds = {each.name: int(each.exit_code) for each in values if isinstance(each, _problems.ProblemKind)}
         rows = re.findall(r"   \* - ``(\w+)``\n     - (\d+)\n", TROUBLESHOOTING.read_text(encoding="utf-8"))
         self.assertEqual({name: int(code) for name, code in rows}, kinds)
+
+
+class SharedLimitTests(EtcdCase):
+    connections = 16
+
+    def texts(self, **components: Any) -> dict[str, str]:
+        return {each.kind: each.text for each in problems("follower", self.node.machine, **components)}
+
+    def test_watches_near_their_limit_name_the_client_that_has_the_most(self) -> None:
+        site, store = self.sites[self.node.node_id], self.stores[self.node.node_id]
+        for _ in range(7):
+            self.watch("a")
+        self.assertEqual(self.texts(site=site, store=store), {})
+        self.watch("a")
+        text = "serves 8 of 9 possible requests for watches"
+        self.assertEqual(self.texts(site=site, store=store), {"many_watches": text})
+        shop = Client("shop", {Right.READ: (b"",)})
+        watchers = [self.successResultOf(store.watch(shop, Watch(b"a"))) for _ in range(10)]
+        watchers[0].close()
+        text += "; the client shop has the most, 9"
+        self.assertEqual(self.texts(site=site, store=store), {"many_watches": text})
+
+    def test_request_that_a_limit_has_refused_is_a_problem_for_a_minute(self) -> None:
+        errors: ErrorResponses = self.sites[self.node.node_id].render_error.__self__
+        self.assertEqual(self.texts(errors=errors), {})
+        self.assertEqual([self.watch("a").status for _ in range(10)][-1], 503)
+        self.assertIn(
+            "too many watches are open here already (from 192.0.2.1)", self.texts(errors=errors)["overloaded"]
+        )
+        errors.response(Overloaded("reads", 7), None)
+        self.cluster.run(59, step=0.5)
+        self.assertIn("the queue of reads is full (limit 7)", self.texts(errors=errors)["overloaded"])
+        self.cluster.run(2, step=0.5)
+        self.assertEqual(self.texts(errors=errors), {})

@@ -63,6 +63,13 @@ class ErrorResponses:
         self.counts: Counter[str] = Counter()
         """The number of responses by error code. All refusals by the application count under one code, since their
         reasons are unbounded."""
+        self._overload = (float("-inf"), "")
+        """The time and the description of the latest request that was refused as ``overloaded``."""
+
+    def overload(self, seconds: float) -> str:
+        """Describe the latest request that a shared limit has refused within so many seconds; empty if none."""
+        refused_at, text = self._overload
+        return text if self._node is not None and self._node.clock.seconds() - refused_at < seconds else ""
 
     def reply(self, request: IRequest, error: BaseException | None) -> bytes:
         """Set up the response for an error, and return its body."""
@@ -92,6 +99,9 @@ class ErrorResponses:
             _log.failure("{target!r} failed", Failure(error), target=target.decode("latin-1"))
             error = errors.InternalError()
         self.counts[error.code] += 1
+        if error.code == "overloaded" and self._node is not None:
+            reason = error.message if isinstance(error, ApiError) else str(error)
+            self._overload = self._node.clock.seconds(), reason if head is None else f"{reason} (from {head.caller})"
         return error if isinstance(error, ApiError) else _api_error(error, self._node)
 
     def resource(self, error: Exception, head: Head | None = None) -> Resource:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -10,8 +11,9 @@ import attrs
 from msgspec.structs import replace
 from twisted.logger import LogLevel
 
+from ...admission import Kind
 from ...errors import ExitCode
-from ...kv import Client, Right
+from ...kv import ANYBODY, MAX_LEASES, Client, Right
 from ...node import ConsensusNode
 from ...node._problems import Found, ProblemKind
 from ...status import BackupStatus, CertificateStatus, ClientsStatus, CollectorStatus, Status, StoreStatus
@@ -20,6 +22,8 @@ from ._components import Components
 
 _NEARLY: Final = 0.8
 """The fraction of a limit above which there is a warning."""
+_OVERLOAD_SECONDS: Final = 60.0
+"""How long a refused request is shown as a problem."""
 
 QUOTA_NEAR: Final = ProblemKind(
     "quota_near",
@@ -35,6 +39,21 @@ QUOTA_REACHED: Final = attrs.evolve(
     exit_code=ExitCode.UNAVAILABLE,
     level=LogLevel.error,
     consequence="The cluster refuses puts.",
+)
+LEASES_NEAR: Final = ProblemKind(
+    "leases_near",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "At the limit, no client gets a new lease or lock.",
+    "correct the client that has the most; list the leases with POST /v3/lease/leases, and revoke those it has left",
+    delay=10.0,
+)
+LEASES_REACHED: Final = attrs.evolve(
+    LEASES_NEAR,
+    name="leases_reached",
+    exit_code=ExitCode.UNAVAILABLE,
+    level=LogLevel.error,
+    consequence="No client gets a new lease or lock.",
 )
 CERTIFICATE_EXPIRES: Final = ProblemKind(
     "certificate_expires",
@@ -52,6 +71,19 @@ MANY_CONNECTIONS: Final = ProblemKind(
     LogLevel.warn,
     "Beyond the limit, clients are refused.",
     "raise the limit of open files: LimitNOFILE=65536 in its unit",
+    delay=10.0,
+)
+MANY_WATCHES: Final = attrs.evolve(
+    MANY_CONNECTIONS,
+    name="many_watches",
+    consequence="At the limit, no client can open a watch or wait for a lock here.",
+)
+OVERLOADED: Final = ProblemKind(
+    "overloaded",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "All clients share this limit.",
+    'find the client that causes the load, and see "Overload" in the troubleshooting guide',
     delay=10.0,
 )
 
@@ -108,8 +140,24 @@ def find_problems(machine: Any, components: Components, status: Status) -> Itera
             kind = CERTIFICATE_EXPIRES if tls.valid else CERTIFICATE_INVALID
             text = f"has a certificate to replace in [tls.{listener}]. {warning}"
             yield Found(kind, text, listener, kind.remedy.format(name=status.name))
+    if store is not None and store.leases >= _NEARLY * MAX_LEASES:
+        text = f"has {store.leases:,} of {MAX_LEASES:,} possible leases{_most(machine.store.leases.by_owner)}"
+        yield Found(LEASES_REACHED if store.leases >= MAX_LEASES and status.role == "leader" else LEASES_NEAR, text)
+    if components.errors is not None and (refusal := components.errors.overload(_OVERLOAD_SECONDS)):
+        yield Found(OVERLOADED, f"has refused a request within the last minute: {refusal}")
     site = components.site
+    if site is not None and components.store is not None:
+        slots = site.limits.slots()[Kind.WATCH]
+        if (used := slots - site.admission.free_slots(Kind.WATCH)) > _NEARLY * slots:
+            text = f"serves {used:,} of {slots:,} possible requests for watches"
+            yield Found(MANY_WATCHES, text + _most(components.store.watches_by_client))
     if site is not None and site.connections > _NEARLY * site.limits.connections:
         yield Found(
             MANY_CONNECTIONS, f"has {site.connections} of {site.limits.connections} possible client connections"
         )
+
+
+def _most(counts: Counter[str]) -> str:
+    """Return the end of a sentence that names the client with the highest count; empty if clients have no names."""
+    name, count = max(counts.items(), key=lambda item: item[1], default=("", 0))
+    return "" if name in ("", ANYBODY.name) else f"; the client {name} has the most, {count:,}"
