@@ -306,7 +306,7 @@ class Event(NamedTuple):
 class StatusReply(Message, frozen=True):
     """A member's status.
 
-    :param status: a :class:`~zlayer_consensus.status.Status` as JSON. Unlike a message, it can gain fields.
+    :param status: a :class:`~zlayer_consensus.status.Status` as JSON, compressed with zlib. It can gain fields.
     :param events: its latest events that are newer than ``since_ms``, oldest first.
     """
 

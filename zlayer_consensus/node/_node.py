@@ -900,7 +900,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._lifecycle.background_tasks.repeat(name, work, seconds)
 
     def ask_status(self, node_id: int, since_ms: int = 0) -> Deferred[tuple[Status, tuple[Event, ...]]]:
-        """Ask a member for its own status and its latest log lines.
+        """Ask a member for its own status and its latest log lines. Other members leave out ``members`` and ``calls``.
 
         :param node_id: the member, which may be this node.
         :param since_ms: ask only for log lines after this time, in milliseconds since 1970.

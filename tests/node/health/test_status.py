@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import zlib
+
 from twisted.logger import LogLevel
 
 from zlayer_consensus.errors import InvalidMessage, NodeStopped, PeerUnreachable
-from zlayer_consensus.network import StatusReply
+from zlayer_consensus.network import MAX_STATUS_BYTES, StatusReply, StatusRequest
 from zlayer_consensus.node._events import EventLog
 
 from ...kits.node_cluster import NodeTestCase, parts
@@ -20,20 +22,30 @@ class StatusTests(NodeTestCase):
         asking = cluster.followers()[0]
         for node_id, node in cluster.nodes.items():
             (status, _), own = cluster.result(asking.ask_status(node_id)), node.metrics()
-            self.assertEqual((status.role, status.last, status.members), (own.role, own.last, own.members), node_id)
+            self.assertEqual((status.role, status.last), (own.role, own.last), node_id)
             self.assertEqual(sorted(status.replication), sorted(own.replication))
             self.assertEqual(status.writes, 3 if node is leader else 0)
             self.assertEqual(status.write_seconds > 0, node is leader)
 
+    def test_status_with_a_problem_fits_into_one_packet(self) -> None:
+        """It has to arrive over a link that drops large packets."""
+        self.cluster.run(5.0)
+        self.lead.repeat("counting", lambda: "the file is empty", 0.1)
+        self.cluster.run(0.2)
+        reply = parts(self.lead).status.reply(StatusRequest(1 << 62))
+        self.assertLess(len(reply.status), 1000)
+
     def test_status_with_unknown_fields_is_accepted(self) -> None:
         """A member of a later version may send more."""
-        reply = StatusReply(b'{"id": 2, "term": 7, "new": [1]}', ())
+        reply = StatusReply(zlib.compress(b'{"id": 2, "term": 7, "new": [1]}'), ())
         self.patch(parts(self.follower).status, "reply", lambda _: reply)
         status, _ = self.cluster.result(self.lead.ask_status(self.follower.node_id))
         self.assertEqual((status.node_id, status.term), (2, 7))
 
     def test_invalid_status_is_refused(self) -> None:
-        for data in (b"", b"\xff", b'{"id": "two"}', b'{"new": ' + b"[" * 100_000):
+        too_long = b'{"id": 2' + b" " * MAX_STATUS_BYTES + b"}"
+        invalid = b"", b"\xff", b'{"id": "two"}', b'{"new": ' + b"[" * 100_000, too_long
+        for data in (b"not compressed", *map(zlib.compress, invalid)):
             self.patch(parts(self.follower).status, "reply", lambda _, data=data: StatusReply(data, ()))
             self.cluster.error(self.lead.ask_status(self.follower.node_id), InvalidMessage)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -10,7 +11,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from ... import raft
 from ...errors import InvalidMessage
-from ...network import Event, StatusReply, StatusRequest
+from ...network import MAX_STATUS_BYTES, Event, StatusReply, StatusRequest
 from ...status import Member, Status
 from .._context import NodeContext, Part
 from ..members._peers import Peers
@@ -37,14 +38,19 @@ class StatusReports(Part):
         return self._peers.call(node_id, StatusRequest(since_ms), _TIMEOUT).addCallback(_decode)
 
     def reply(self, request: StatusRequest) -> StatusReply:
-        """Return this node's status."""
-        return StatusReply(msgspec.json.encode(self._metrics()), self._node.events.since(request.since_ms))
+        """Return this node's status, without its members and calls, and compressed.
+
+        It then fits into one packet, and so still arrives over a link that drops large ones, to say what is wrong.
+        """
+        status = msgspec.structs.replace(self._metrics(), members=(), calls={})
+        return StatusReply(zlib.compress(msgspec.json.encode(status)), self._node.events.since(request.since_ms))
 
 
 def _decode(reply: Any) -> tuple[Status, tuple[Event, ...]]:
     try:
-        return msgspec.json.decode(reply.status, type=Status), reply.events
-    except (ValueError, RecursionError) as error:
+        text = zlib.decompressobj().decompress(reply.status, MAX_STATUS_BYTES)
+        return msgspec.json.decode(text, type=Status), reply.events
+    except (zlib.error, ValueError, RecursionError) as error:
         raise InvalidMessage(f"the status is not valid: {error}") from None
 
 
