@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,19 @@ from unittest import mock
 
 from click.testing import Result
 
-from tests.kits.cli import CliTestCase, fingerprint, flip, log_in, make_log, members, put, records, segments, write
+from tests.kits.cli import (
+    CliTestCase,
+    fingerprint,
+    flip,
+    log_in,
+    make_log,
+    members,
+    put,
+    records,
+    save_snapshot,
+    segments,
+    write,
+)
 from zlayer_consensus.cli import _backup, _output
 from zlayer_consensus.daemon.config._effective import effective_config
 from zlayer_consensus.daemon.config._parser import load_config
@@ -75,6 +88,14 @@ class BackupDirectoryTests(CliTestCase):
     def test_copy_without_the_lock_file_is_accepted(self) -> None:
         (self.data / "LOCK").unlink()
         self.back_up()
+
+    def test_snapshots_that_are_left_without_a_log_can_be_restored(self) -> None:
+        save_snapshot(self.data, 20)
+        shutil.rmtree(self.data / "wal")
+        (self.data / "identity").unlink()
+        self.assertIn("the damage may hide entries after 20", self.back_up().stdout)
+        found = self.run_program("restore", self.file, "--out", self.root / "new", "--member", "1=a:1,a:2", "--yes")
+        self.assertIn("kept      entries up to 20,", found.stdout)
 
     def test_nothing_intact_leaves_no_file(self) -> None:
         damage(self.data, 1)

@@ -195,6 +195,25 @@ class DamagedDirectoryTests(SynchronousTestCase):
         self.assertEqual(backup.end.last, LogId(1, 30))
         self.assertIn("all segments of the log are missing", summary_of(backup).damage[0])
 
+    def test_snapshot_is_saved_if_the_identity_is_lost_with_the_log(self) -> None:
+        directory = Directory(1, (1, 40))
+        directory.save_snapshot(LogId(1, 30))
+        for path in segments(directory.disk):
+            directory.disk.remove(path)
+        damaged, missing = directory.disk.crash("all"), directory.disk.crash("all")
+        damaged.corrupt(f"{DIRECTORY}/identity", 30, b"\xee")
+        missing.remove(f"{DIRECTORY}/identity")
+        for disk in (damaged, missing):
+            backup = verified(back_up_directory(disk, DIRECTORY))
+            self.assertEqual((backup.end.last, backup.header.cluster_id), (LogId(1, 30), UNKNOWN_CLUSTER))
+            self.assertTrue(summary_of(backup).damage)
+
+    def test_directory_with_nothing_intact_is_reported_as_damaged_and_not_as_empty(self) -> None:
+        directory = Directory(1, (1, 20))
+        for path in (f"{DIRECTORY}/identity", *segments(directory.disk)):
+            directory.disk.corrupt(path, 30, b"\xee")
+        self.assertRaises(StorageCorrupt, directory.backup)
+
     def test_segments_stand_in_for_a_damaged_identity(self) -> None:
         """The first segment is older than the cluster, and does not have its id."""
         for last, cluster in ((60, CLUSTER), (5, UNKNOWN_CLUSTER)):

@@ -100,7 +100,8 @@ def _from_directory(path: str, write: _Write) -> None:
     :raises ConsensusError: see :class:`DirectoryBackup`.
     """
     directory = DataDirectory(path)
-    directory.require()
+    if not os.path.isdir(os.path.join(path, "snap")):  # a snapshot is worth saving even if the whole log is lost
+        directory.require()
     with ExitStack() as stack:
         with suppress(FileNotFoundError):  # a copy of the directory may lack the file
             lock = stack.enter_context(open(os.open(directory.layout.lock, os.O_RDONLY | os.O_NONBLOCK), "rb"))

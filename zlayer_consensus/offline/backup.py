@@ -83,7 +83,8 @@ class BackupHeader:
     :param application: the kind of state: ``kv``, or the class of the state machine; empty if it is not known.
     :param manifest: the manifest of the snapshot: position, members, time, parts. None if there is no snapshot.
     :param stale_of: None for a backup with every write that was acknowledged before it was started. Otherwise, the id
-        of the member whose data was saved without a leader, so that the newest writes may be missing.
+        of the member whose data was saved without a leader, so that the newest writes may be missing. Also None if
+        damage has destroyed that id.
     :param directory: None for a backup of a running node.
     """
 

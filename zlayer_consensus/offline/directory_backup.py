@@ -107,7 +107,7 @@ class DirectoryBackup:
 
     That is the newest intact snapshot, and the entries that continue it, up to the first damage that loses one of them.
 
-    :raises NoLog: if the directory has no log, or its node has never had an entry.
+    :raises NoLog: if the directory has neither a log nor a snapshot, or its node has never had an entry.
     :raises StorageCorrupt: if neither a snapshot nor the start of the log is intact.
     :raises WrongIdentity: if the directory has a later format, or its snapshot belongs to another node.
     :raises StorageFailed: if a file cannot be read.
@@ -134,7 +134,7 @@ class DirectoryBackup:
             raise StorageCorrupt(directory, 0, reason)
 
     def _read_identity(self) -> Identity:
-        """Return the identity. If its file is lost, take what the newest segment has of it."""
+        """Return the identity. If its file is lost, take what the newest segment has of it, or else the id 0."""
         try:
             identity = read_identity(self._files, self._directory)
         except StorageCorrupt:
@@ -144,7 +144,7 @@ class DirectoryBackup:
         for segment in reversed(self._segments):
             if segment.header is not None:
                 return Identity(segment.header.node_id, segment.header.incarnation, segment.header.cluster_id)
-        raise NoLog(f"{self._directory} holds no log: it has neither an identity nor a readable segment")
+        return Identity(0, bytes(16))
 
     def _find_snapshot(self) -> tuple[SnapshotFile | None, int]:
         """Return the newest intact snapshot, and the highest index of any snapshot."""
@@ -199,6 +199,10 @@ class DirectoryBackup:
             log_needs_reset(start_of(found.index), self._manifest, f"{self._directory}/wal")
         except (StorageCorrupt, WrongIdentity) as error:
             return {}, error
+        except NoLog:
+            if self._manifest is None:
+                return {}, None
+            return {}, StorageCorrupt(f"{self._directory}/wal", 0, "the log and its identity are missing")
         return {each.path: each.end for each in found.index.segments if not each.sealed}, None
 
     def contents(self, cluster_name: str) -> Iterator[bytes]:
@@ -215,8 +219,8 @@ class DirectoryBackup:
 
     def _contents(self, cluster_name: str) -> Iterator[bytes]:
         identity = self.identity
-        cluster_id = identity.cluster_id or UNKNOWN_CLUSTER
-        header = BackupHeader(cluster_id, cluster_name, "", self._manifest, identity.node_id, self._summary())
+        cluster_id, node_id = identity.cluster_id or UNKNOWN_CLUSTER, identity.node_id or None
+        header = BackupHeader(cluster_id, cluster_name, "", self._manifest, node_id, self._summary())
         yield encode_backup_head(header)
         if self._snapshot is not None:
             for part, (size, _) in enumerate(header.parts):
