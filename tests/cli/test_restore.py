@@ -188,6 +188,17 @@ class RestoreSurvivorsTests(CliTestCase):
         before, after = (tomllib.loads((each / "node.toml").read_text()) for each in (old, self.out / "a"))
         self.assertEqual(after, before | {"cluster": before["cluster"] | {"existing": True}})
 
+    def test_files_of_init_are_replaced_and_not_overwritten(self) -> None:
+        """A power failure would leave an overwritten file empty, and the restore could not be repeated."""
+        self.run_program("init", self.out, "a=10.0.0.1", "--token", "shop")
+        (self.out / "a").rename(self.root / "old")
+        with (self.out / "last-id").open() as last_id, (self.out / "clients.toml").open() as clients:
+            self.restore("--node", "a=10.0.0.1", "--node", "b=10.0.0.2", "--token", "audit", "--yes")
+            self.assertEqual(last_id.read(), "1\n")
+            self.assertNotIn("audit", clients.read())
+        self.assertEqual((self.out / "last-id").read_text(), "2\n")
+        self.assertIn("audit", (self.out / "clients.toml").read_text())
+
     def test_failure_after_the_data_is_written_leaves_no_folder(self) -> None:
         self.assertIn("too long", self.restore("--node", "a", "--node", "x" * 70, "--yes", exit_code=2).output)
         self.assertEqual(os.listdir(self.out), ["authority"])

@@ -58,6 +58,14 @@ def write_new_file(path: str, data: bytes, mode: int = 0o600) -> None:
     """
     if os.path.exists(path):
         raise CommandFailed(f"{path} exists already", ExitCode.CONFIGURATION)
+    replace_file(path, data, mode)
+
+
+def replace_file(path: str, data: bytes, mode: int) -> None:
+    """Write a file, durably. If it exists, a crash leaves either its old or its new content.
+
+    :param mode: its permissions.
+    """
     fd, temporary = tempfile.mkstemp(".tmp", f"{os.path.basename(path)}.", os.path.dirname(os.path.abspath(path)))
     try:
         with os.fdopen(fd, "wb") as file:

@@ -21,7 +21,7 @@ from .._addresses import address_rule, is_loopback
 from ..tls import CertificateAuthority
 from ..tls._files import read_secret
 from ._certs import check_name, checked_host
-from ._files import write_new_file
+from ._files import replace_file, write_new_file
 from ._options import DIRECTORY
 
 _HERE = "127.0.0.1"
@@ -361,16 +361,15 @@ class Setup:
         # A joining node needs the existing directory: members trust only its CA, and only it has the clients' tokens.
         authority = CertificateAuthority(self._directory, create=not self._join)
         authority.issue({node.name: [node.host] for node in self.nodes}, lifetime=timedelta(days=365))
-        with open(os.path.join(self._directory, _LAST_ID), "w", encoding="utf-8") as file:
-            file.write(f"{max(self._last_id, self.nodes[-1].node_id)}\n")
+        last_id = max(self._last_id, self.nodes[-1].node_id)
+        replace_file(os.path.join(self._directory, _LAST_ID), f"{last_id}\n".encode(), 0o644)
         tokens = os.path.join(self._directory, "tokens")
         for client in self._clients:
             _make_token(tokens, client.name)
         # Clients can use any member, so a new node needs the clients of the others.
         tables = self._known + "".join(client.table for client in self._clients)
         if tables != self._known:
-            with open(os.path.join(self._directory, _CLIENTS), "w", encoding="utf-8") as file:
-                file.write(tables)
+            replace_file(os.path.join(self._directory, _CLIENTS), tables.encode(), 0o644)
         for node in self.nodes:
             if tables:
                 shutil.copytree(tokens, os.path.join(self.folder(node), "tokens"))
