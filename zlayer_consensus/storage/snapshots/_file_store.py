@@ -6,20 +6,17 @@ import os
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
-from twisted.internet.defer import Deferred, succeed
 from zope.interface import implementer
 
 from ...errors import ConfigError
-from ...raft import LogId, SnapshotPoint
 from .._executor import IExecutor, ThreadExecutor
 from .._function_machine import as_state_machine
 from ..files import IFileSystem, RealFileSystem
-from ..interfaces import ApplyContext, IStateMachine, IStateMachineStore, Manifest
+from ..interfaces import ApplyContext, IStateMachine, IStateMachineStore
 from ._store import SnapshotStore
-from ._streams import BUFFER_BYTES, ReaderParts, ReceiverParts, WriterParts
-from .files import PartsReceiver, PartsWriter, SnapshotDirectory
+from .files import SnapshotDirectory
 from .format import PART_BYTES
-from .parts import PartsReader
+from .parts import BLOCK_BYTES
 
 _S = TypeVar("_S")
 
@@ -108,55 +105,27 @@ class FileStateMachine(SnapshotStore):
         file_system: IFileSystem | None = None,
         keep: int = 2,
         part_bytes: int = PART_BYTES,
-        buffer_bytes: int = BUFFER_BYTES,
+        buffer_bytes: int = BLOCK_BYTES,
         reserve: bool = True,
         **named: Any,
     ) -> None:
         machine = as_state_machine(*application, **named)
         if not 1 <= part_bytes <= PART_BYTES:
             raise ConfigError("part_bytes", part_bytes, f"must be between 1 and {PART_BYTES}")
-        own = executor is None
-        if executor is None:
-            if reactor is None:
-                raise ConfigError("executor", None, "is needed if there is no reactor")
-            executor = ThreadExecutor(reactor, "snapshots")
+        if buffer_bytes < 1:
+            raise ConfigError("buffer_bytes", buffer_bytes, "must be a positive integer")
+        if executor is None and reactor is None:
+            raise ConfigError("executor", None, "is needed if there is no reactor")
         path = os.fspath(directory).rstrip("/") or "/"
-        working_directory = os.path.join(path, "work") if file_system is None else None
-        super().__init__(machine, executor, own, keep, buffer_bytes, working_directory)
         files = RealFileSystem(lambda: self._state != "closed")
         self.syncs = files.syncs
         """How long the syncs of the real file system take."""
-        self._directory = SnapshotDirectory(file_system or files, path, buffer_bytes)
-        self._part_bytes = part_bytes
-        self._reserve = reserve
-
-    def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...]]:
-        return self._directory.open(self._keep)
-
-    def _writer_parts(self, point: SnapshotPoint) -> WriterParts:
-        return PartsWriter(self._directory, point.last, self._part_bytes)
-
-    def _reader_parts(self, manifest: Manifest) -> ReaderParts:
-        directory = self._directory
-        return PartsReader(directory.files, directory.path_of(manifest.point.last), manifest, directory.block_bytes)
-
-    def _receiver_parts(self, manifest: Manifest) -> ReceiverParts:
-        return PartsReceiver(self._directory, manifest)
-
-    def _remove(self, position: LogId) -> None:
-        self._directory.remove(position)
-
-    @property
-    def reserved_bytes(self) -> int:
-        """See :attr:`IStateMachineStore.reserved_bytes`."""
-        return self._directory.reserve.size
-
-    def reserve_space(self, size: int, keep: int) -> Deferred[None]:
-        """See :meth:`IStateMachineStore.reserve_space`."""
-        return super().reserve_space(size, keep) if self._reserve else succeed(None)
-
-    def _reserve_space(self, size: int, keep: int) -> None:
-        self._directory.reserve.hold(size, keep)
-
-    def _release(self) -> None:
-        self._directory.release()
+        super().__init__(
+            machine,
+            SnapshotDirectory(file_system or files, path, part_bytes, buffer_bytes),
+            executor or ThreadExecutor(reactor, "snapshots"),
+            keep,
+            stop_executor=executor is None,
+            reserve=reserve,
+            working_directory=os.path.join(path, "work") if file_system is None else None,
+        )

@@ -1,4 +1,4 @@
-"""The common part of the snapshot stores, independent of where snapshots are kept."""
+"""The snapshot store. ``FileStateMachine`` runs it on a disk, and ``MemStateMachine`` in memory."""
 
 from __future__ import annotations
 
@@ -21,18 +21,21 @@ from ..interfaces import (
     IWorkingDirectory,
     Manifest,
 )
-from ._streams import BUFFER_BYTES, Reader, ReaderParts, Receiver, ReceiverParts, Writer, WriterParts, uncancelled
+from ._streams import Reader, Receiver, Writer, uncancelled
 from ._working_directory import WorkingDirectory
+from .files import PartsReceiver, PartsWriter, SnapshotDirectory
 from .format import check_point
+from .parts import PartsReader
 
 
 class SnapshotStore:
-    """Base class of the stores. Subclasses read and write the data.
+    """Keeps the snapshots of a state machine in a directory; see :class:`IStateMachineStore`.
 
     :param machine: the application.
     :param executor: runs the blocking calls.
-    :param stop_executor: whether ``close`` stops the executor.
     :param keep: number of snapshots to keep.
+    :param stop_executor: whether ``close`` stops the executor.
+    :param reserve: whether to reserve disk space for the next snapshot.
     :param working_directory: the directory for a machine that needs one; None for a temporary directory.
     """
 
@@ -41,17 +44,18 @@ class SnapshotStore:
     def __init__(
         self,
         machine: IStateMachine,
+        directory: SnapshotDirectory,
         executor: IExecutor,
-        stop_executor: bool,
         keep: int,
-        buffer_bytes: int = BUFFER_BYTES,
+        *,
+        stop_executor: bool = False,
+        reserve: bool = False,
         working_directory: str | None = None,
     ) -> None:
         if keep < 1:
             raise ConfigError("keep", keep, "must be a positive integer")
-        if buffer_bytes < 1:
-            raise ConfigError("buffer_bytes", buffer_bytes, "must be a positive integer")
         self.machine = machine
+        self._directory = directory
         self._working_directory = WorkingDirectory(working_directory)
         self._machine_is_open = False
         self._opening = DeferredLock()
@@ -59,7 +63,7 @@ class SnapshotStore:
         self._executor = executor
         self._stop_executor = stop_executor
         self._keep = keep
-        self._buffer_bytes = buffer_bytes
+        self._reserve = reserve
         self._state = "new"
         self._newest: Manifest | None = None
         self._positions: list[LogId] = []
@@ -68,32 +72,6 @@ class SnapshotStore:
         self._receiver: Receiver | None = None
         self._reservation_failure_logged = False
         """The warning that no space can be reserved is logged only once."""
-
-    # Implemented by subclasses. All except `_..._parts` block.
-
-    def _recover(self) -> tuple[Manifest | None, tuple[LogId, ...]]:
-        """Return the newest snapshot, and all positions, oldest first."""
-        raise NotImplementedError
-
-    def _writer_parts(self, point: SnapshotPoint) -> WriterParts:
-        raise NotImplementedError
-
-    def _reader_parts(self, manifest: Manifest) -> ReaderParts:
-        raise NotImplementedError
-
-    def _receiver_parts(self, manifest: Manifest) -> ReceiverParts:
-        raise NotImplementedError
-
-    def _remove(self, position: LogId) -> None:
-        raise NotImplementedError
-
-    def _reserve_space(self, size: int, keep: int) -> None:
-        raise NotImplementedError
-
-    def _release(self) -> None:
-        raise NotImplementedError
-
-    # IStateMachineStore
 
     def open(self) -> Deferred[Manifest | None]:
         """See :meth:`IStateMachineStore.open`."""
@@ -105,7 +83,7 @@ class SnapshotStore:
         self._state = "opening"
         try:
             async with self._opening:
-                self._newest, positions = await self._executor.run(self._recover)
+                self._newest, positions = await self._executor.run(self._directory.open, self._keep)
                 await self._open_machine()
         except Exception:
             if self._state == "opening":
@@ -124,7 +102,7 @@ class SnapshotStore:
         try:
             await maybeDeferred(machine.open, await self._executor.run(self._working_directory.create))
         except Exception:
-            await self._executor.run(self._release)
+            await self._executor.run(self._directory.release)
             raise
         self._machine_is_open = True
 
@@ -146,7 +124,9 @@ class SnapshotStore:
             if self._state == "open" and not self._readers[position]:
                 self._in_background(uncancelled(self._prune()))
 
-        return Reader(self._executor, self._reader_parts(manifest), manifest, closed)
+        directory = self._directory
+        parts = PartsReader(directory.files, directory.path_of(position), manifest, directory.block_bytes)
+        return Reader(self._executor, parts, manifest, closed)
 
     def writer(self, point: SnapshotPoint) -> ISnapshotWriter:
         """See :meth:`IStateMachineStore.writer`.
@@ -162,8 +142,8 @@ class SnapshotStore:
         def ended() -> None:
             self._writer = None
 
-        parts = self._writer_parts(point)
-        self._writer = Writer(self._executor, parts, point, self._publish, ended, self._buffer_bytes)
+        parts = PartsWriter(self._directory, point.last)
+        self._writer = Writer(self._executor, parts, point, self._publish, ended, self._directory.block_bytes)
         return self._writer
 
     def receiver(self, manifest: Manifest) -> ISnapshotReceiver:
@@ -183,7 +163,7 @@ class SnapshotStore:
             if self._receiver is receiver:
                 self._receiver = None
 
-        receiver = Receiver(self._executor, self._receiver_parts(manifest), manifest, self._publish, ended)
+        receiver = Receiver(self._executor, PartsReceiver(self._directory, manifest), manifest, self._publish, ended)
         self._receiver = receiver
         return receiver
 
@@ -217,7 +197,7 @@ class SnapshotStore:
             steps.append(lambda: maybeDeferred(machine.close))
             steps.append(lambda: self._executor.run(self._working_directory.remove))
         if opened:
-            steps.append(lambda: self._executor.run(self._release))
+            steps.append(lambda: self._executor.run(self._directory.release))
         if self._stop_executor:
             steps.append(self._executor.stop)
         return steps
@@ -253,12 +233,14 @@ class SnapshotStore:
     @property
     def reserved_bytes(self) -> int:
         """See :attr:`IStateMachineStore.reserved_bytes`."""
-        return 0
+        return self._directory.reserve.size
 
     def reserve_space(self, size: int, keep: int) -> Deferred[None]:
         """See :meth:`IStateMachineStore.reserve_space`."""
+        if not self._reserve:
+            return succeed(None)
         self._check_open()
-        return self._executor.run(self._reserve_space, size, keep).addErrback(self._reservation_failed)
+        return self._executor.run(self._directory.reserve.hold, size, keep).addErrback(self._reservation_failed)
 
     def _reservation_failed(self, failure: Failure) -> None:
         """Log that no space could be reserved. The store works without it."""
@@ -273,7 +255,7 @@ class SnapshotStore:
             for position in self._positions[: -(keep or self._keep)]:
                 if self._readers[position]:
                     continue
-                await self._executor.run(self._remove, position)
+                await self._executor.run(self._directory.remove, position)
                 if position in self._positions:
                     self._positions.remove(position)
         except StorageError as error:

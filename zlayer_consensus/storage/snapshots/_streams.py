@@ -5,61 +5,23 @@ from __future__ import annotations
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
-from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.defer import Deferred, succeed
 from zope.interface import implementer
 
 from ...errors import StorageError
 from ...raft import SnapshotPoint
 from .._executor import IExecutor
 from ..interfaces import ISnapshotReader, ISnapshotReceiver, ISnapshotWriter, Manifest
+from .files import PartsReceiver, PartsWriter
 from .format import check_chunk, frame
+from .parts import PartsReader
 
 _T = TypeVar("_T")
-BUFFER_BYTES = 256 << 10
 
 Publish = Callable[[SnapshotPoint, Callable[[], Deferred[Manifest]]], Coroutine[Deferred[Any], Any, Manifest]]
 """The store's part of publishing. It is called with the position, and a function that makes the snapshot durable."""
-
-
-class WriterParts(Protocol):
-    """The blocking part of a writer."""
-
-    def append(self, frames: list[bytes]) -> None:
-        """Append frames, and start new parts as needed."""
-
-    def publish(self, frames: list[bytes], point: SnapshotPoint) -> Manifest:
-        """Append the last frames, and make the snapshot durable under its final name."""
-
-    def discard(self) -> None:
-        """Delete the written data."""
-
-
-class ReaderParts(Protocol):
-    """The blocking part of a reader."""
-
-    def read(self, part: int, offset: int, size: int) -> bytes:
-        """Read raw bytes of a verified part."""
-
-    def chunks(self) -> list[bytes]:
-        """Return the next chunks; an empty list at the end."""
-
-
-class ReceiverParts(Protocol):
-    """The blocking part of a receiver."""
-
-    def write(self, part: int, offset: int, data: bytes) -> None:
-        """Write bytes of a part. The last ones trigger its verification.
-
-        :raises ValueError: if the part does not match the manifest.
-        """
-
-    def publish(self, manifest: Manifest) -> Manifest:
-        """Make the snapshot durable under its final name."""
-
-    def discard(self) -> None:
-        """Delete the received data."""
 
 
 def uncancelled(work: Coroutine[Deferred[Any], Any, _T]) -> Deferred[_T]:
@@ -97,7 +59,7 @@ def _check_receive(manifest: Manifest, position: tuple[int, int], part: int, off
 class _Unpublished:
     """What a writer and a receiver share: their snapshot is published or aborted, and the store is notified once."""
 
-    _parts: WriterParts | ReceiverParts
+    _parts: PartsWriter | PartsReceiver
 
     def __init__(self, executor: IExecutor, publish: Publish, ended: Callable[[], None]) -> None:
         self._executor = executor
@@ -136,7 +98,7 @@ class Writer(_Unpublished):
     def __init__(
         self,
         executor: IExecutor,
-        parts: WriterParts,
+        parts: PartsWriter,
         point: SnapshotPoint,
         publish: Publish,
         ended: Callable[[], None],
@@ -144,7 +106,7 @@ class Writer(_Unpublished):
     ) -> None:
         super().__init__(executor, publish, ended)
         self._buffer_bytes = buffer_bytes
-        self._parts: WriterParts = parts
+        self._parts: PartsWriter = parts
         self._point = point
         self._frames: list[bytes] = []
         self._size = 0
@@ -152,17 +114,16 @@ class Writer(_Unpublished):
 
     def write(self, chunk: bytes) -> Deferred[None]:
         """See :meth:`ISnapshotWriter.write`."""
-        try:
-            check_chunk(chunk)
-            self._check_usable()
-        except Exception as error:
-            return fail(error)
+        return uncancelled(self._write(chunk))
+
+    async def _write(self, chunk: bytes) -> None:
+        check_chunk(chunk)
+        self._check_usable()
         self._frames.append(frame(chunk))
         self._size += len(chunk)
-        if self._size < self._buffer_bytes:
-            return succeed(None)
-        frames, self._frames, self._size = self._frames, [], 0
-        return uncancelled(self._run(self._parts.append, frames))
+        if self._size >= self._buffer_bytes:
+            frames, self._frames, self._size = self._frames, [], 0
+            await self._run(self._parts.append, frames)
 
     def _check_usable(self) -> None:
         if self._failure is not None:
@@ -179,14 +140,11 @@ class Writer(_Unpublished):
 
     def publish(self) -> Deferred[Manifest]:
         """See :meth:`ISnapshotWriter.publish`."""
-        try:
-            self._check_usable()
-        except Exception as error:
-            return fail(error)
-        self._state = "published"
         return uncancelled(self._publish_all())
 
     async def _publish_all(self) -> Manifest:
+        self._check_usable()
+        self._state = "published"
         frames, self._frames = self._frames, []
 
         def durable() -> Deferred[Manifest]:
@@ -218,7 +176,7 @@ class Reader:
     :param closed: called once, when the reader is closed.
     """
 
-    def __init__(self, executor: IExecutor, parts: ReaderParts, manifest: Manifest, closed: Callable[[], None]) -> None:
+    def __init__(self, executor: IExecutor, parts: PartsReader, manifest: Manifest, closed: Callable[[], None]) -> None:
         self.manifest = manifest
         self._executor = executor
         self._parts = parts
@@ -227,30 +185,22 @@ class Reader:
 
     def read(self, part: int, offset: int, size: int) -> Deferred[bytes]:
         """See :meth:`ISnapshotReader.read`."""
-        try:
-            self._check_open()
-            _check_read(self.manifest, part, offset, size)
-        except Exception as error:
-            return fail(error)
         return uncancelled(self._read(part, offset, size))
 
     async def _read(self, part: int, offset: int, size: int) -> bytes:
+        self._check_open()
+        _check_read(self.manifest, part, offset, size)
         data: bytes = await self._executor.run(self._parts.read, part, offset, size)
         return data
 
     def next_chunk(self) -> Deferred[bytes | None]:
         """See :meth:`ISnapshotReader.next_chunk`."""
-        try:
-            self._check_open()
-        except Exception as error:
-            return fail(error)
-        if self._chunks:
-            return succeed(self._chunks.popleft())
-        return uncancelled(self._fetch())
+        return uncancelled(self._next_chunk())
 
-    async def _fetch(self) -> bytes | None:
-        chunks: list[bytes] = await self._executor.run(self._parts.chunks)
-        self._chunks += chunks
+    async def _next_chunk(self) -> bytes | None:
+        self._check_open()
+        if not self._chunks:
+            self._chunks.extend(await self._executor.run(self._parts.chunks))
         return self._chunks.popleft() if self._chunks else None
 
     def _check_open(self) -> None:
@@ -274,14 +224,14 @@ class Receiver(_Unpublished):
     """
 
     def __init__(
-        self, executor: IExecutor, parts: ReceiverParts, manifest: Manifest, publish: Publish, ended: Callable[[], None]
+        self, executor: IExecutor, parts: PartsReceiver, manifest: Manifest, publish: Publish, ended: Callable[[], None]
     ) -> None:
         super().__init__(executor, publish, ended)
         self.manifest = manifest
         self.position = (0, 0)
         self.failed = False
         """Whether the storage failed, so that this receiver cannot continue."""
-        self._parts: ReceiverParts = parts
+        self._parts: PartsReceiver = parts
         self._busy = False
 
     @property
@@ -291,11 +241,6 @@ class Receiver(_Unpublished):
 
     def write(self, part: int, offset: int, data: bytes) -> Deferred[None]:
         """See :meth:`ISnapshotReceiver.write`."""
-        try:
-            self._check_usable()
-            _check_receive(self.manifest, self.position, part, offset, data)
-        except Exception as error:
-            return fail(error)
         return uncancelled(self._write(part, offset, data))
 
     def _check_usable(self) -> None:
@@ -305,6 +250,8 @@ class Receiver(_Unpublished):
             raise ValueError("the previous bytes are still being written")
 
     async def _write(self, part: int, offset: int, data: bytes) -> None:
+        self._check_usable()
+        _check_receive(self.manifest, self.position, part, offset, data)
         self._busy = True
         try:
             await self._executor.run(self._parts.write, part, offset, data)
@@ -321,16 +268,13 @@ class Receiver(_Unpublished):
 
     def publish(self) -> Deferred[Manifest]:
         """See :meth:`ISnapshotReceiver.publish`."""
-        try:
-            self._check_usable()
-            if not self.complete:
-                raise ValueError(f"the snapshot is incomplete: part {self.position[0]} is missing")
-        except Exception as error:
-            return fail(error)
-        self._state = "published"
         return uncancelled(self._publish_all())
 
     async def _publish_all(self) -> Manifest:
+        self._check_usable()
+        if not self.complete:
+            raise ValueError(f"the snapshot is incomplete: part {self.position[0]} is missing")
+        self._state = "published"
         installed = dataclasses.replace(self.manifest, installed=True)
 
         def durable() -> Deferred[Manifest]:

@@ -17,7 +17,7 @@ from ...raft import MAX_INDEX, MAX_TERM, LogId, SnapshotPoint
 from ..files import IFile, IFileLock, IFileSystem
 from ..interfaces import Manifest
 from ._reserve import SnapshotReserve
-from .format import MAX_MANIFEST_FILE, MAX_PARTS, ManifestDamage, seal_manifest, unseal_manifest
+from .format import MAX_MANIFEST_FILE, MAX_PARTS, PART_BYTES, ManifestDamage, seal_manifest, unseal_manifest
 from .parts import BLOCK_BYTES, check_size, corrupt, verify_part
 
 __all__ = ["PartsReceiver", "PartsWriter", "SnapshotDirectory"]
@@ -33,11 +33,15 @@ class SnapshotDirectory:
     """The directory of all snapshots of a node.
 
     :param path: the directory of the store. Its parent must exist.
-    :param block_bytes: number of bytes to read at a time.
+    :param part_bytes: maximum size of a part that is written.
+    :param block_bytes: number of bytes to read or write at a time.
     """
 
-    def __init__(self, files: IFileSystem, path: str, block_bytes: int = BLOCK_BYTES) -> None:
+    def __init__(
+        self, files: IFileSystem, path: str, part_bytes: int = PART_BYTES, block_bytes: int = BLOCK_BYTES
+    ) -> None:
         self.files = files
+        self.part_bytes = part_bytes
         self.block_bytes = block_bytes
         self._path = path
         self.root = posixpath.join(path, "snap")
@@ -184,18 +188,39 @@ class SnapshotDirectory:
         self.files.remove(path)
 
 
-class PartsWriter:
-    """Writes the parts of a new snapshot."""
+class _Unfinished:
+    """A snapshot under its temporary name. Its directory is created when it is first needed."""
 
-    def __init__(self, directory: SnapshotDirectory, position: LogId, part_bytes: int) -> None:
+    def __init__(self, directory: SnapshotDirectory, position: LogId) -> None:
         self._directory = directory
         self._tmp = directory.tmp_path(position)
-        self._part_bytes = part_bytes
-        self._parts: list[tuple[int, bytes]] = []
         self._file: IFile | None = None
+        self._started = False
+
+    def _begin(self) -> None:
+        if not self._started:
+            self._directory.begin(self._tmp)
+            self._started = True
+
+    def _close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    def discard(self) -> None:
+        """Delete the written data."""
+        self._close()
+        self._directory.discard(self._tmp)
+
+
+class PartsWriter(_Unfinished):
+    """Writes the parts of a new snapshot."""
+
+    def __init__(self, directory: SnapshotDirectory, position: LogId) -> None:
+        super().__init__(directory, position)
+        self._parts: list[tuple[int, bytes]] = []
         self._size = 0
         self._sha = hashlib.sha256()
-        self._started = False
 
     def append(self, frames: list[bytes]) -> None:
         """Append frames, and start new parts as needed."""
@@ -203,18 +228,13 @@ class PartsWriter:
         pending: list[bytes] = []
         size = self._size
         for each in frames:
-            if size and size + len(each) > self._part_bytes:
+            if size and size + len(each) > self._directory.part_bytes:
                 self._write(b"".join(pending))
                 self._end_part()
                 pending, size = [], 0
             pending.append(each)
             size += len(each)
         self._write(b"".join(pending))
-
-    def _begin(self) -> None:
-        if not self._started:
-            self._directory.begin(self._tmp)
-            self._started = True
 
     def _write(self, data: bytes) -> None:
         if not data:
@@ -242,23 +262,13 @@ class PartsWriter:
             raise ValueError(f"the snapshot has {len(self._parts)} parts; the maximum is {MAX_PARTS}")
         return self._directory.publish(self._tmp, Manifest(point, tuple(self._parts)))
 
-    def discard(self) -> None:
-        """Delete the written data."""
-        if self._file is not None:
-            self._file.close()
-            self._file = None
-        self._directory.discard(self._tmp)
 
-
-class PartsReceiver:
+class PartsReceiver(_Unfinished):
     """Writes the parts of a snapshot that a leader sends."""
 
     def __init__(self, directory: SnapshotDirectory, manifest: Manifest) -> None:
-        self._directory = directory
+        super().__init__(directory, manifest.point.last)
         self._manifest = manifest
-        self._tmp = directory.tmp_path(manifest.point.last)
-        self._file: IFile | None = None
-        self._started = False
 
     def write(self, part: int, offset: int, data: bytes) -> None:
         """Write bytes of a part. The caller must have checked that they are the next ones.
@@ -283,22 +293,7 @@ class PartsReceiver:
             files.remove(path)
             raise ValueError(f"part {part} was not received as announced: {damage.reason}") from damage
 
-    def _begin(self) -> None:
-        if not self._started:
-            self._directory.begin(self._tmp)
-            self._started = True
-
-    def _close(self) -> None:
-        if self._file is not None:
-            self._file.close()
-            self._file = None
-
     def publish(self, manifest: Manifest) -> Manifest:
         """Make the snapshot durable under its final name."""
         self._begin()
         return self._directory.publish(self._tmp, manifest)
-
-    def discard(self) -> None:
-        """Delete the received data."""
-        self._close()
-        self._directory.discard(self._tmp)
