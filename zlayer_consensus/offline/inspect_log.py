@@ -7,14 +7,15 @@ do. In addition, this module reads the records after damage, and whole sealed se
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from itertools import zip_longest
+from typing import NamedTuple, NoReturn
 
 from zope.interface import implementer
 
 from ..errors import NoLog, StorageFailed
 from ..raft import RecoveredState
-from ..storage.files import IFile, IFileLock, IFileSystem
+from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity
 from ..storage.log.identity import read_identity
 from ..storage.log.index import LogIndex
@@ -31,7 +32,7 @@ from ..storage.log.record import (
 )
 from ..storage.log.recovery import Findings, Layout, examine, leftover_segments
 from ..storage.log.run_ids import read_run_ids
-from ..storage.log.scan import Window
+from ..storage.log.scan import Window, is_mark, next_header, read_seal
 from ..storage.log.segment import (
     SEGMENT_HEADER,
     BadSegment,
@@ -91,37 +92,10 @@ class ReadOnlyFileSystem:
         """See :meth:`IFileSystem.total`."""
         return self._files.total(path)
 
-    def mkdir(self, path: str) -> None:
-        """Raise :class:`StorageFailed`."""
-        raise _read_only("mkdir", path)
+    def _refuse(self, path: str, *_others: str) -> NoReturn:
+        raise StorageFailed("changing", path, "the directory is open for reading only")
 
-    def create(self, path: str) -> IFile:
-        """Raise :class:`StorageFailed`."""
-        raise _read_only("create", path)
-
-    def open(self, path: str) -> IFile:
-        """Raise :class:`StorageFailed`."""
-        raise _read_only("open", path)
-
-    def rename(self, old: str, new: str) -> None:
-        """Raise :class:`StorageFailed`."""
-        raise _read_only("rename", old)
-
-    def remove(self, path: str) -> None:
-        """Raise :class:`StorageFailed`."""
-        raise _read_only("remove", path)
-
-    def sync_dir(self, path: str) -> None:
-        """Raise :class:`StorageFailed`."""
-        raise _read_only("sync", path)
-
-    def lock(self, path: str) -> IFileLock:
-        """Raise :class:`StorageFailed`."""
-        raise _read_only("lock", path)
-
-
-def _read_only(operation: str, path: str) -> StorageFailed:
-    return StorageFailed(operation, path, "the directory is open for reading only")
+    mkdir = create = open = rename = remove = sync_dir = lock = _refuse
 
 
 def examine_log(files: IFileSystem, directory: str) -> tuple[Identity, Findings]:
@@ -189,11 +163,7 @@ def list_segments(files: IFileSystem, directory: str) -> list[SegmentFile]:
             continue
         found.append(_segment_file(path, parsed, size, head))
     found.sort(key=lambda each: (each.seq, each.base))
-    sealed = []
-    for at, each in enumerate(found):
-        following = found[at + 1] if at + 1 < len(found) else None
-        sealed.append(_with_seal(files, each, following))
-    return sealed
+    return [_with_seal(files, each, following) for each, following in zip_longest(found, found[1:])]
 
 
 def _segment_file(path: str, parsed: tuple[int, int], size: int, head: bytes) -> SegmentFile:
@@ -212,18 +182,14 @@ def _with_seal(files: IFileSystem, segment: SegmentFile, following: SegmentFile 
         return segment
     at, salt = following.header.previous_end, segment.header.salt
     try:
-        header = parse_header(files.read(segment.path, at, SECTOR).ljust(SECTOR, b"\0"), at, salt)
-        if header.type != SEAL:
-            return segment
-        record = files.read(segment.path, at, header.size)
-        seal = decode_seal(check_record(header, record, salt, following.header.chain))
+        seal, _ = read_seal(files, segment.path, at, salt, following.header.chain)
     except (BadRecord, BadSegment):
         return segment
     except StorageFailed:
         if files.exists(segment.path):
             raise
         return segment
-    return SegmentFile(segment.path, segment.seq, segment.base, segment.size, segment.header, seal, segment.problem)
+    return replace(segment, seal=seal)
 
 
 class ScannedRecord(NamedTuple):
@@ -270,7 +236,7 @@ def scan_records(
             following = next_written(files, path, at, size)
             if following is None:
                 return
-            if _is_mark(window, following, salt, chain) and following == mark_position(at):
+            if is_mark(window, following, salt, chain) and following == mark_position(at):
                 at = following
                 continue
             found = ScannedRecord(at, following - at, None, None, "there are unwritten sectors before written ones")
@@ -278,8 +244,8 @@ def scan_records(
             window = Window(files, path, size, _CHUNK_BYTES)
             continue
         if not found.size:
-            following = _next_header(window, at + SECTOR, size, salt)
-            end = window.written_end(at) if following is None else following
+            later = next_header(window, at + SECTOR, size, salt)
+            end = window.written_end(at) if later is None else later.position
             found = found._replace(size=end - at)
         yield found
         chain = found.header.chain if found.header is not None else None
@@ -310,29 +276,3 @@ def _scan_one(window: Window, at: int, size: int, salt: int, chain: int | None) 
     except (BadRecord, BadSegment) as error:
         return ScannedRecord(at, header.size, header, None, str(error))
     return ScannedRecord(at, header.size, header, payload, "")
-
-
-def _is_mark(window: Window, at: int, salt: int, chain: int | None) -> bool:
-    try:
-        sector = window.get(at, SECTOR)
-        header = parse_header(sector.ljust(SECTOR, b"\0"), at, salt)
-        check_record(header, sector, salt, chain)
-    except BadRecord:
-        return False
-    return header.type == MARK
-
-
-def _next_header(window: Window, start: int, size: int, salt: int) -> int | None:
-    """Return the offset of the next record, or None."""
-    for at in range(start, size, SECTOR):
-        sector = window.get(at, SECTOR)
-        if len(sector) < SECTOR:
-            break
-        if not sector[0]:
-            continue
-        try:
-            parse_header(sector, at, salt)
-        except BadRecord:
-            continue
-        return at
-    return None

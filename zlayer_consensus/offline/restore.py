@@ -8,15 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TypeVar
-
-from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
 
 from .._encoding import _cbor
 from ..errors import CannotRestore, StorageError, StorageFailed
 from ..raft import MAX_TERM, NEW_CLUSTER, Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, has_quorum
-from ..storage._executor import InlineExecutor
+from ..storage._file_operations import remove_tree, sync_parent
 from ..storage.files import IFileSystem
 from ..storage.interfaces import Identity, Manifest
 from ..storage.log._segment_files import SegmentFiles
@@ -25,12 +21,11 @@ from ..storage.log.identity import write_identity
 from ..storage.log.recovery import Layout
 from ..storage.log.run_ids import make_run_ids
 from ..storage.log.segment import SegmentHeader
-from ..storage.snapshots._file_store import FileStateMachine
+from ..storage.snapshots.files import PartsReceiver, SnapshotDirectory
 from .backup import UNKNOWN_CLUSTER, BackupDamage, BackupFile
 
 __all__ = ["NewMember", "RestorePlan", "restore_backup"]
 
-_T = TypeVar("_T")
 _SEGMENT_BYTES = 64 << 10
 """Size of the first segment. The node creates its segments with the configured size."""
 _MAX_SEGMENT_BYTES = 16 << 20
@@ -194,31 +189,20 @@ def restore_backup(
         for each in members:
             renamed.append(each.directory)
             files.rename(_temporary(each.directory), each.directory)
-            files.sync_dir(each.directory.rpartition("/")[0] or ("/" if each.directory.startswith("/") else "."))
+            sync_parent(files, each.directory)
     except BaseException:
         # If only some directories were left, their nodes would start and wait for the others forever.
         for each in members:
             with suppress(StorageError):
                 if each.directory in renamed and not files.exists(_temporary(each.directory)):
                     files.rename(each.directory, _temporary(each.directory))
-                _delete(files, _temporary(each.directory))
+                remove_tree(files, _temporary(each.directory))
         raise
     return cluster.cluster_id
 
 
 def _temporary(directory: str) -> str:
     return f"{directory}.tmp"
-
-
-def _delete(files: IFileSystem, path: str) -> None:
-    """Delete a file, or a directory with its contents."""
-    try:
-        names = files.list(path)
-    except StorageFailed:
-        names = []  # it is a file; in any other case, the deletion fails
-    for name in names:
-        _delete(files, f"{path}/{name}")
-    files.remove(path)
 
 
 def _make(
@@ -243,20 +227,19 @@ def _make(
 def _save_snapshot(
     files: IFileSystem, directory: str, manifest: Manifest, backup: BackupFile, advance: Callable[[int], None]
 ) -> None:
-    store = FileStateMachine(directory, {}, _no_command, executor=InlineExecutor(), file_system=files)
-    _done(store.open())
+    snapshots = SnapshotDirectory(files, directory)
+    snapshots.open(keep=1)
+    receiver = PartsReceiver(snapshots, manifest)
     try:
-        receiver = store.receiver(manifest)
         for part, offset, data in backup.chunks():
-            _done(receiver.write(part, offset, data))
+            receiver.write(part, offset, data)
             advance(len(data))
-        _done(receiver.publish())
+        receiver.publish(replace(manifest, installed=True))
+    except BaseException:
+        receiver.discard()
+        raise
     finally:
-        _done(store.close())
-
-
-def _no_command(_state: object, _command: object) -> None:
-    raise AssertionError("a restore applies no commands")
+        snapshots.release()
 
 
 def _create_log(
@@ -297,13 +280,3 @@ def _append(
         writer.close(False)
         raise
     writer.close(True)
-
-
-def _done(waiting: Deferred[_T]) -> _T:
-    """Return the result of a Deferred that has already fired, as all do with an ``InlineExecutor``."""
-    found: list[_T | Failure] = []
-    _ = waiting.addBoth(found.append)
-    [value] = found
-    if isinstance(value, Failure):
-        value.raiseException()
-    return value

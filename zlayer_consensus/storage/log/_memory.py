@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 
 from twisted.internet.defer import Deferred, fail, succeed
 from zope.interface import implementer
 
-from ...errors import ConsensusError, InvariantBroken, LogCompacted, StorageFailed, WrongIdentity
-from ...raft import NO_LOG, NO_RUN_ID, NONCE_BYTES, Entry, HardState, LogId, LogWrite, RecoveredState, RunId
+from ...errors import ConsensusError, InvariantBroken, LogCompacted, StorageFailed
+from ...raft import NO_RUN_ID, NONCE_BYTES, Entry, LogId, LogWrite, RecoveredState, RunId
 from ..files import DiskSpace
 from ..interfaces import Identity, ILogStore
 from ._packing import pack_writes
+from .identity import adopted_identity
 from .index import LogIndex, Summary
 from .record import Purge, Reset, Truncate
 from .segment import Segment, SegmentHeader
 
 _UNBOUNDED = 1 << 62
-_FRESH = Summary(NO_LOG, NO_LOG, HardState(), 0)
 
 
 @implementer(ILogStore)
@@ -34,13 +33,14 @@ class MemLogStore:
     """
 
     location = "memory"
+    full = needs_purge = False
 
     def __init__(self, node_id: int, *, random_bytes: Callable[[int], bytes] = os.urandom) -> None:
         self.identity = Identity(node_id, random_bytes(16))
         self.run_id = NO_RUN_ID.next(random_bytes(NONCE_BYTES))
         self.known_run_ids: Mapping[bytes, RunId] = {}
         self._random_bytes = random_bytes
-        self._index = LogIndex(_FRESH)
+        self._index = LogIndex(Summary())
         self._index.segments.append(Segment("memory", _header(self.identity)))
         self._entries: list[Entry] = []
         self._opened = False
@@ -77,17 +77,10 @@ class MemLogStore:
         refusal = self._refusal("adopt")
         if refusal is not None:
             return fail(refusal)
-        mine = self.identity
-        adopted = replace(identity, incarnation=mine.incarnation)
-        if adopted == mine:
-            return succeed(None)
-        if mine.cluster_id:
-            return self._fail(WrongIdentity("memory", "cluster", identity.cluster_id.hex(), mine.cluster_id.hex()))
-        if len(identity.cluster_id) != 16:
-            return self._fail(InvariantBroken(f"a cluster id has 16 bytes, not {len(identity.cluster_id)}"))
-        if self._index.summary != _FRESH:
-            return self._fail(InvariantBroken("only an unused log can join a cluster"))
-        self.identity = adopted
+        try:
+            self.identity = adopted_identity(self.identity, identity, self._index.summary != Summary(), "memory")
+        except ConsensusError as error:
+            return self._fail(error)
         return succeed(None)
 
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
@@ -134,16 +127,6 @@ class MemLogStore:
             found.append(entry)
         return succeed(found)
 
-    @property
-    def full(self) -> bool:
-        """See :attr:`ILogStore.full`."""
-        return False
-
-    @property
-    def needs_purge(self) -> bool:
-        """See :attr:`ILogStore.needs_purge`."""
-        return False
-
     def space(self, keep: int) -> Deferred[DiskSpace]:
         """See :meth:`ILogStore.space`. Memory counts as unlimited."""
         refusal = self._refusal("space")
@@ -185,4 +168,4 @@ class MemLogStore:
 
 def _header(identity: Identity) -> SegmentHeader:
     """Return the header of the single segment that the log's rules need."""
-    return SegmentHeader(b"", identity.node_id, identity.incarnation, 1, 0, 0, 0, 0, *_FRESH)
+    return SegmentHeader(b"", identity.node_id, identity.incarnation, 1, 0, 0, 0, 0, *Summary())

@@ -145,20 +145,14 @@ class FileLogStore:
 
     def adopt(self, identity: Identity) -> Deferred[None]:
         """See :meth:`ILogStore.adopt`."""
-        refusal = self._refusal("adopt")
-        if refusal is not None:
-            return fail(refusal)
-        return self._run(self._writer.adopt, identity).addCallback(self._adopted)
+        return self._run_if_open("adopt", self._writer.adopt, identity).addCallback(self._adopted)
 
     def _adopted(self, identity: Identity) -> None:
         self.identity = identity
 
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
         """See :meth:`ILogStore.save_run_ids`."""
-        refusal = self._refusal("save_run_ids")
-        if refusal is not None:
-            return fail(refusal)
-        return self._run(self._writer.save_run_ids, dict(known_run_ids))
+        return self._run_if_open("save_run_ids", self._writer.save_run_ids, dict(known_run_ids))
 
     def write(self, write: LogWrite) -> Deferred[None]:
         """See :meth:`ILogStore.write`."""
@@ -199,10 +193,7 @@ class FileLogStore:
 
     def space(self, keep: int) -> Deferred[DiskSpace]:
         """See :meth:`ILogStore.space`."""
-        refusal = self._refusal("space")
-        if refusal is not None:
-            return fail(refusal)
-        return self._run(self._writer.space, keep)
+        return self._run_if_open("space", self._writer.space, keep)
 
     def close(self) -> Deferred[None]:
         """See :meth:`ILogStore.close`."""
@@ -225,6 +216,10 @@ class FileLogStore:
         if self._closing or not self._opened:
             return StorageFailed(operation, self._directory, "the store is not open")
         return None
+
+    def _run_if_open(self, operation: str, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
+        refusal = self._refusal(operation)
+        return self._run(call, *args) if refusal is None else fail(refusal)
 
     def _run(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
         """Run a call on the executor. If it fails, so does the store. Cancelling the Deferred only ends the wait."""

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from typing import Concatenate, ParamSpec, TypeVar
 
-from ...errors import InvariantBroken, LogCompacted, WrongIdentity
-from ...raft import NO_LOG, Entry, HardState, LogWrite, RecoveredState, RunId
+from ...errors import InvariantBroken, LogCompacted
+from ...raft import Entry, LogWrite, RecoveredState, RunId
+from .._file_operations import sync_parent
 from ..files import DiskSpace, IFile, IFileLock, IFileSystem
 from ..interfaces import Identity
 from ._packing import RecordBuilder, pack_writes
 from ._segment_files import SegmentFiles
-from .identity import IDENTITY_NAME, read_identity, write_identity
+from .identity import IDENTITY_NAME, adopted_identity, read_identity, write_identity
 from .index import LogIndex, Summary
 from .record import BATCH, MARK, PAGE, SECTOR, Purge, encode_record, mark_position, record_bound
 from .recovery import Layout, encode_seal_record, leftover_segments, recover
@@ -43,7 +43,6 @@ def _final(method: Callable[Concatenate[LogWriter, _P], _R]) -> Callable[Concate
 
 _MIN_FREE_BYTES = 16 << 10
 """The minimum space to keep in the last segment of a full disk, for the records up to a purge, and a seal."""
-_FRESH = Summary(NO_LOG, NO_LOG, HardState(), 0)
 
 
 class LogWriter:
@@ -149,15 +148,15 @@ class LogWriter:
     def _create_log(self) -> None:
         """Create a new log. The identity comes last: a log with an identity but no segments counts as damaged."""
         fs, layout = self._file_system, self._layout
-        fs.sync_dir(layout.directory.rpartition("/")[0] or ("/" if layout.directory.startswith("/") else "."))
+        sync_parent(fs, layout.directory)
         fs.mkdir(layout.wal)
         fs.sync_dir(layout.directory)
         for path in leftover_segments(fs, layout):
             fs.remove(path)
         self._identity = Identity(self._node_id, self._random_bytes(16))
-        self._index = LogIndex(_FRESH)
+        self._index = LogIndex(Summary())
         size = self._files.segment_bytes
-        segment, file = self._files.create(self._header(1, 0, 0, _FRESH, size), size)
+        segment, file = self._files.create(self._header(1, 0, 0, Summary(), size), size)
         file.close()
         self._index.segments.append(segment)
         make_run_ids(fs, layout.directory)
@@ -172,19 +171,11 @@ class LogWriter:
     @_final
     def adopt(self, identity: Identity) -> Identity:
         """Set node id, cluster, origin and name; see ``ILogStore.adopt``."""
-        mine = self._identity
-        path = f"{self._layout.directory}/{IDENTITY_NAME}"
-        adopted = replace(identity, incarnation=mine.incarnation)
-        if adopted == mine:
-            return mine
-        if mine.cluster_id:
-            raise WrongIdentity(path, "cluster", identity.cluster_id.hex(), mine.cluster_id.hex())
-        if len(identity.cluster_id) != 16:
-            raise InvariantBroken(f"a cluster id has 16 bytes, not {len(identity.cluster_id)}")
-        if self._index.summary != _FRESH or len(self._index.segments) > 1:
-            raise InvariantBroken("only an unused log can join a cluster")
-        write_identity(self._file_system, self._layout.directory, adopted)
-        self._identity = adopted
+        used = self._index.summary != Summary() or len(self._index.segments) > 1
+        adopted = adopted_identity(self._identity, identity, used, f"{self._layout.directory}/{IDENTITY_NAME}")
+        if adopted != self._identity:
+            write_identity(self._file_system, self._layout.directory, adopted)
+            self._identity = adopted
         return adopted
 
     def close(self, clean: bool) -> None:

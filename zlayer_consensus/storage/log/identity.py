@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import struct
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from zlib import crc32
 
 from ..._encoding._cbor import dumps, loads
 from ..._encoding._validation import validate
-from ...errors import StorageCorrupt, WrongIdentity
+from ...errors import InvariantBroken, StorageCorrupt, WrongIdentity
+from .._file_operations import replacing
 from ..files import IFileSystem
 from ..interfaces import Identity
 from .segment import FORMAT_VERSION
 
-__all__ = ["IDENTITY_NAME", "read_identity", "write_identity"]
+__all__ = ["IDENTITY_NAME", "adopted_identity", "read_identity", "write_identity"]
 
 IDENTITY_NAME = "identity"
 
@@ -22,21 +23,30 @@ _HEAD = struct.Struct("<8sHHII")
 _MAX_SIZE = 1 << 20
 
 
+def adopted_identity(mine: Identity, wanted: Identity, used: bool, path: str) -> Identity:
+    """Return the identity of a log after ``ILogStore.adopt``. Repeating an adoption changes nothing.
+
+    :param used: whether anything was written to the log.
+    :raises WrongIdentity, InvariantBroken: if the log cannot have that identity.
+    """
+    adopted = replace(wanted, incarnation=mine.incarnation)
+    if adopted == mine:
+        return mine
+    if mine.cluster_id:
+        raise WrongIdentity(path, "cluster", wanted.cluster_id.hex(), mine.cluster_id.hex())
+    if len(wanted.cluster_id) != 16:
+        raise InvariantBroken(f"a cluster id has 16 bytes, not {len(wanted.cluster_id)}")
+    if used:
+        raise InvariantBroken("only an unused log can join a cluster")
+    return adopted
+
+
 def write_identity(file_system: IFileSystem, directory: str, identity: Identity) -> None:
     """Write the file durably and atomically: after a crash, either the old or the new one exists."""
     body = dumps(asdict(identity))
     head = _HEAD.pack(_MAGIC, FORMAT_VERSION, 0, len(body), crc32(body, FORMAT_VERSION))
-    path, temporary = f"{directory}/{IDENTITY_NAME}", f"{directory}/{IDENTITY_NAME}.tmp"
-    if file_system.exists(temporary):
-        file_system.remove(temporary)
-    file = file_system.create(temporary)
-    try:
+    with replacing(file_system, f"{directory}/{IDENTITY_NAME}") as file:
         file.write(0, head + body)
-        file.sync()
-    finally:
-        file.close()
-    file_system.rename(temporary, path)
-    file_system.sync_dir(directory)
 
 
 def read_identity(file_system: IFileSystem, directory: str) -> Identity | None:

@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from ...errors import StorageCorrupt, StorageFull, WrongIdentity
+from .._file_operations import synced
 from ..files import IFileSystem
 from ..interfaces import Identity
 from .identity import IDENTITY_NAME
 from .index import LogIndex, Summary
-from .record import SEAL, SECTOR, BadRecord, check_record, encode_record, parse_header
-from .scan import Tail, is_blank, replay
+from .record import SEAL, BadRecord, encode_record
+from .scan import Tail, is_blank, read_seal, replay
 from .segment import (
     SEGMENT_HEADER,
     BadSegment,
@@ -22,7 +23,6 @@ from .segment import (
     Segment,
     SegmentHeader,
     decode_header,
-    decode_seal,
     encode_seal,
     parse_name,
     segment_name,
@@ -133,7 +133,7 @@ class _Recovery:
         active = segments[-1]
         index.segments.append(active)
         tail = replay(self._file_system, active, index, grows=self._grows)
-        self._check(index, active, tail)
+        self._check(index, active)
         unsealed = None if self._unsealed is None else (self._unsealed[0], self._unsealed[2])
         return Findings(index, tail, unsealed, tuple(self._obsolete))
 
@@ -193,13 +193,7 @@ class _Recovery:
         base, last = segment.header.last.index + 1, following.header.last.index
         end, chain = following.header.previous_end, following.header.chain
         try:
-            sector = self._file_system.read(segment.path, end, SECTOR)
-            header = parse_header(sector, end, segment.header.salt)
-            record = self._file_system.read(segment.path, end, header.size)
-            payload = check_record(header, record, segment.header.salt, chain)
-            if header.type != SEAL:
-                raise BadRecord("the segment's seal is missing")
-            seal = decode_seal(payload)
+            seal, size = read_seal(self._file_system, segment.path, end, segment.header.salt, chain)
         except (BadRecord, BadSegment) as error:
             if newest and self._never_sealed(index, segment, following):
                 return
@@ -208,7 +202,7 @@ class _Recovery:
         if (seal.next_seq, seal.last, seal.last_term) != (following.header.seq, ends, following.header.last.term):
             raise StorageCorrupt(segment.path, end, "the seal does not match the next segment", base, last)
         segment.apply_seal(seal)
-        segment.end, segment.chain, segment.seal_bytes = end, chain, header.size
+        segment.end, segment.chain, segment.seal_bytes = end, chain, size
         index.add_sealed(segment)
 
     def _never_sealed(self, index: LogIndex, segment: Segment, following: Segment) -> bool:
@@ -226,7 +220,7 @@ class _Recovery:
         self._unsealed = segment, index.summary, tail
         return True
 
-    def _check(self, index: LogIndex, active: Segment, tail: Tail) -> None:
+    def _check(self, index: LogIndex, active: Segment) -> None:
         """Check for missing segments."""
         if active.sealed and not (self._grows and self._has_successor(active)):
             reason = f"the segment is sealed, but segment {active.header.seq + 1}, which must follow, is missing"
@@ -275,12 +269,8 @@ class _Recovery:
         self._write(path, offset, self._file_system.read(path, offset, size))
 
     def _write(self, path: str, offset: int, data: bytes) -> None:
-        file = self._file_system.open(path)
-        try:
+        with synced(self._file_system.open(path)) as file:
             file.write(offset, data)
-            file.sync()
-        finally:
-            file.close()
 
     def _finish_seal(self, segment: Segment, summary: Summary, tail: Tail) -> None:
         if tail.last_record is not None:
@@ -314,13 +304,11 @@ class _Recovery:
             number += 1
         file = self._file_system.create(f"{self._layout.quarantine}/{prefix}{number}")
         try:
-            file.write(0, data)
-            file.sync()
+            with synced(file):
+                file.write(0, data)
         except StorageFull:
             self._file_system.remove(file.path)
             raise
-        finally:
-            file.close()
         self._file_system.sync_dir(self._layout.quarantine)
 
 

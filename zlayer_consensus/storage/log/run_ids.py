@@ -17,6 +17,7 @@ from ..._encoding._cbor import dumps, loads
 from ..._encoding._validation import U64, validate
 from ...errors import StorageCorrupt
 from ...raft import NO_RUN_ID, NONCE_BYTES, RunId
+from .._file_operations import replacing
 from ..files import IFile, IFileSystem
 
 __all__ = [
@@ -64,20 +65,10 @@ class RunIdRecord:
 
 def make_run_ids(file_system: IFileSystem, directory: str) -> None:
     """Create or replace the file durably, with all space allocated that it will ever need."""
-    path = f"{directory}/{RUN_IDS_NAME}"
-    temporary = f"{path}.tmp"
-    if file_system.exists(temporary):
-        file_system.remove(temporary)
-    file = file_system.create(temporary)
-    try:
+    with replacing(file_system, f"{directory}/{RUN_IDS_NAME}") as file:
         file.zero(0, 2 * _SLOT_BYTES)
         for number in range(2):
             _write(file, RunIdRecord(number))
-        file.sync()
-    finally:
-        file.close()
-    file_system.rename(temporary, path)
-    file_system.sync_dir(directory)
 
 
 def read_run_ids(file_system: IFileSystem, directory: str) -> RunIdRecord:

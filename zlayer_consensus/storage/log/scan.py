@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 
 from ...errors import StorageCorrupt
@@ -23,9 +24,19 @@ from .record import (
     mark_position,
     parse_header,
 )
-from .segment import SEGMENT_HEADER, Segment
+from .segment import SEGMENT_HEADER, Seal, Segment, decode_seal
 
-__all__ = ["Tail", "Window", "is_blank", "read_entries", "replay", "walk_entries"]
+__all__ = [
+    "Tail",
+    "Window",
+    "is_blank",
+    "is_mark",
+    "next_header",
+    "read_entries",
+    "read_seal",
+    "replay",
+    "walk_entries",
+]
 
 _WINDOW = 1 << 20
 _READ_WINDOW = 256 << 10
@@ -90,6 +101,42 @@ class Window:
 def is_blank(file_system: IFileSystem, path: str, size: int) -> bool:
     """Return whether a segment's file has only zeros after its header."""
     return Window(file_system, path, size, _WINDOW).written_end(SEGMENT_HEADER) == SEGMENT_HEADER
+
+
+def read_seal(file_system: IFileSystem, path: str, at: int, salt: int, chain: int) -> tuple[Seal, int]:
+    """Return the seal at an offset of a segment, and the size of its record.
+
+    :param chain: the chain value of the record before it.
+    :raises BadRecord, BadSegment: if there is no valid seal.
+    """
+    header = parse_header(file_system.read(path, at, SECTOR), at, salt)
+    payload = check_record(header, file_system.read(path, at, header.size), salt, chain)
+    if header.type != SEAL:
+        raise BadRecord("the segment's seal is missing")
+    return decode_seal(payload), header.size
+
+
+def is_mark(window: Window, at: int, salt: int, chain: int | None) -> bool:
+    """Return whether there is a valid MARK at an offset; see :func:`~.record.check_record` for ``chain``."""
+    sector = window.get(at, SECTOR)
+    try:
+        header = parse_header(sector, at, salt)
+        check_record(header, sector, salt, chain)
+    except BadRecord:
+        return False
+    return header.type == MARK
+
+
+def next_header(window: Window, start: int, end: int, salt: int) -> RecordHeader | None:
+    """Return the first valid header of a record between two offsets, or None."""
+    for at in range(start, end, SECTOR):
+        sector = window.get(at, SECTOR)
+        if not sector:
+            break  # the file is too short
+        if sector[0]:
+            with suppress(BadRecord):
+                return parse_header(sector, at, salt)
+    return None
 
 
 def replay(file_system: IFileSystem, segment: Segment, index: LogIndex, *, grows: bool = False) -> Tail:
@@ -166,13 +213,7 @@ def _skip_to_mark(window: Window, segment: Segment) -> bool:
     end, position, salt = segment.end, mark_position(segment.end), segment.header.salt
     if position == end or position >= segment.header.size or any(window.get(end, position - end)):
         return False
-    sector = window.get(position, SECTOR)
-    try:
-        header = parse_header(sector, position, salt)
-        check_record(header, sector, salt, segment.chain)
-    except BadRecord:
-        return False
-    if header.type != MARK:
+    if not is_mark(window, position, salt, segment.chain):
         return False
     segment.end = position
     return True
@@ -180,21 +221,16 @@ def _skip_to_mark(window: Window, segment: Segment) -> bool:
 
 def _refuse_if_proven(window: Window, segment: Segment, index: LogIndex, end: int) -> None:
     """Raise if a later record proves damage: a record is written only after the one before it is durable."""
-    for position in range(segment.end + SECTOR, end, SECTOR):
-        sector = window.get(position, SECTOR)
-        if sector[:1] == _ZERO_SECTOR[:1]:
-            continue
-        try:
-            later = parse_header(sector, position, segment.header.salt)
-        except BadRecord:
-            continue
-        reason = f"a durable record is damaged: a later one, at offset {position}, is intact"
-        first = _at_risk(index)
-        try:
-            damaged = parse_header(window.get(segment.end, SECTOR), segment.end, segment.header.salt)
-        except BadRecord:
-            raise _corrupt(segment, reason, first, later.first - 1 if later.first > first else None) from None
-        raise _corrupt(segment, reason, damaged.first, damaged.last)
+    later = next_header(window, segment.end + SECTOR, end, segment.header.salt)
+    if later is None:
+        return
+    reason = f"a durable record is damaged: a later one, at offset {later.position}, is intact"
+    first = _at_risk(index)
+    try:
+        damaged = parse_header(window.get(segment.end, SECTOR), segment.end, segment.header.salt)
+    except BadRecord:
+        raise _corrupt(segment, reason, first, later.first - 1 if later.first > first else None) from None
+    raise _corrupt(segment, reason, damaged.first, damaged.last)
 
 
 def _take(segment: Segment, index: LogIndex, header: RecordHeader, payload: bytes) -> None:

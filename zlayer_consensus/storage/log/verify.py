@@ -8,10 +8,10 @@ from __future__ import annotations
 from ...errors import StorageCorrupt
 from ..files import IFileSystem
 from .index import LogIndex
-from .record import SECTOR, BadRecord, check_record, parse_header
+from .record import SECTOR, BadRecord
 from .recovery import summary_of
-from .scan import Tail, replay
-from .segment import BadSegment, Seal, Segment, SegmentHeader, decode_seal
+from .scan import Tail, read_seal, replay
+from .segment import BadSegment, Seal, Segment, SegmentHeader
 
 __all__ = ["full_replay", "next_written"]
 
@@ -35,28 +35,16 @@ def full_replay(
     index.segments.append(active)
     tail = replay(files, active, index, grows=True)
     if following is not None:
-        _check_end(files, active, index, tail, following)
+        _check_link(active, index, tail, following)
+        _check_seal(files, active, index)
     return index, tail
 
 
-def _check_end(files: IFileSystem, segment: Segment, index: LogIndex, tail: Tail, following: SegmentHeader) -> None:
-    """Check the seal of a segment that was just replayed, and that the next segment continues it.
-
-    :raises StorageCorrupt: if the seal is missing or wrong, or the next segment does not continue this one.
-    """
-    path = segment.path
+def _check_link(segment: Segment, index: LogIndex, tail: Tail, following: SegmentHeader) -> None:
+    """Check that a segment that was just replayed is sealed, and that the next segment continues it."""
     if not segment.sealed:
         reason = "a record was never finished, and a later segment exists" if tail.torn_end else "the seal is missing"
-        raise StorageCorrupt(path, segment.end, reason, index.last.index + 1)
-    _check_link(segment, index, following)
-    _check_seal(files, segment, index)
-
-
-def _check_link(segment: Segment, index: LogIndex, following: SegmentHeader) -> None:
-    """Check that the next segment continues this one.
-
-    :raises StorageCorrupt: if it does not.
-    """
+        raise StorageCorrupt(segment.path, segment.end, reason, index.last.index + 1)
     entries = segment.header.last.index + 1
     if (segment.end, segment.chain) != (following.previous_end, following.chain):
         reason = f"its records end at {segment.end}; the next segment says {following.previous_end}"
@@ -73,8 +61,7 @@ def _check_seal(files: IFileSystem, segment: Segment, index: LogIndex) -> None:
     """Check that a segment's seal agrees with its records."""
     at, salt = segment.end, segment.header.salt
     try:
-        header = parse_header(files.read(segment.path, at, SECTOR), at, salt)
-        seal = decode_seal(check_record(header, files.read(segment.path, at, header.size), salt, segment.chain))
+        seal, size = read_seal(files, segment.path, at, salt, segment.chain)
     except (BadRecord, BadSegment) as error:
         raise StorageCorrupt(segment.path, at, str(error), segment.header.last.index + 1) from None
     found = segment.seal(index.last)
@@ -82,7 +69,7 @@ def _check_seal(files: IFileSystem, segment: Segment, index: LogIndex) -> None:
     if wrong and not (wrong == ["last_term"] and index.last.term < 0):
         reason = f"the seal does not match the records: {', '.join(wrong)}"
         raise StorageCorrupt(segment.path, at, reason, seal.first, seal.last)
-    behind = next_written(files, segment.path, at + header.size, segment.header.size)
+    behind = next_written(files, segment.path, at + size, segment.header.size)
     if behind is not None:
         # No entry is lost, but this software never writes there.
         raise StorageCorrupt(segment.path, behind, "there is data after the seal", seal.last + 1, seal.last)

@@ -12,8 +12,9 @@ import itertools
 import posixpath
 import re
 
-from ...errors import StorageCorrupt, StorageFailed
+from ...errors import StorageCorrupt
 from ...raft import MAX_INDEX, MAX_TERM, LogId, SnapshotPoint
+from .._file_operations import remove_tree, sync_parent, synced
 from ..files import IFile, IFileLock, IFileSystem
 from ..interfaces import Manifest
 from ._reserve import SnapshotReserve
@@ -60,7 +61,7 @@ class SnapshotDirectory:
         files = self.files
         files.mkdir(self._path)
         # Always sync: an existing directory may not be durable yet (J-96).
-        files.sync_dir(posixpath.dirname(self._path) or ".")
+        sync_parent(files, self._path)
         files.mkdir(self.root)
         files.sync_dir(self._path)
         files.list(self.root)  # refuses a symbolic link, before the lock is written through it
@@ -72,7 +73,7 @@ class SnapshotDirectory:
             newest = self.load(positions[-1]) if positions else None
             for name in names:
                 if name.endswith(_TMP):
-                    self._remove_tree(posixpath.join(self.root, name))
+                    remove_tree(files, posixpath.join(self.root, name))
             files.sync_dir(self.root)
             for position in positions[:-keep]:
                 self.remove(position)
@@ -150,12 +151,8 @@ class SnapshotDirectory:
             return former
         sealed = seal_manifest(manifest)
         self.reserve.give(len(sealed))
-        file = self.files.create(posixpath.join(tmp, _MANIFEST))
-        try:
+        with synced(self.files.create(posixpath.join(tmp, _MANIFEST))) as file:
             file.write(0, sealed)
-            file.sync()
-        finally:
-            file.close()
         self.files.sync_dir(tmp)
         self.files.rename(tmp, target)
         self.files.sync_dir(self.root)
@@ -165,7 +162,7 @@ class SnapshotDirectory:
         """Delete an unfinished snapshot, if there is one."""
         if self.files.exists(tmp):
             with self.reserve.refilled():
-                self._remove_tree(tmp)
+                remove_tree(self.files, tmp)
 
     def remove(self, position: LogId) -> None:
         """Delete a published snapshot atomically: a crash leaves it complete, or as a leftover. It can be retried."""
@@ -177,15 +174,6 @@ class SnapshotDirectory:
         # Sync before deleting the first file: otherwise, a crash could leave the final name without all files.
         self.files.sync_dir(self.root)
         self.discard(gone)
-
-    def _remove_tree(self, path: str) -> None:
-        try:
-            names = self.files.list(path)
-        except StorageFailed:
-            names = []  # it is a file; in any other case, the deletion fails
-        for name in names:
-            self.files.remove(posixpath.join(path, name))
-        self.files.remove(path)
 
 
 class _Unfinished:
