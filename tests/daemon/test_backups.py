@@ -46,7 +46,6 @@ class ScheduledBackupTests(NodeTestCase):
             BackupConfig(directory=directory or self.directory, every_minutes=1, keep=2),
             os.path.dirname(self.directory),
             node,
-            node.machine,
             OtherThread(),
             self.cluster.clock,
             lambda: START_OF_TIME + self.cluster.clock.seconds() + self.ahead,

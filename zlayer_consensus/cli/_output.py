@@ -119,11 +119,6 @@ class Output:
         """Return the same output on another stream."""
         return Output(self.as_json, self._wanted, stream)
 
-    @classmethod
-    def silent(cls) -> Output:
-        """Return an output that only shows progress."""
-        return cls(False, False, io.StringIO())
-
     def put(self, kind: str, fields: Mapping[str, Any], text: str | Callable[[], str] = "") -> None:
         """Print one result.
 

@@ -51,12 +51,12 @@ BACKUP_FAILED: Final = ProblemKind(
 _log = Logger("zlayer_consensus.daemon")
 
 
-def header_of(node: ConsensusNode, machine: Any, reader: ISnapshotReader, stale_of: int | None = None) -> BackupHeader:
+def header_of(node: ConsensusNode, reader: ISnapshotReader, stale_of: int | None = None) -> BackupHeader:
     """Return the header for a backup of a snapshot.
 
     :param stale_of: see :class:`BackupHeader`.
     """
-    kind = type(machine)
+    kind = type(node.machine)
     is_ours = kind.__module__.startswith("zlayer_consensus.kv.")
     application = "kv" if is_ours else f"{kind.__module__}:{kind.__qualname__}"
     return BackupHeader(node.cluster_id, node.cluster_name, application, reader.manifest, stale_of)
@@ -98,7 +98,6 @@ class ScheduledBackups:
         config: BackupConfig,
         data_dir: str,
         node: ConsensusNode,
-        machine: Any,
         executor: IExecutor,
         clock: Any,
         wall_clock: Callable[[], float],
@@ -106,7 +105,6 @@ class ScheduledBackups:
         self._config = config
         self._data_dir = data_dir
         self._node = node
-        self._machine = machine
         self._executor = executor
         self._clock = clock
         self._wall_clock = wall_clock
@@ -219,11 +217,10 @@ class ScheduledBackups:
             return self._step("the disk with the snapshot", reader.read(part, offset, size))
 
         try:
-            expected = sum(size for size, _ in reader.manifest.parts)
-            await self._run(self._make_room, suffix, expected, self._node.metrics().needed_bytes)
+            await self._run(self._make_room, suffix, reader.manifest.size, self._node.metrics().needed_bytes)
             file = await self._run(_NewFile, path, path + suffix)
             try:
-                header = header_of(self._node, self._machine, reader)
+                header = header_of(self._node, reader)
                 await copy_backup(header, read, lambda data: self._run(file.write, data))
                 size = await self._run(file.publish)
             finally:

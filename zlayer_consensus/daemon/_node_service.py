@@ -169,9 +169,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._backups: ScheduledBackups | None = None
         if config.backup is not None:
             executor = ThreadExecutor(reactor, "backups")
-            self._backups = ScheduledBackups(
-                config.backup, config.data_dir, self.node, self.node.machine, executor, reactor, time.time
-            )
+            self._backups = ScheduledBackups(config.backup, config.data_dir, self.node, executor, reactor, time.time)
         self._components = Components(
             collector_stats=None if owned is None else owned.collector_stats,
             site=None if self._listener is None else self._listener.site,

@@ -28,7 +28,6 @@ _BACK_OFF_FROM = 0.1
 _BACK_OFF_TO = 2.0
 _ANNOUNCED_FOR = 10 * _BACK_OFF_TO
 """Seconds for which an announcement is valid. A sender that still waits for room repeats it."""
-_STATUSES = ("continue", "busy", "installed", "restart", "stale", "full")
 
 
 class SnapshotSenders(Part):
@@ -177,7 +176,7 @@ class _Sender(Part):
             self._window = min(self._window + 1, self._max_window) if quick else max(1, self._window - 1)
             return status
         if self._in_flight and status in ("busy", "continue", "full") and self._position < call.end:
-            # The peer cannot keep so many chunks: it has lower limits, no room, or a version that takes one at a time.
+            # The peer cannot keep so many chunks: it has lower limits, or no room.
             self._max_window = max(1, self._window // 2)
         self._give_up_in_flight()
         return status
@@ -207,7 +206,7 @@ class _Sender(Part):
             return "stale"
         except ConsensusError:
             return "lost"
-        if not isinstance(reply, SnapshotChunkReply) or reply.status not in _STATUSES:
+        if not isinstance(reply, SnapshotChunkReply):
             return "lost"
         if reply.status in ("busy", "full"):
             self._driver.progressed(self._peer, None)
@@ -310,7 +309,7 @@ class SnapshotReceiver(Part):
             return ""
         if self._clock.seconds() - self._received_at > self._config.effective_snapshot_timeout:
             return ""
-        size = sum(size for size, _ in self._receiver.manifest.parts)
+        size = self._receiver.manifest.size
         return f"it has received {100 - 100 * self._remaining_bytes() // max(1, size)} % of a snapshot from the leader"
 
     def waits_for_room(self) -> int:

@@ -86,11 +86,6 @@ def as_owner(path: str) -> Iterator[None]:
         os.setgroups(groups)
 
 
-def logs_in(directory: str) -> list[str]:
-    """Return the data directories that are directly in a directory."""
-    return sorted(os.path.dirname(each) for each in glob.glob(f"{glob.escape(directory)}/*/identity"))
-
-
 class DataDirectory:
     """The directory with a node's log and snapshots.
 
@@ -130,7 +125,8 @@ class DataDirectory:
         if not os.path.isdir(self.path):
             raise NoLog(f"{self.path} is not a directory")
         if not files.exists(f"{self.path}/identity") and not files.exists(self.layout.wal):
-            below = f"; did you mean {' or '.join(found)}?" if (found := logs_in(self.path)) else ""
+            found = sorted(map(os.path.dirname, glob.glob(f"{glob.escape(self.path)}/*/identity")))
+            below = f"; did you mean {' or '.join(found)}?" if found else ""
             raise NoLog(f"{self.path} holds no log: it has neither identity nor wal{below}")
 
     def examine(self) -> tuple[Identity, Findings]:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import pairwise
 from typing import Any
 
 from ...errors import ExitCode, StorageCorrupt, StorageError, StorageFailed, WrongIdentity
@@ -170,11 +168,9 @@ def _log(directory: DataDirectory, out: Output, index: LogIndex) -> StorageCorru
 def _show_segments(directory: DataDirectory, out: Output, found: Findings) -> None:
     """Print the segments of a log that can be opened, one per line."""
     segments = found.index.segments
-    gaps = dict(_gaps([each.header.seq for each in segments]))
-    out.text(f"{out.heading('segments')}  {amount(len(segments), 'file')}{'' if gaps else ', no gap between them'}")
+    out.text(f"{out.heading('segments')}  {amount(len(segments), 'file')}, no gap between them")
     out.text(f"  {'file':<46} {'first':>9} {'last':>9} {'entries':>9} {'used':>11} {'allocated':>11}")
     for each in segments:
-        _show_gap(out, gaps.get(each.header.seq))
         first, last, used = each.first, each.last, each.end + each.seal_bytes
         count = max(0, last - first + 1)
         name = directory.name(each.path)
@@ -198,27 +194,18 @@ def _show_segments(directory: DataDirectory, out: Output, found: Findings) -> No
 
 def _show_bare_segments(directory: DataDirectory, out: Output) -> None:
     """Print the segments of a log that cannot be opened, from their headers."""
-    segments = list_segments(directory.files, directory.path)
-    gaps = dict(_gaps([each.seq for each in segments]))
-    for each in segments:
-        _show_gap(out, gaps.get(each.seq))
+    expected = 0
+    for each in list_segments(directory.files, directory.path):
+        if 0 < expected < each.seq:
+            _show_gap(out, expected, each.seq - 1)
+        expected = each.seq + 1
         name = directory.name(each.path)
         fields = {**segment_fields(each, name), "problem": each.problem}
         problem = f"  {out.bad(each.problem)}" if each.problem else ""
         out.put("segment_file", fields, f"{segment_text(out, each, name)}{problem}")
 
 
-def _gaps(numbers: Sequence[int]) -> Iterator[tuple[int, tuple[int, int]]]:
-    """Yield each gap as the number after it, and the first and last missing number."""
-    for before, behind in pairwise(numbers):
-        if behind > before + 1:
-            yield behind, (before + 1, behind - 1)
-
-
-def _show_gap(out: Output, gap: tuple[int, int] | None) -> None:
-    if gap is None:
-        return
-    first, last = gap
+def _show_gap(out: Output, first: int, last: int) -> None:
     text = f"segment {first} is missing" if first == last else f"segments {first} to {last} are missing"
     out.put("gap", {"first_seq": first, "last_seq": last}, f"  {out.bad('GAP')}  {text}")
 
@@ -266,7 +253,8 @@ def _other_files(directory: DataDirectory, out: Output, found: Findings | None) 
         amount(reserve, "byte") if reserve else out.warning("none: the disk is full, or the node has not started yet")
     )
     out.put("reserve", {"bytes": reserve}, f"{out.heading('reserve')}  {text}")
-    for path in _files_below(directory, layout.quarantine):
+    for each in files.list(layout.quarantine) if files.exists(layout.quarantine) else ():
+        path = f"{layout.quarantine}/{each}"
         size, name = files.size(path), directory.name(path)
         out.put("quarantine", {"file": name, "bytes": size}, f"  {printable(name)}  {size:,} bytes")
     leftovers = [*(found.leftovers if found is not None else ()), *list_snapshots(files, directory.path)[1]]
@@ -275,18 +263,3 @@ def _other_files(directory: DataDirectory, out: Output, found: Findings | None) 
     for path in leftovers:
         name = directory.name(path)
         out.put("leftover", {"file": name}, out.faint(f"  {printable(name)}: unfinished, or left by a crash"))
-
-
-def _files_below(directory: DataDirectory, path: str) -> Iterator[str]:
-    """Yield a file, or all files below a directory; nothing if the path does not exist."""
-    files = directory.files
-    if not files.exists(path):
-        return
-    try:
-        names = files.list(path)
-    except StorageFailed:
-        if not directory.is_gone(path):
-            yield path
-        return
-    for name in names:
-        yield from _files_below(directory, f"{path}/{name}")

@@ -28,13 +28,11 @@ class BackupApi:
     """Serves backups, one at a time per client, so that a deliberately slow client cannot delay others.
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
-    :param machine: its state machine.
     :param clock: an ``IReactorTime``, for the client's timeout.
     """
 
-    def __init__(self, node: ConsensusNode, machine: Any, clock: Any) -> None:
+    def __init__(self, node: ConsensusNode, clock: Any) -> None:
         self._node = node
-        self._machine = machine
         self._clock = clock
         self._served: set[str] = set()
         """The names of the clients that are being sent a backup."""
@@ -59,7 +57,7 @@ class BackupApi:
         return b""
 
     async def _send(self, request: Any, reader: ISnapshotReader, stale_of: int | None) -> None:
-        manifest, header = reader.manifest, header_of(self._node, self._machine, reader, stale_of)
+        manifest, header = reader.manifest, header_of(self._node, reader, stale_of)
         size = len(encode_backup_head(header)) + manifest.size + BACKUP_DIGEST_BYTES
         request.setHeader(b"content-type", b"application/octet-stream")
         request.setHeader(b"content-length", b"%d" % size)

@@ -116,7 +116,7 @@ class NodeCollector:
         if self._components.traffic is not None:
             yield from _traffic(self._components.traffic, self._node.membership.members.keys() - {now.node_id})
         yield from _disk(now)
-        yield from self._sync_times()
+        yield from _sync_times(self._components.syncs)
         yield from _loop(now, self._components.collector_stats)
         yield from _agreement(now)
         if isinstance(self._machine, KeyValueMachine) and not now.replacing:
@@ -133,34 +133,15 @@ class NodeCollector:
                 ("code",),
                 {(code,): count for code, count in self._components.errors.counts.items()},
             )
-        yield from self._expiries()
+        if self._components.certificates:
+            yield _gauges(
+                "zconsensus_certificate_expiry_timestamp_seconds",
+                "When the certificate of a listener, or its CA, expires, in seconds since 1970.",
+                ("listener",),
+                {(name,): tls.expires.timestamp() for name, tls in self._components.certificates.items()},
+            )
         if self._components.backups is not None:
             yield from _scheduled(self._components.backups)
-
-    def _sync_times(self) -> Iterator[Metric]:
-        for name, text, times in (
-            (
-                "etcd_disk_wal_fsync_duration_seconds",
-                "How long the disk takes to make writes to the log durable.",
-                self._components.syncs.get("log"),
-            ),
-            (
-                "etcd_snap_fsync_duration_seconds",
-                "How long the disk takes to make a file of a snapshot durable.",
-                self._components.syncs.get("snapshots"),
-            ),
-        ):
-            if times is not None:
-                yield _histogram(name, text, (), {(): times})
-
-    def _expiries(self) -> Iterator[Metric]:
-        expiries = _gauges(
-            "zconsensus_certificate_expiry_timestamp_seconds",
-            "When the certificate of a listener, or its CA, expires, in seconds since 1970.",
-            ("listener",),
-            {(name,): tls.expires.timestamp() for name, tls in self._components.certificates.items()},
-        )
-        return iter((expiries,) if self._components.certificates else ())
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:
@@ -340,6 +321,15 @@ def _disk(m: Status) -> Iterator[Metric]:
     )
 
 
+def _sync_times(syncs: Mapping[str, Histogram]) -> Iterator[Metric]:
+    if "log" in syncs:
+        text = "How long the disk takes to make writes to the log durable."
+        yield _histogram("etcd_disk_wal_fsync_duration_seconds", text, (), {(): syncs["log"]})
+    if "snapshots" in syncs:
+        text = "How long the disk takes to make a file of a snapshot durable."
+        yield _histogram("etcd_snap_fsync_duration_seconds", text, (), {(): syncs["snapshots"]})
+
+
 def _loop(m: Status, collector_stats: CollectorStats | None) -> Iterator[Metric]:
     if m.loop is not None:
         yield _gauge(
@@ -363,7 +353,7 @@ def _loop(m: Status, collector_stats: CollectorStats | None) -> Iterator[Metric]
 
 
 def _agreement(m: Status) -> Iterator[Metric]:
-    """Yield what the checks of state and files have found."""
+    """Yield what the comparisons of the members' states have found."""
     if m.digest is not None:
         yield _counter(
             "zconsensus_state_alarms_total",

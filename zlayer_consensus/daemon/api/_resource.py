@@ -85,7 +85,7 @@ def client_resource(
     admin = AdminApi(node, components, clients)
     router.add(admin)
     router.add(MetricsApi(NodeCollector(node, machine, components), clock))
-    router.add(BackupApi(node, machine, clock))
+    router.add(BackupApi(node, clock))
     slots = () if components.site is None else (components.site.limits.reserved // 4,)
     router.add(EventsApi(node, clock, components, *slots))
     pages = errors.resource(not_found()) if pages is None else pages

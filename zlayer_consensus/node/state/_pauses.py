@@ -45,9 +45,7 @@ class Pauses(Part):
                     output.append(data)
                 if delay or clock.seconds() >= end:
                     waited = True
-                    await self._lifecycle.sleep(
-                        delay
-                    )  # without the rest that other background work takes: callers wait
+                    await self._lifecycle.sleep(delay)  # no rest as in other background work: callers wait
                     if self._applied.index != index:
                         raise CancelledError
                     end = clock.seconds() + SLICE_SECONDS

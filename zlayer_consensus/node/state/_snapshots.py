@@ -24,6 +24,7 @@ from ...storage import FunctionStateMachine
 from ...storage.interfaces import ISnapshotWriter, IStateMachineStore
 from .._context import NodeContext, Part
 from .._driver import Driver
+from .._lifecycle import end_all
 from .._problems import SNAPSHOT_FAILED, Found
 from .._replies import describe
 from ._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
@@ -61,7 +62,6 @@ class SnapshotBuilder(Part):
         self._space = space
         self._pauses = pauses
         self._rest_until = 0.0
-        self._chunk_sizes = node.chunk_sizes
         self.count_anew()
         self._task: Deferred[int | None] | None = None
         self._waiters: list[Deferred[None]] = []
@@ -126,7 +126,7 @@ class SnapshotBuilder(Part):
         )
         self.count_anew()
         # The state is captured here: in one step, or while nothing is applied. It is read later, in slices.
-        machine, sessions = applied.machine, applied.sessions.snapshot(self._chunk_sizes.session_bytes)
+        machine, sessions = applied.machine, applied.sessions.snapshot(self._node.chunk_sizes.session_bytes)
         try:
             with _saving(applied.index):
                 chunks = _Joined(sessions, self._capture(machine), applied.index)
@@ -219,13 +219,7 @@ class SnapshotBuilder(Part):
             self._back_off = 1
             self._problems.resolve(SNAPSHOT_FAILED)
         self._space.snapshot_ended(covered, failed=isinstance(error, StorageFull | SnapshotFailed))
-        for waiter in waiters:
-            if waiter.called:
-                continue
-            if error is None:
-                waiter.callback(None)
-            else:
-                waiter.errback(error)
+        end_all(waiters, None if error is None else Failure(error))
 
     def _postpone(self, error: StorageFull | SnapshotFailed) -> None:
         """Report that the snapshot failed, and try again later."""
@@ -245,12 +239,7 @@ class SnapshotBuilder(Part):
 def _end_of(removal: Deferred[None]) -> Deferred[None]:
     """Return a Deferred that fires when the removal has ended. Cancelling it does not cancel the removal."""
     end: Deferred[None] = Deferred()
-
-    def ended(_: object) -> None:
-        if not end.called:
-            end.callback(None)
-
-    _ = removal.addBoth(ended)
+    _ = removal.addBoth(lambda _: end_all([end], None))
     return end
 
 
