@@ -14,10 +14,9 @@ import attrs
 from attrs import evolve
 from msgspec import to_builtins
 from twisted.internet.defer import Deferred, gatherResults
-from twisted.internet.interfaces import IDelayedCall, IPushProducer
+from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
-from zope.interface import implementer
 
 from ...errors import IncarnationMismatch, Overloaded
 from ...network import Event
@@ -27,6 +26,7 @@ from ._components import Components
 from ._http import Options, reply_json, to_json
 from ._routes import HEALTH, STATUS, route
 from ._status import store_status
+from ._streams import Outflow
 
 _INTERVAL: Final = 1.0
 """Seconds between polls of the members."""
@@ -99,7 +99,7 @@ class EventsApi:
         request.setHeader(b"x-accel-buffering", b"no")  # nginx would buffer the stream
         if request.method == b"HEAD":
             return b""
-        watcher = _Watcher(request)
+        watcher = _Watcher(request, self._clock)
         self._watchers.append(watcher)
         try:
             watcher.send(b": the state of the cluster, once a second\n\n")
@@ -217,19 +217,16 @@ class _MemberState:
             self.at, self.status, self.silence = clock.seconds(), reply[0], ""
 
 
-@implementer(IPushProducer)
-class _Watcher:
+class _Watcher(Outflow):
     """A client of the event stream. Nothing is written while it is not reading, so nothing piles up."""
 
-    def __init__(self, request: Any) -> None:
+    def __init__(self, request: Any, clock: Any) -> None:
+        super().__init__(request, clock)
         self.gone: Deferred[None] = Deferred()
         """Cancelled when the client disconnects."""
         self.events = 0
         """The total number of events when it was last sent any."""
-        self.paused = False
         self._skipped = 0
-        self._request = request
-        request.registerProducer(self, True)
 
     def send(self, data: bytes) -> None:
         """Write to the client."""
@@ -241,22 +238,6 @@ class _Watcher:
         self._skipped += 1
         if self._skipped == _MAX_SKIPPED:
             self._request.channel.transport.abortConnection()
-
-    def pauseProducing(self) -> None:
-        """Write nothing: the socket's buffer is full."""
-        self.paused = True
-
-    def resumeProducing(self) -> None:
-        """Write again."""
-        self.paused = False
-
-    def stopProducing(self) -> None:
-        """Do nothing: when the client disconnects, ``gone`` is cancelled."""
-
-    def close(self) -> None:
-        """Unregister from the request."""
-        if self._request.channel is not None:  # otherwise the connection is closed already
-            self._request.unregisterProducer()
 
 
 def _message(event: str, data: Any) -> bytes:

@@ -59,9 +59,9 @@ def reply(request: IRequest, status: int, body: bytes, content_type: bytes, head
     return body
 
 
-def reply_json(request: IRequest, value: Any, headers: Headers | None = None) -> bytes:
+def reply_json(request: IRequest, value: Any) -> bytes:
     """Set up a JSON response, and return its body, which ends with a newline for terminals."""
-    return reply(request, 200, to_json(value), b"application/json", headers)
+    return reply(request, 200, to_json(value), b"application/json")
 
 
 def to_json(value: Any) -> bytes:
