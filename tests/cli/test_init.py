@@ -18,6 +18,7 @@ from zlayer_consensus.daemon.config._effective import effective_config
 from zlayer_consensus.daemon.config._model import NodeConfig
 from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.kv import Right
+from zlayer_consensus.status import ClientRights
 
 
 class InitTests(CliTestCase):
@@ -47,7 +48,7 @@ class InitTests(CliTestCase):
 
     def test_operator_by_default(self) -> None:
         """A cluster that other machines reach requires tokens, and with tokens somebody must be able to administer."""
-        everything = {"read": [""], "write": [""], "administer": True}
+        everything = ClientRights(read=("",), write=("",), administer=True)
         for at, (arguments, names) in enumerate(
             (
                 (("a=10.0.0.1",), {"operator"}),

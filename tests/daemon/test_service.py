@@ -218,7 +218,7 @@ class ExitCodeTests(SynchronousTestCase):
     def test_says_what_to_do(self) -> None:
         self.assertIn("replace the member", explain(errors.IncarnationMismatch(1, "aa", "bb"))[1])
         self.assertIn("new id", explain(errors.NodeRemoved(1))[1])
-        self.assertIn("nothing was changed", explain(errors.StorageCorrupt("f", 1, "x"))[1])
+        self.assertIn("never delete it", explain(errors.StorageCorrupt("f", 1, "x"))[1])
         self.assertIn("make room", explain(errors.StorageFull("write", "f", "ENOSPC"))[1])
 
 
