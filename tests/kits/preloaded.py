@@ -30,7 +30,6 @@ def _preload() -> None:
         "twisted.scripts.twistd",
         "twisted.web.template",
         "werkzeug.test",
-        "zlayer_consensus.daemon.process._clock",
         "zlayer_consensus.daemon._process_service",
         "zlayer_consensus.daemon.service",
         "zlayer_consensus.tls._credentials",
