@@ -9,7 +9,7 @@ from typing import Any
 from unittest import skipIf
 
 import pytest
-from twisted.internet import reactor
+from twisted.internet import reactor, udp
 from twisted.internet.defer import DeferredQueue, gatherResults
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import TestCase
@@ -91,6 +91,15 @@ class EmbeddedTests(Members, TestCase):
 
     async def test_udp_port_in_use(self) -> None:
         [service] = self.services(1)
+        create_socket = udp.Port.createInternetSocket
+
+        def closed_after_the_test(port: udp.Port) -> socket.socket:
+            # Twisted leaves a socket that it cannot bind to the garbage collector, whose warning fails a later test.
+            created: socket.socket = create_socket(port)
+            self.addCleanup(created.close)
+            return created
+
+        self.patch(udp.Port, "createInternetSocket", closed_after_the_test)
         with socket.socket(type=socket.SOCK_DGRAM) as other:
             other.bind(("127.0.0.1", self.ports[0]))
             service.startService()
