@@ -107,6 +107,19 @@ class RevocationTests(SynchronousTestCase):
         turn(clock)
         self.assertEqual(sum(link.open for link in links), 0)
 
+    def test_connection_that_waits_to_be_aborted_passes_no_data(self) -> None:
+        other, clock = self.peer(self.two), Clock()
+        links = [Link(other, self.tls, clock) for _ in range(ABORTS_PER_TURN + 1)]
+        self.revoke(self.two)
+        self.tls.refresh()
+        [link] = [link for link in links if link.open]
+        received: list[bytes] = []
+        self.patch(link.ends[1].wrappedProtocol, "dataReceived", received.append)
+        for end in link.ends:
+            end.write(bytes(70_000))
+        link.ends[1].dataReceived(link.wires[0].value())
+        self.assertEqual((len(received), len(link.wires[1].value())), (0, 0))
+
     def test_no_data_arrives_afterwards(self) -> None:
         """The transport reports the end of the connection only in a later turn."""
         link = self.links(self.two)[0]

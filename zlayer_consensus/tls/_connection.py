@@ -95,6 +95,8 @@ class TlsConnection(SSL.Connection):
         self._over = False
         self._needs_input = False
         """Whether decrypting more requires more input."""
+        self.is_revoked = False
+        """If set, all data is discarded in both directions, because the connection is about to be aborted."""
 
     def attach(self, protocol: TLSMemoryBIOProtocol, reactor: IReactorTime) -> None:
         """Set the protocol that uses this connection, and abort it if the handshake times out."""
@@ -128,8 +130,14 @@ class TlsConnection(SSL.Connection):
 
     def bio_write(self, buf: Any) -> int:
         """Add received bytes."""
+        if self.is_revoked:
+            return len(buf)
         self._needs_input = False
         return super().bio_write(buf)
+
+    def send(self, buf: Any, flags: int = 0) -> int:
+        """Encrypt data; return the number of bytes taken."""
+        return len(buf) if self.is_revoked else super().send(buf, flags)
 
     def recv(self, bufsiz: int, flags: int | None = None) -> bytes:
         """Return the data of all records that have arrived, up to a size.

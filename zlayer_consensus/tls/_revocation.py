@@ -15,6 +15,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from ..admission import abort_all
 from ..errors import ConfigError
+from ._connection import TlsConnection
 from ._files import WatchedFiles, read_file
 
 _BEGIN: Final = b"-----BEGIN X509 CRL-----"
@@ -80,6 +81,7 @@ class Revocations:
         If it is missing, empty or damaged, the previous lists stay in force.
 
         :param clock: for a listener, whose connections may be too many to abort in one turn of the event loop.
+            They pass no more data while they wait.
         """
         before = self._file.content
         if not self._file.refresh() or self._file.content == before:
@@ -90,11 +92,14 @@ class Revocations:
             for connection, serials in self._connections.items()
             if any(serial[1] in numbers and self._has(serial) for serial in serials)
         ]
-        if clock is None:
-            for connection in revoked:
+        later: list[TlsConnection] = []
+        for connection in revoked:
+            if clock is not None and isinstance(connection, TlsConnection):
+                connection.is_revoked = True
+                later.append(connection)
+            else:
                 connection.abort()
-        else:
-            _ = abort_all(clock, revoked, lambda connection: connection.abort())
+        _ = abort_all(clock, later, TlsConnection.abort)
         return True
 
     def _has(self, serial: _Serial) -> bool:

@@ -15,7 +15,7 @@ from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus import errors
 from zlayer_consensus.admission import ABORTS_PER_TURN
-from zlayer_consensus.daemon.api import _etcd
+from zlayer_consensus.daemon.api import _access, _etcd
 from zlayer_consensus.kv import MAX_KEY_BYTES, MAX_LEASES, Client, Right
 
 ALL = {"key": "AA==", "range_end": "AA=="}
@@ -529,6 +529,17 @@ class RightsTests(EtcdCase):
         self.assertFalse(other.aborted)
         [line] = [line for line in lines if "Abort" in line]
         self.assertIn(f"{ABORTS_PER_TURN + 2} open requests of client alice", line)
+
+    def test_watch_that_waits_to_be_aborted_gets_no_more_events(self) -> None:
+        self.patch(_access, "abort_all", lambda *_arguments: None)  # thousands of others are aborted first
+        wire, writer = self.watch("alice", self.alice), self.add("alic")
+        (self.directory / "alice").write_text("")
+        self.clients.refresh()
+        self.call("kv/put", {"key": b64("alice")}, writer)
+        self.cluster.run(0.5)
+        self.assertEqual(len(wire.messages), 1, "only the message that it was created")
+        wire.hang_up()
+        self.assertEqual(self.stores[self.node.node_id].watches, 0)
 
     def test_token_that_moves_to_another_client_ends_its_watches(self) -> None:
         wires = self.watch("alice", self.alice), self.watch("bob", self.bob)

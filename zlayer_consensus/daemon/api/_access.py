@@ -34,10 +34,12 @@ class Principal:
     """The client behind a request.
 
     :param refused: logs a refusal, and returns it.
+    :param is_revoked: whether the token was revoked while the request was open. The request is about to be aborted.
     """
 
     client: Client
     refused: Callable[[ApiError], ApiError]
+    is_revoked: bool = False
 
     def need(self, right: Right) -> None:
         """Check that the client has a right for all keys.
@@ -123,7 +125,7 @@ class Gate:
         self._clients = clients
         self._clock = clock
         self._refusals = RefusalLog(self._log, clock.seconds)
-        self._open: dict[Any, tuple[Head, Client]] = {}
+        self._open: dict[Any, tuple[Head, Principal]] = {}
         """The unfinished requests passed to :meth:`follow`, with their clients."""
         self.revocations = 0
         """Counts token revocations. An earlier admission stays valid as long as this is unchanged."""
@@ -161,7 +163,7 @@ class Gate:
     def follow(self, request: Any, head: Head, principal: Principal) -> None:
         """Abort an admitted request if its token is revoked before it ends, as a stream or a backup may take long."""
         if self._clients and principal.client is not NOBODY:
-            self._open[request] = head, principal.client
+            self._open[request] = head, principal
             _ = request.notifyFinish().addBoth(self._ended, request)
 
     def follow_stream(self, head: Head, principal: Principal, request: Any) -> None:
@@ -193,12 +195,13 @@ class Gate:
         self.revocations += 1
         owners: dict[bytes, Client | None] = {}  # thousands of requests may have the same token
         revoked: dict[Any, str] = {}
-        for request, (head, client) in self._open.items():
+        for request, (head, principal) in self._open.items():
             if authorization := head.header(b"authorization"):
                 if authorization not in owners:
                     owners[authorization] = self.identify(head)
-                if owners[authorization] is not client:
-                    revoked[request] = client.name
+                if owners[authorization] is not principal.client:
+                    principal.is_revoked = True
+                    revoked[request] = principal.client.name
         for name, count in Counter(revoked.values()).items():
             text = "Aborting {count} open requests of client {name}, whose token is revoked"
             self._log.warn(text, count=count, name=name)

@@ -77,7 +77,7 @@ class EtcdApi:
 
     def _stream(self, head: Head, principal: Principal, timeout: float | None = STALL_TIMEOUT) -> Stream:
         on_start = partial(self._gate.follow_stream, head, principal)
-        return Stream(self._clock, on_start, partial(self._aborted, head), timeout)
+        return Stream(self._clock, on_start, partial(self._aborted, head), lambda: principal.is_revoked, timeout)
 
     def _aborted(self, head: Head, error: BaseException | None) -> None:
         if not isinstance(error, TimeoutError):

@@ -86,6 +86,7 @@ class Stream(Resource):
     :param on_start: called with the twisted.web request before the first part is written.
     :param on_abort: called with an error that came after the first part. The connection is aborted then, since only an
         incomplete body can still tell the client.
+    :param is_revoked: returns whether the client must get no more data, because its connection is about to be aborted.
     :param timeout: seconds for which the client may read nothing; None for no limit.
     """
 
@@ -96,6 +97,7 @@ class Stream(Resource):
         clock: IReactorTime,
         on_start: Callable[[Any], object],
         on_abort: Callable[[BaseException | None], object],
+        is_revoked: Callable[[], bool],
         timeout: float | None = STALL_TIMEOUT,
     ) -> None:
         super().__init__()
@@ -104,6 +106,7 @@ class Stream(Resource):
         self._clock = clock
         self._on_start = on_start
         self._on_abort = on_abort
+        self._is_revoked = is_revoked
         self._timeout = timeout
         self._response: Deferred[Response] = Deferred(self._cancel)
         self._task: Deferred[bytes] | None = None
@@ -127,6 +130,8 @@ class Stream(Resource):
             self.started, self._rendered = True, Deferred()
             self._response.callback(self)
             await self._rendered
+        if self._is_revoked():
+            await Deferred[None]()  # until the abort cancels the task
         assert self._outflow is not None
         self._request.write(data)
         del data  # the connection has a copy, which counts towards the site's limit on memory
