@@ -69,6 +69,11 @@ class InitTests(CliTestCase):
                 self.assertEqual(clients.rights()["operator"], everything)
                 self.assertIn(str(self.root / str(at) / "tokens" / "operator"), said)
 
+    def test_output_names_the_token_of_every_new_client(self) -> None:
+        said = self.init("a", "--token", "shop", "--token", "prometheus:")
+        for name in ("shop", "prometheus", "operator"):
+            self.assertEqual(said.count(str(self.root / "cluster" / "tokens" / name)), 1)
+
     def test_all_nodes_on_this_machine(self) -> None:
         self.init("a", "b", "c")
         self.assertIsNone(self.config("c").clients)

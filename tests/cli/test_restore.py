@@ -178,6 +178,13 @@ class RestoreSurvivorsTests(CliTestCase):
         config = self.of_kind("entry", "dump", self.out / "beta" / "data", "--type", "config")[-1]["config"]
         self.assertEqual([each["peer"] for each in config["members"]], ["127.0.0.1:7101", "127.0.0.1:7102"])
 
+    def test_existing_folder_is_refused_without_advice_on_certificates(self) -> None:
+        """The folder may have the last copy of the data, and a new certificate would not help."""
+        (self.out / "a").mkdir(parents=True)
+        said = self.restore("--node", "a", "--yes", exit_code=2).output
+        self.assertIn(f"exists already; move it out of {self.out}, and do not delete it", said)
+        self.assertNotIn("certificate", said)
+
     def test_directory_of_init_keeps_its_authority_and_tokens(self) -> None:
         self.run_program("init", self.out, "a=10.0.0.1", "--token", "shop")
         self.assertIn("exists already", self.restore("--node", "a=10.0.0.1", "--yes", exit_code=2).output)

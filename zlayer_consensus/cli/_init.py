@@ -348,9 +348,10 @@ class Setup:
         self._clients = clients
         for folder in map(self.folder, self.nodes):
             if os.path.lexists(folder):
-                raise click.UsageError(
-                    f"{folder} exists already; move it away, or renew the certificate in it with zconsensus certs"
-                )
+                advice = "move it away, or renew the certificate in it with zconsensus certs"
+                if restored:
+                    advice = f"move it out of {directory}, and do not delete it if it has data of the old cluster"
+                raise click.UsageError(f"{folder} exists already; {advice}")
 
     def folder(self, node: _Node) -> str:
         """Return the folder with a node's files."""
@@ -411,7 +412,11 @@ class Setup:
                     lines.append(f'    tar -C {folder} --exclude=./data -c . | {ssh} "$start"')
                 else:
                     lines.append(f'  tar -C {folder} -c . | {ssh} "$start"')
-        if unrestricted := [each.name for each in self._clients if each.read == each.write == [""] and each.administer]:
+        unrestricted = [each.name for each in self._clients if each.read == each.write == [""] and each.administer]
+        for client in self._clients:
+            if client.name not in unrestricted:
+                lines.append(f"The token of {client.name} is in {os.path.join(self._directory, 'tokens', client.name)}")
+        if unrestricted:
             tokens = ", ".join(os.path.join(self._directory, "tokens", name) for name in unrestricted)
             lines.append(f"With these tokens, a client may do anything; keep them for operators: {tokens}")
         if join:

@@ -194,7 +194,7 @@ def _no_response(response: Response, subject: str, follows: str = "") -> Finding
         return Finding(ExitCode.UNAVAILABLE, subject, f"refuses to report its status: {response.error}", "", remedy)
     remedy = "on its machine: zconsensus doctor --config /etc/zconsensus/node.toml, and journalctl -u zconsensus"
     if is_loopback(response.address):
-        remedy = "with the configuration file of this node: zconsensus doctor --config FILE; and see its log"
+        remedy = "see its log, and run zconsensus doctor --config FILE with its configuration file"
     return Finding(ExitCode.UNAVAILABLE, subject, f"does not respond: {_reason(response)}", follows, remedy)
 
 
