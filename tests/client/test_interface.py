@@ -684,6 +684,16 @@ class ConnectionLimitTests(StoreTestCase):
         self.wait(4)
         self.assertTrue(holder.held)
 
+    def test_keepalives_of_long_leases_at_a_silent_node_do_not_delay_a_short_one(self) -> None:
+        self.patch(_caller, "_KEEPALIVES", 2)
+        client = self.make()
+        leases = [self.result(client.lease(24).grant()) for _ in range(2)]
+        self.wait(7.2)
+        holder = self.result(client.lock(b"x", ttl=3).acquire())
+        self.frozen.add(self.home.node_id)
+        self.wait(4.5)
+        self.assertEqual([holder.held, *(lease.alive for lease in leases)], [True] * 3)
+
     def test_close_fails_all_calls_that_wait_for_a_connection(self) -> None:
         """There are more of them than Python allows nested calls."""
         reads = [self.client.get(b"a") for _ in range(1100)]

@@ -41,6 +41,9 @@ _CONNECT_TIMEOUT: Final = 5.0
 _CALLS: Final = 64
 """How many requests are in progress at a time, apart from keepalives and watches."""
 _KEEPALIVES: Final = 64
+_SHORT_SILENCE: Final = 1.0
+"""Keepalives that allow fewer seconds of silence have slots of their own. The others could occupy all slots at a silent
+node for longer than a short lease lasts."""
 _IDLE_CONNECTIONS: Final = 64
 _IDLE_TIMEOUT: Final = 50.0
 """Seconds. Nodes close idle connections after 75, and a request that races with that would have an unknown outcome."""
@@ -106,8 +109,8 @@ class Caller:
     ) -> None:
         self.cluster_id = cluster_id
         self.closed = False
-        self.slots = Slots(_CALLS)
-        self.urgent_slots = Slots(_KEEPALIVES)
+        self._call_slots = Slots(_CALLS)
+        self._short_lease_slots, self._long_lease_slots = Slots(_KEEPALIVES), Slots(_KEEPALIVES)
         self._reactor = reactor
         self._clock = clock
         self._token = token
@@ -120,6 +123,12 @@ class Caller:
         """Keyed by host, because with TLS each host must present its own certificate."""
         self._pending: dict[Deferred[Any], Callable[[], object]] = {}
         """The requests and pauses in progress, each with a function that ends it."""
+
+    def slots_for(self, request: Request) -> Slots:
+        """Return the slots of which a request needs one."""
+        if not request.silence:
+            return self._call_slots
+        return self._short_lease_slots if request.silence < _SHORT_SILENCE else self._long_lease_slots
 
     def call(
         self,

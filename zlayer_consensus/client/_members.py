@@ -110,7 +110,7 @@ class Members:
         def timed_out(_result: object, _seconds: float) -> None:
             raise DeadlineExceeded("the wait for other calls of this client", timeout)
 
-        slots = self._caller.urgent_slots if request.silence else self._caller.slots
+        slots = self._caller.slots_for(request)
         turn, left = slots.acquire(), timeout
         if not turn.called:
             end = self._clock.seconds() + timeout
