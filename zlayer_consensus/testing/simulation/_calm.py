@@ -339,7 +339,8 @@ class Calm:
         due_ms, now_ms = leader.replica.machine.next_timer(), core.elapsed_ms
         if due_ms is None or due_ms - now_ms > _NEVER_MS:
             return False
-        skipped = max(0.0, (due_ms - now_ms) / 1000 - 1)
+        remaining = max(0.0, (due_ms - now_ms) / 1000)
+        skipped = max(0.0, remaining - 1)
         self._working.skip(skipped)
         leader.inside.age(skipped)
         self._context.timers_held = False
@@ -351,7 +352,7 @@ class Calm:
             timers = {node_id: machines[node_id].next_timer() for node_id in sorted(members)}
             return [node_id for node_id, next_ms in timers.items() if next_ms is not None and next_ms <= due_ms]
 
-        limit = self._limit()
+        limit = self._limit() + self._slow * (remaining - skipped)
         if not timeline.run(timeline.now + limit, lambda: not waiting(), self._config.election_timeout_max / 4):
             text = f"the timer at {due_ms} ms is still due at nodes {waiting()} after {limit:.3f} s"
             raise self._checker.violated("liveness", f"{text}: it has not fired, or on_timer has not removed it")
