@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
@@ -13,7 +13,7 @@ from OpenSSL import SSL, crypto
 from twisted.internet.interfaces import IProtocolFactory, IReactorTime, IStreamClientEndpoint
 from twisted.logger import Logger
 
-from ..admission import RefusalLog
+from ..admission import RefusalLog, abort_all
 from ..errors import ConfigError
 from ._chains import (
     first_to_expire,
@@ -161,10 +161,21 @@ class ListenerTls:
         before = self._loaded
         if self._files.refresh(self._check_replacement):
             self._replaced(before)
-        if self._revocations.refresh(self._reactor):
+        if self._revocations.refresh(self._abort_revoked):
             text = "{path} is in force for {callers} from now on; it revokes {count} certificates"
             _log.info(text, path=self.crl, callers=self.callers, count=self.revoked)
         return self.problem
+
+    def _abort_revoked(self, connections: Sequence[Connection]) -> None:
+        """Abort TLS connections over several turns of the event loop. They pass no more data while they wait."""
+        later: list[TlsConnection] = []
+        for connection in connections:
+            if self._reactor is not None and isinstance(connection, TlsConnection):
+                connection.is_revoked = True
+                later.append(connection)
+            else:
+                connection.abort()
+        _ = abort_all(self._reactor, later, TlsConnection.abort)
 
     def listen(self, factory: IProtocolFactory, reactor: IReactorTime) -> IProtocolFactory:
         """Return a factory for the listener's port, which wraps the protocols of ``factory`` in TLS.

@@ -11,11 +11,8 @@ from typing import Any, Final, Protocol, TypeAlias
 from weakref import WeakKeyDictionary
 
 from cryptography import x509
-from twisted.internet.interfaces import IReactorTime
 
-from ..admission import abort_all
 from ..errors import ConfigError
-from ._connection import TlsConnection
 from ._files import WatchedFiles, read_file
 
 _BEGIN: Final = b"-----BEGIN X509 CRL-----"
@@ -30,6 +27,11 @@ class Connection(Protocol):
 
     def abort(self) -> None:
         """End the connection at once, if it is still open."""
+
+
+def _abort_now(connections: Sequence[Connection]) -> None:
+    for connection in connections:
+        connection.abort()
 
 
 class Revocations:
@@ -75,13 +77,12 @@ class Revocations:
         self._connections.setdefault(connection, []).append(serial)
         return not self._has(serial)
 
-    def refresh(self, clock: IReactorTime | None = None) -> bool:
+    def refresh(self, abort: Callable[[Sequence[Connection]], None] = _abort_now) -> bool:
         """Read the file if it has changed, and abort the connections that it revokes; return whether it is different.
 
         If it is missing, empty or damaged, the previous lists stay in force.
 
-        :param clock: for a listener, whose connections may be too many to abort in one turn of the event loop.
-            They pass no more data while they wait.
+        :param abort: is called with these connections. By default, all are aborted at once.
         """
         before = self._file.content
         if not self._file.refresh() or self._file.content == before:
@@ -92,14 +93,7 @@ class Revocations:
             for connection, serials in self._connections.items()
             if any(serial[1] in numbers and self._has(serial) for serial in serials)
         ]
-        later: list[TlsConnection] = []
-        for connection in revoked:
-            if clock is not None and isinstance(connection, TlsConnection):
-                connection.is_revoked = True
-                later.append(connection)
-            else:
-                connection.abort()
-        _ = abort_all(clock, later, TlsConnection.abort)
+        abort(revoked)
         return True
 
     def _has(self, serial: _Serial) -> bool:
