@@ -227,14 +227,17 @@ class IStateDigest(Interface):
         "compared. Change it whenever a new version of the application computes a different digest for the same state."
     )
 
-    def state_digest() -> bytes:
+    def state_digest() -> bytes | Deferred[bytes]:
         """Return 1 to 64 bytes that are equal for equal states, and differ for different ones, as a hash does.
 
         States count as equal if they result from the same entries, whether these were applied or restored from a
         snapshot.
 
         Called at the entries that the leader appends for a comparison. It blocks the node, so update the digest in
-        ``apply``. If it raises, or returns anything else, the node reports that, and keeps running.
+        ``apply``, or return a Deferred. Commands are applied while the Deferred is pending, and must not affect its
+        result. The node cancels it if it no longer needs it.
+
+        If the method fails, or returns anything else, the node reports that, and keeps running.
         """
 
 

@@ -131,6 +131,8 @@ class Digests(Part):
         machine = self._state.machine
         if IStateDigest.providedBy(machine):
             digest: object = machine.state_digest()
+            if isinstance(digest, Deferred):
+                digest = await digest
         else:
             [digest], _ = await self._pauses.run("a digest", machine.digest_steps())
         if not isinstance(digest, bytes) or not 0 < len(digest) <= MAX_DIGEST_BYTES:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SkipTest
 from zope.interface.verify import verifyObject
@@ -108,12 +108,7 @@ class StateMachineContract(Base):
 
     def result_of(self, waiting: Deferred[Any]) -> Any:
         """Return the result of a Deferred that has fired, or raise its error."""
-        results: list[Any] = []
-        _ = waiting.addBoth(results.append)
-        self.assertEqual(len(results), 1, "the machine's calls must complete at once here")
-        if isinstance(results[0], Failure):
-            results[0].raiseException()
-        return results[0]
+        return result_now(waiting)
 
     def halves(self) -> tuple[list[Any], list[Any]]:
         """Return the commands in two halves."""
@@ -281,15 +276,27 @@ class StateMachineContract(Base):
         for index, command in enumerate(self.commands(), 1):
             for each in (machine, replica):
                 self.run_commands(each, [command], index)
-            digest, state = _digest(machine), self.state_of(machine)
+            digest, state = digest_of(machine), self.state_of(machine)
             self.assertTrue(1 <= len(digest) <= 64, digest)
-            self.assertEqual(digest, _digest(replica))
+            self.assertEqual(digest, digest_of(replica))
             self.assertEqual(states.setdefault(digest, state), state, "two states have one digest")
             restored = self.make_machine()
             self.restore_into(restored, list(machine.snapshot(self.version)))
-            self.assertEqual(_digest(restored), digest)
+            self.assertEqual(digest_of(restored), digest)
 
 
-def _digest(machine: Any) -> bytes:
-    digest: bytes = machine.state_digest()
+def digest_of(machine: Any) -> bytes:
+    """Return the digest of a machine that runs without threads."""
+    digest: bytes = result_now(maybeDeferred(machine.state_digest))
     return digest
+
+
+def result_now(value: Deferred[Any]) -> Any:
+    """Return the result of a Deferred that has fired, or raise its error."""
+    results: list[Any] = []
+    _ = value.addBoth(results.append)
+    if not results:
+        raise AssertionError("the machine's calls must complete at once here")
+    if isinstance(results[0], Failure):
+        results[0].raiseException()
+    return results[0]

@@ -12,13 +12,12 @@ from random import Random
 from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
 
 from ..._encoding._plain import PlainCodec
 from ...errors import ConversionError, DomainError
 from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, IWorkingDirectory, MemStateMachine
 from .._in_place import RULE, InPlaceCheck
-from ..contracts._state_machine import apply_as_nodes_do, restore_snapshot
+from ..contracts._state_machine import apply_as_nodes_do, restore_snapshot, result_now
 from ._actions import Action, Propose, ask
 from ._checker import Checker
 from ._scenario import Scenario, Version
@@ -342,9 +341,9 @@ class Ledger:
     def _replica(self, version: Version) -> Any:
         """Return a machine outside the cluster. A store gives it a working directory, if it needs one."""
         store = MemStateMachine(self._scenario.replica(version))
-        _now(store.open())
+        result_now(store.open())
         if IWorkingDirectory.providedBy(store.machine):
-            self._replicas.callback(lambda: _now(store.close()))
+            self._replicas.callback(lambda: result_now(store.close()))
         return store.machine
 
     def _replay(self, machine: Any) -> None:
@@ -390,7 +389,7 @@ class Ledger:
                 pieces = _snapshot(each, version)
                 if other.version is not source.version:  # the later version may write what the earlier one ignores
                     restored = self._replica(other.version)
-                    _now(restore_snapshot(restored, pieces))
+                    result_now(restore_snapshot(restored, pieces))
                     pieces = _snapshot(restored, version)
             except Exception as error:  # the application may raise anything
                 if other.version is source.version:
@@ -450,7 +449,7 @@ class Ledger:
             steps.append((self._read(machine), raw, context, self._apply(new, machine, raw, context)))
             taken += islice(pieces, 1)
         taken += pieces
-        _now(restore_snapshot(other, taken))
+        result_now(restore_snapshot(other, taken))
         for expected, raw, context, outcome in steps:
             self._compare_restored(expected, self._read(other), "from the restored machine")
             after = self._apply(new, other, raw, context)
@@ -473,7 +472,7 @@ class Ledger:
             if not getattr(machine, "restores_in_place", False):
                 self._compare_restored(before, self._read(machine), "while it is restored, before the last chunk")
 
-        _now(restore_snapshot(machine, chunks()))
+        result_now(restore_snapshot(machine, chunks()))
         if steps:
             self._compare_restored(steps[0][0], self._read(machine), "from a machine that had another state before")
 
@@ -500,16 +499,6 @@ class Ledger:
         if _differ(expected, found):
             text = f"{short(expected)} is read before a snapshot, but {short(found)} {where}"
             raise self._checker.violated("snapshot", text)
-
-
-def _now(value: Deferred[Any]) -> Any:
-    """Return the result of a Deferred that has fired, or raise its error."""
-    results: list[Any] = []
-    _ = value.addBoth(results.append)
-    [result] = results
-    if isinstance(result, Failure):
-        result.raiseException()
-    return result
 
 
 def _seen(read: Callable[[Any], Any], machine: IStateMachine) -> Any:

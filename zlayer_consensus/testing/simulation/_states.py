@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from ..._encoding._plain import MAPPINGS, shown
 from ..._encoding.typed._compare import contents
 from ...storage import FunctionStateMachine, IStateDigest, IStateTimers
+from ..contracts._state_machine import digest_of
 
 
 class Summary(NamedTuple):
@@ -39,7 +40,7 @@ def summarize(machine: Any) -> Summary:
     if isinstance(machine, FunctionStateMachine):
         return Summary("state", b"".join(machine.digest_steps()), timer)
     if IStateDigest.providedBy(machine):
-        return Summary(f"digest {machine.digest_kind}", machine.state_digest(), timer)
+        return Summary(f"digest {machine.digest_kind}", digest_of(machine), timer)
     return Summary("", b"", timer)
 
 
