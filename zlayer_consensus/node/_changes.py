@@ -41,7 +41,7 @@ class TimerFired:
 class SnapshotRestored:
     """A snapshot has replaced the state. The changes that led to it are not reported, so read the state again.
 
-    It is also reported after the state machine's ``on_new_cluster``; see :ref:`new-cluster`.
+    It is also reported after the state machine's ``on_version`` and ``on_new_cluster``; see :ref:`new-cluster`.
 
     :param index: the index of the last entry that the snapshot includes.
     """

@@ -19,6 +19,7 @@ from .interfaces import ISnapshotWriter as ISnapshotWriter
 from .interfaces import IStateDigest as IStateDigest
 from .interfaces import IStateMachine as IStateMachine
 from .interfaces import IStateMachineStore as IStateMachineStore
+from .interfaces import IStateThreads as IStateThreads
 from .interfaces import IStateTimers as IStateTimers
 from .interfaces import IWorkingDirectory as IWorkingDirectory
 from .interfaces import Manifest as Manifest

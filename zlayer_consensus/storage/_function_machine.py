@@ -13,7 +13,7 @@ from zope.interface.verify import verifyObject
 
 from .._encoding._shapes import Shape
 from .._encoding.typed import StateCodec, is_class_type
-from .interfaces import ApplyContext, IStateMachine, IStateTimers, IWorkingDirectory
+from .interfaces import ApplyContext, IStateMachine, IStateThreads, IStateTimers, IWorkingDirectory
 
 _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
 
@@ -228,12 +228,14 @@ def _verified(machine: Any) -> IStateMachine:
             f"{type(machine).__qualname__} does not provide IStateMachine: put @implementer(IStateMachine) on its "
             "class, or give an initial state and an apply function"
         )
-    for contract in (IStateMachine, IWorkingDirectory):
+    for contract in (IStateMachine, IStateThreads, IWorkingDirectory):
         try:
             if contract.providedBy(machine):
                 verifyObject(contract, machine)
         except Invalid as error:
             raise TypeError(f"{type(machine).__qualname__} does not implement {contract.__name__}: {error}") from error
+    if hasattr(machine, "on_version") and not callable(machine.on_version):
+        raise TypeError("a state machine needs a function on_version(context), or no such attribute")
     if hasattr(machine, "on_new_cluster"):
         _check_callback("a state machine needs", "on_new_cluster", machine.on_new_cluster, "context")
     if IStateTimers.providedBy(machine):

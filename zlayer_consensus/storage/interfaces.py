@@ -6,7 +6,7 @@ Deferred that these methods return only stops waiting for the result; the operat
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import Attribute, Interface
 
 from ..raft import ClusterId, Entry, Incarnation, LogId, LogWrite, OptionalId, RecoveredState, RunId, SnapshotPoint
+from ._executor import IExecutor
 from .files import DiskSpace
 
 __all__ = [
@@ -25,6 +26,7 @@ __all__ = [
     "IStateDigest",
     "IStateMachine",
     "IStateMachineStore",
+    "IStateThreads",
     "IStateTimers",
     "IWorkingDirectory",
     "Identity",
@@ -176,6 +178,11 @@ class IStateMachine(Interface):
 
     It may also have a method ``on_new_cluster(context)``, which every replica calls at the first entry of a cluster
     that was restored. See :ref:`new-cluster`.
+
+    It may have a method ``on_version(context)``, which every replica calls at the cluster's first entry, and at each
+    entry that raises the cluster's version. ``context.version`` is the new one. The method may change the state, under
+    the rules of ``apply``; every exception stops the node. If it returns a Deferred, or is a coroutine, the node
+    applies nothing and starts no snapshot until that has ended, while heartbeats go on. Stale reads go on, too.
     """
 
     def apply(command: Any, context: ApplyContext) -> Any:
@@ -266,6 +273,20 @@ class IStateTimers(Interface):
         10 ms apart.
 
         :return: any value, for the node's subscribers. It is neither encoded nor copied.
+        """
+
+
+class IStateThreads(Interface):
+    """Lets a state machine run blocking work in threads. Optional, provided in addition to :class:`IStateMachine`."""
+
+    def use_threads(make_executor: Callable[[str], IExecutor]) -> None:
+        """Receive a source of threads. A :class:`FileStateMachine` with a ``reactor`` calls this when it is created.
+
+        Other stores do not call it, nor do ``Cluster`` and the simulator. The machine must then do its work at once, as
+        an :class:`InlineExecutor` does.
+
+        :param make_executor: returns a new executor, whose thread has the given name and starts with its first call.
+            The machine has to stop the executors that it has used, for example in :meth:`IWorkingDirectory.close`.
         """
 
 

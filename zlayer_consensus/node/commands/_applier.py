@@ -8,10 +8,18 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.python.failure import Failure
 
-from ...errors import ApplyFailed, ConsensusError, DomainError, InvariantBroken, LogCompacted, NodeStopped
+from ...errors import (
+    ApplyFailed,
+    ConsensusError,
+    DomainError,
+    InvariantBroken,
+    LogCompacted,
+    NodeStopped,
+    StorageFailed,
+)
 from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership, RaftCore
 from ...storage.interfaces import ApplyContext, ILogStore, IStateMachineStore
 from ...types import RaftTypes
@@ -28,7 +36,7 @@ from ._appended import AppendedProposals
 _MOMENT_SECONDS = 0.001
 """A slice that takes longer is the last one in its reactor turn. RPCs that arrive together each ask for a slice, and
 would otherwise block the reactor together."""
-_COMMAND, _DIGEST = int(EntryKind.COMMAND), int(EntryKind.DIGEST)
+_COMMAND, _CONFIG, _DIGEST = int(EntryKind.COMMAND), int(EntryKind.CONFIG), int(EntryKind.DIGEST)
 
 
 class Applier(Part):
@@ -74,6 +82,8 @@ class Applier(Part):
         self._paused = False
         """Whether nothing may be applied: a leader's snapshot is being installed, or the node stops."""
         self._reading = False
+        self._in_on_version = False
+        """Whether the machine's ``on_version`` has not ended yet."""
         self._fetched: Sequence[Entry] = ()
         """The entries that were last read from the log store. Slices apply them until none is left."""
         self._later = Timer(node.clock, self.pump)
@@ -140,6 +150,8 @@ class Applier(Part):
             index, term, kind, raw = entry
             if index != state.index + 1:
                 raise InvariantBroken(f"entry {index} was to be applied after {state.index}")
+            if kind == _CONFIG and not self._upgrade(entry):
+                return False
             state.time_ms, elapsed_ms, session, sequence, payload = entry.command()
             if elapsed_ms > state.elapsed_ms:
                 state.elapsed_ms = elapsed_ms
@@ -166,6 +178,9 @@ class Applier(Part):
         if entry.kind == EntryKind.COMMAND:
             return self._apply_once(entry, session, sequence, payload)
         if entry.kind == EntryKind.CONFIG:
+            if self._state.upgrading:
+                self._state.changed_at = entry.index
+                self._change = SnapshotRestored(entry.index) if self._observers.subscribers else None
             self._state.work_at(Membership.decode(payload))
         elif entry.kind == EntryKind.INITIAL:
             self._start_from(entry, payload)
@@ -179,6 +194,41 @@ class Applier(Part):
         elif entry.kind == EntryKind.NOOP and payload.startswith(NEW_CLUSTER):
             self._start_new_cluster(entry)
         return entry.index, True
+
+    def _upgrade(self, entry: Entry) -> bool:
+        """Call ``on_version`` if a configuration sets or raises the version; return whether it can be applied now."""
+        state = self._state
+        if state.upgrading or not hasattr(state.machine, "on_version"):
+            return not self._in_on_version
+        time_ms, elapsed_ms, _, _, payload = entry.command()
+        version = Membership.decode(payload).levels.application
+        if state.has_version and version <= state.version:
+            return True
+        state.upgrading = state.applying = self._in_on_version = True
+        state.holds += 1
+        context = ApplyContext(entry.index, time_ms, max(elapsed_ms, state.elapsed_ms), version)
+        work = maybeDeferred(state.machine.on_version, context)
+        state.applying = False
+        _ = work.addCallbacks(self._upgraded, self._upgrade_failed, errbackArgs=(entry, version))
+        if self._in_on_version and self._lifecycle.running:
+            text = "node {node} prepares its state for application version {version}; commands wait until it is done"
+            self._log.info(text, node=self._me.node_id, version=version)
+        return not self._in_on_version
+
+    def _upgraded(self, _result: object) -> None:
+        self._in_on_version = False
+        self._state.holds -= 1
+        if not self._pumping and self._lifecycle.running:
+            self._log.info("node {node} has prepared its state, and applies commands again", node=self._me.node_id)
+            self.pump_later()
+
+    def _upgrade_failed(self, failure: Failure, entry: Entry, version: int) -> None:
+        if not self._lifecycle.running:  # the machine has given up because the node stops
+            return
+        try:
+            failure.raiseException()
+        except BaseException as error:
+            self._lifecycle.fail(self._failed(entry, f"the change to application version {version}", error))
 
     def _start_from(self, entry: Entry, initial_state: bytes) -> None:
         """Start from the initial state that the cluster has recorded, if this release has another."""
@@ -269,11 +319,13 @@ class Applier(Part):
                 return refusal
         raise self._failed(entry, command, error) from error
 
-    def _failed(self, entry: Entry, what: str, error: BaseException) -> ApplyFailed:
+    def _failed(self, entry: Entry, what: str, error: BaseException) -> ConsensusError:
         """Log the exception of the application that is being handled; return the error that stops the node."""
         self._log.failure(
             "The application of node {node} failed at entry {index}", node=self._me.node_id, index=entry.index
         )
+        if isinstance(error, StorageFailed):  # the disk needs attention, not the application
+            return error
         return ApplyFailed(entry.index, entry.term, what, describe(error))
 
     def _apply_once(self, entry: Entry, session: int, sequence: int, payload: bytes) -> tuple[Any, bool]:
@@ -346,6 +398,8 @@ class Applier(Part):
 
         :raises StorageCorrupt: if the snapshot is damaged.
         """
+        while self._in_on_version:
+            await self._lifecycle.sleep(self._config.heartbeat_interval)
         point = await load_newest_snapshot(self._node, self._store, self._state)
         self.committed(point.last.index)
         self._digests.forget()

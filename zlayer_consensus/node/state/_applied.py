@@ -34,6 +34,7 @@ class AppliedState:
         "bytes",
         "changed_at",
         "elapsed_ms",
+        "has_version",
         "holds",
         "index",
         "machine",
@@ -41,6 +42,7 @@ class AppliedState:
         "sessions",
         "term",
         "time_ms",
+        "upgrading",
         "version",
     )
 
@@ -58,6 +60,10 @@ class AppliedState:
         """The cluster's elapsed time at that entry, in milliseconds."""
         self.version = 1
         """The version of the application at which the cluster worked at that entry."""
+        self.has_version = False
+        """Whether any configuration was applied, so that ``version`` is not merely the default."""
+        self.upgrading = False
+        """Whether ``on_version`` was called for the next entry. The state may then be ahead of ``index``."""
         self.applying = False
         """Whether ``apply`` is running."""
         self.holds = 0
@@ -74,7 +80,7 @@ class AppliedState:
 
     def work_at(self, recorded: Membership) -> None:
         """Take on the version that a configuration records, for ``apply`` and for snapshots."""
-        self.version = recorded.levels.application
+        self.version, self.has_version, self.upgrading = recorded.levels.application, True, False
         if recorded.schema and hasattr(self.machine, "cluster_shape"):
             self.machine.cluster_shape = shapes_in(recorded.schema)["state"]
 

@@ -80,6 +80,8 @@ class SnapshotBuilder(Part):
         config, applied = self._config, self._applied
         if config.snapshot_policy == "never" or self._task is not None or self._lifecycle.over:
             return
+        if applied.upgrading:
+            return
         # The limit in bytes always holds, because it protects the disk.
         if applied.bytes - self._started_at_bytes >= self._back_off * self._space.log_due or (
             applied.index - self._started_at >= self._back_off * config.snapshot_logs_since_last
@@ -104,6 +106,9 @@ class SnapshotBuilder(Part):
         while self._published() < wanted:
             if not self._lifecycle.running:
                 raise NodeStopped(self._lifecycle.cause)
+            if self._applied.upgrading:
+                await self._lifecycle.sleep(self._config.heartbeat_interval)
+                continue
             waiter: Deferred[None] = Deferred()
             self._waiters.append(waiter)  # first, because the snapshot may end at once
             if self._task is None:
@@ -119,7 +124,7 @@ class SnapshotBuilder(Part):
 
     def _start(self) -> None:
         applied = self._applied
-        if applied.index <= self._published():
+        if applied.index <= self._published() or applied.upgrading:
             return
         point = SnapshotPoint(
             applied.last, self._core.membership_at(applied.index), applied.time_ms, applied.elapsed_ms

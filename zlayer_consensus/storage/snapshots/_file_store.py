@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar, overload
 
 from zope.interface import implementer
@@ -12,7 +13,7 @@ from ...errors import ConfigError
 from .._executor import IExecutor, ThreadExecutor
 from .._function_machine import as_state_machine
 from ..files import IFileSystem, RealFileSystem
-from ..interfaces import ApplyContext, IStateMachine, IStateMachineStore
+from ..interfaces import ApplyContext, IStateMachine, IStateMachineStore, IStateThreads
 from ._store import SnapshotStore
 from .files import SnapshotDirectory
 from .format import PART_BYTES
@@ -50,7 +51,8 @@ class FileStateMachine(SnapshotStore):
         :class:`FunctionStateMachine`.
     :param next_timer: ``next_timer(state)``, for an application with timers; see :class:`FunctionStateMachine`.
     :param on_timer: ``on_timer(state, context)``, together with ``next_timer``.
-    :param reactor: provides a thread for the store, unless ``executor`` is given.
+    :param reactor: provides a thread for the store, unless ``executor`` is given, and the threads of a machine that
+        provides :class:`IStateThreads`.
     :param executor: runs the blocking calls, strictly in order. The caller has to stop it.
     :param file_system: the file system to use; by default, the real one.
     :param keep: number of snapshots to keep. Snapshots with open readers are kept in addition.
@@ -116,6 +118,8 @@ class FileStateMachine(SnapshotStore):
             raise ConfigError("buffer_bytes", buffer_bytes, "must be a positive integer")
         if executor is None and reactor is None:
             raise ConfigError("executor", None, "is needed if there is no reactor")
+        if reactor is not None and IStateThreads.providedBy(machine):
+            machine.use_threads(partial(ThreadExecutor, reactor))
         path = os.fspath(directory).rstrip("/") or "/"
         files = RealFileSystem(lambda: self._state != "closed")
         self.syncs = files.syncs

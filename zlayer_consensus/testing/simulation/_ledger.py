@@ -11,7 +11,7 @@ from itertools import islice, zip_longest
 from random import Random
 from typing import Any, NamedTuple
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, maybeDeferred
 
 from ..._encoding._plain import PlainCodec
 from ...errors import ConversionError, DomainError
@@ -43,7 +43,7 @@ class Source(NamedTuple):
 class Executed(NamedTuple):
     """A command or a timer, as the first replica has applied it.
 
-    :param raw: the encoded command; None for a timer.
+    :param raw: the encoded command; None for a timer, or for a call of ``on_version``.
     :param context: index and time, as the state machine was given them.
     :param previous: the index of the command or timer before it.
     :param outcome: the encoded result or domain error; empty for a timer.
@@ -84,6 +84,8 @@ class Ledger:
         """Called once for each command or timer: with it, its context and result, and the first machine to apply it."""
         self._indexes = [0]
         """The keys of :attr:`entries` in order, after a 0."""
+        self._versions: set[int] = set()
+        """The indexes at which ``on_version`` was called."""
         self._scenario = scenario
         self._types = scenario.new.types
         self._checker = checker
@@ -115,6 +117,12 @@ class Ledger:
         if due_ms is None or due_ms > context.elapsed_ms:
             text = f"timers fire at entry {context.index} at {context.elapsed_ms} ms, but the next timer of"
             raise self._checker.violated(invariant, f"{text} {source.name} is {due_ms}")
+
+    def sets_version(self, context: ApplyContext) -> bool:
+        """Record a call of ``on_version``; return whether every replica makes it, so that it counts as an entry."""
+        self._versions.add(context.index)
+        old = self._scenario.old
+        return context.version > old.number or hasattr(old.application.make_machine(), "on_version")
 
     def applied(
         self, source: Source, machine: Any, previous: int, raw: bytes | None, context: ApplyContext, result: Any
@@ -241,7 +249,9 @@ class Ledger:
 
     def show(self, raw: bytes | None) -> str:
         """Return a command, or None for a timer, as text."""
-        return "a timer" if raw is None else short(self._types.decode_request(raw))
+        if raw is None:
+            return "a timer or a new version" if self._versions else "a timer"
+        return short(self._types.decode_request(raw))
 
     def show_outcome(self, outcome: bytes) -> str:
         """Return a result as text."""
@@ -372,7 +382,9 @@ class Ledger:
     def _repeat(self, entry: Executed, source: Source, machine: Any) -> None:
         """Apply a command or a timer to a machine outside the cluster, and compare it with the first replica."""
         outcome = b""
-        if entry.raw is None:
+        if entry.context.index in self._versions:
+            result_now(maybeDeferred(machine.on_version, entry.context))
+        elif entry.raw is None:
             self.check_due(machine, entry.context, source, "determinism")
             machine.on_timer(entry.context)
         else:
@@ -441,6 +453,9 @@ class Ledger:
 
         As in a node, commands are applied between the chunks of the snapshot.
         """
+        last = self.entries[self._indexes[-1]].context if self.entries else ApplyContext(0, 0, 0, 0)
+        if hasattr(machine, "on_version") and last.version < self._scenario.new.number:
+            result_now(maybeDeferred(machine.on_version, last._replace(version=self._scenario.new.number)))
         pieces = iter(machine.snapshot(self._scenario.new.number))
         new = Source("a new machine", self._scenario.new)
         steps: list[tuple[Any, bytes, ApplyContext, bytes]] = []

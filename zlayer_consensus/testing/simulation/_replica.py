@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from twisted.internet.defer import maybeDeferred
+
 from ...errors import DomainError
 from ...storage import ApplyContext, FunctionStateMachine, IStateTimers
-from ..contracts._state_machine import apply_as_nodes_do
+from ..contracts._state_machine import apply_as_nodes_do, result_now
 from ._checker import Checker
 from ._ledger import Ledger, Source
 from ._scenario import Version
@@ -51,6 +53,8 @@ class Replica:
         if IStateTimers.providedBy(machine):
             replaced["on_timer"] = self._on_timer
             replaced["next_timer"] = lambda: None if timers_hidden() else machine.next_timer()
+        if hasattr(machine, "on_version"):
+            replaced["on_version"] = self._on_version
         if not isinstance(machine, FunctionStateMachine):  # the ledger saves such a state after every command
             replaced["snapshot"] = self._snapshot
         self.watched: Any = _Proxy(machine, replaced)
@@ -74,6 +78,11 @@ class Replica:
         result = self.machine.on_timer(context)
         self._done(None, context, None)
         return result
+
+    def _on_version(self, context: ApplyContext) -> None:
+        result_now(maybeDeferred(self.machine.on_version, context))
+        if self._ledger.sets_version(context):
+            self._done(None, context, None)
 
     def _done(self, raw: bytes | None, context: ApplyContext, result: Any) -> None:
         if self._has_raised:
