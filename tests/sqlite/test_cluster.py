@@ -1,0 +1,227 @@
+"""Tests for an ``SqliteApplication`` in a cluster."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import threading
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import pytest
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.trial.unittest import SynchronousTestCase, TestCase
+
+import zlayer_consensus as zc
+from zlayer_consensus.sqlite import Database, SqliteApplication, query
+from zlayer_consensus.testing import Cluster, MemoryNetwork
+from zlayer_consensus.testing.simulation import simulate
+
+from ..kits.sqlite import HeldExecutor
+
+TABLE = "CREATE TABLE jobs (name TEXT PRIMARY KEY, due INTEGER, luck DEFAULT (random()), at DEFAULT CURRENT_TIMESTAMP)"
+RENAME = "ALTER TABLE jobs RENAME name TO title"
+
+
+def add(db: Database, name: Any, context: zc.ApplyContext) -> int:
+    column = "name" if db.version < 2 else "title"
+    db.execute(f"INSERT INTO jobs ({column}, due) VALUES (?, ?)", [name, context.elapsed_ms + 20_000])
+    return db.version
+
+
+def jobs(db: Database) -> list[str]:
+    return [row[0] for row in db.execute("SELECT * FROM jobs ORDER BY rowid")]
+
+
+def release(*later: Any, **options: Any) -> SqliteApplication[Any, Any]:
+    return SqliteApplication(
+        add,
+        migrations=dict(enumerate((TABLE, *later), 1)),
+        next_timer=lambda db: db.execute("SELECT min(due) FROM jobs").fetchone()[0],
+        on_timer=lambda db, context: db.execute("DELETE FROM jobs WHERE due <= ?", [context.elapsed_ms]).rowcount,
+        **options,
+    )
+
+
+class ClusterTests(SynchronousTestCase):
+    def start(self, application: Any, size: int = 3) -> Cluster[Any, Any, Database]:
+        cluster: Cluster[Any, Any, Database] = Cluster(application, size)
+        self.addCleanup(cluster.close)
+        return cluster
+
+    def hold_migration(self, cluster: Cluster[Any, Any, Database]) -> HeldExecutor:
+        """Upgrade a cluster, and wait until the migration of node 1 is pending."""
+        threads, application = HeldExecutor(held=False), release(RENAME)
+        for node_id in (1, 2, 3):
+            cluster.restart(node_id, application)
+            if node_id == 1:
+                machine: Any = cluster.read(lambda db: db, at=1)
+                machine.use_threads(lambda name: threads if name == "sqlite changes" else HeldExecutor(held=False))
+                threads.held = True
+        self.addCleanup(threads.release)
+        cluster.wait_until(lambda: threads.calls)
+        return threads
+
+    def test_commands_reads_and_timers_work_on_every_member(self) -> None:
+        cluster = self.start(release())
+        changes: list[Any] = []
+        cluster.node(2).on_state_change(changes.append)
+        self.assertEqual(cluster.propose("a", at=1), 1)
+        self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, "a", at=3).reason, "constraint")
+        self.assertEqual(cluster.wait(query(cluster.node(2), jobs)), ["a"])
+        cluster.skip(30)
+        self.assertEqual(cluster.read(jobs, at=2), [])
+        self.assertEqual([change.result for change in changes], [1, None, 1])
+
+    def test_database_is_rebuilt_from_snapshot_and_log(self) -> None:
+        cluster = self.start(release(RENAME), 1)
+        cluster.propose("a")
+        cluster.wait(cluster.node().trigger("snapshot"))
+        cluster.propose("b")
+        before = cluster.read(lambda db: db.execute("SELECT * FROM jobs").fetchall())
+        cluster.crash(1)
+        cluster.restart(1)
+        self.assertEqual(
+            cluster.read(lambda db: (db.version, db.execute("SELECT * FROM jobs").fetchall())), (2, before)
+        )
+
+    def test_migration_runs_when_all_members_are_upgraded(self) -> None:
+        cluster = self.start(release())
+        for node_id in (1, 2, 3):
+            self.assertEqual(cluster.propose(str(node_id)), 1)
+            cluster.restart(node_id, release(RENAME))
+        cluster.wait_until(lambda: cluster.node().metrics().cluster_version == 2)
+        self.assertEqual(cluster.propose("4"), 2)
+        self.assertEqual(cluster.read(lambda db: db.execute("SELECT max(title) FROM jobs").fetchone(), at=1), ("4",))
+
+    def test_commands_and_snapshots_wait_for_a_migration(self) -> None:
+        cluster = self.start(release())
+        threads = self.hold_migration(cluster)
+        node, leader = cluster.node(1), cluster.leader()
+        proposal, snapshot, read = node.propose("a"), node.trigger("snapshot"), node.read_state(lambda db: db.version)
+        cluster.advance(2)
+        self.assertNoResult(read)
+        self.assertEqual(cluster.read(lambda db: (db.version, jobs(db)), at=1, linearizable=False), (1, []))
+        self.assertNoResult(snapshot)
+        threads.release()
+        cluster.wait(snapshot)
+        self.assertEqual((cluster.wait(proposal), cluster.wait(read), cluster.leader()), (2, 2, leader))
+        self.assertEqual(cluster.read(jobs, at=1), ["a"])
+
+    def test_failed_migration_stops_the_node_and_a_corrected_release_goes_on(self) -> None:
+        cluster = self.start(release(), 1)
+        cluster.propose("a")
+        with self.assertRaisesRegex(sqlite3.OperationalError, "no such table: typo"):
+            cluster.restart(1, release("DELETE FROM jobs; DROP TABLE typo"))
+            cluster.advance(10)
+        self.assertEqual(len(self.flushLoggedErrors(sqlite3.OperationalError)), 1)
+        self.assertRaises(ValueError, cluster.node, 1)
+        cluster.restart(1, release(RENAME))
+        self.assertEqual((cluster.propose("b"), cluster.read(jobs)), (2, ["a", "b"]))
+
+    def test_full_disk_stops_the_node_even_if_exceptions_are_results(self) -> None:
+        cluster = self.start(release(exceptions_are_results=True), 1)
+        self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, 1 << 63).reason, "OverflowError")
+        machine: Any = cluster.read(lambda db: db)
+        machine._writer.run("PRAGMA max_page_count = 1")
+        self.assertRaises(zc.StorageFull, cluster.propose, "a" * 50_000)
+        self.flushLoggedErrors()
+
+    def test_members_with_different_rows_are_reported(self) -> None:
+        cluster = self.start(release())
+        machine: Any = cluster.read(lambda db: db, at=2)
+        machine._writer.run("INSERT INTO jobs (name) VALUES ('only here')")
+        cluster.propose("a")
+        cluster.wait_until(lambda: (digest := cluster.node().metrics().digest) and digest.alarms, 300)
+        self.flushLoggedErrors()
+
+
+class SimulatorTests(SynchronousTestCase):
+    def simulate(self, migration: Any, *seeds: int) -> None:
+        def commands(random: Random, client: int) -> str:
+            return f"job {random.getrandbits(40)}"
+
+        simulate(release(), upgrade_to=release(migration), commands=commands, read=jobs, seeds=seeds)
+
+    @pytest.mark.slow
+    def test_upgrade_with_a_migration_passes(self) -> None:
+        self.simulate(RENAME, 1)
+
+    @pytest.mark.slow
+    def test_migration_that_is_not_deterministic_is_found(self) -> None:
+        def migrate(db: Database, context: zc.ApplyContext) -> None:
+            db.execute(RENAME)
+            db.execute("INSERT INTO jobs (title) VALUES (?)", [os.urandom(8).hex()])
+
+        with self.assertRaisesRegex(AssertionError, "a new version: the state's digest"):
+            self.simulate(migrate, 1)
+
+
+class ThreadTests(TestCase):
+    """One node with real files and threads."""
+
+    timeout = 120
+
+    async def start(self, directory: str, application: Any) -> Any:
+        from twisted.internet import reactor
+
+        self.reactor: Any = reactor
+        node = application.make_node(
+            node_id=1,
+            address="one:1",
+            log_store=zc.FileLogStore(directory, 1, reactor=reactor),
+            state_machine=zc.FileStateMachine(directory, application.make_machine(), reactor=reactor),
+            network=MemoryNetwork(self.reactor, Random(0)).endpoint("one:1"),
+            clock=reactor,
+        )
+        self.addCleanup(node.shutdown)
+        await node.start()
+        await node.bootstrap([zc.InitialMember(1, "one:1")])
+        await node.wait.ready(60)
+        return node
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        while not condition():
+            await deferLater(self.reactor, 0.01)
+
+    async def test_commands_and_snapshots_go_on_during_a_query_and_survive_a_restart(self) -> None:
+        directory, go_on, started = self.mktemp(), threading.Event(), threading.Event()
+        self.addCleanup(go_on.set)
+        names: list[str] = []
+
+        def migrate(db: Database, context: zc.ApplyContext) -> None:
+            names.append(threading.current_thread().name)
+            db.executescript(f"{TABLE}; {RENAME}")
+
+        def slow(db: Database) -> list[str]:
+            started.set()
+            go_on.wait(60)
+            return jobs(db)
+
+        application: Any = SqliteApplication(add, migrations={2: migrate})
+        node = await self.start(directory, application)
+        await node.propose("a", timeout=60)
+        reading = query(node, slow)
+        await self.until(started.is_set)
+        await node.propose("b", timeout=60)
+        await node.trigger("snapshot")
+        go_on.set()
+        self.assertEqual(await reading, ["a"])
+        await node.shutdown()
+        self.assertFalse(os.path.exists(f"{directory}/work"))
+        node = await self.start(directory, application)
+        self.assertEqual((await node.read_state(jobs, 60), names), (["a", "b"], ["sqlite changes"]))
+
+    async def test_shutdown_interrupts_a_query(self) -> None:
+        node, started = await self.start(self.mktemp(), release()), threading.Event()
+
+        def endless(db: Database) -> None:
+            started.set()
+            db.execute("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
+
+        reading: Deferred[Any] = self.assertFailure(query(node, endless, 600), zc.NodeStopped)
+        await self.until(started.is_set)
+        await node.shutdown()
+        await reading

@@ -1,0 +1,6 @@
+"""An application's state in SQLite. See :doc:`/sqlite`."""
+
+from ._application import SqliteApplication, query
+from ._database import Database, Rows
+
+__all__ = ["Database", "Rows", "SqliteApplication", "query"]

@@ -1,0 +1,118 @@
+"""The public entry points: the application, and queries in a thread."""
+
+from __future__ import annotations
+
+import inspect
+import sqlite3
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from twisted.internet.defer import Deferred
+
+from ..application import Application
+from ..storage import ApplyContext
+from ..types import RaftTypes, Request, Response
+from ._connections import Migration
+from ._database import Database
+from ._machine import Definition, SqliteMachine, TimedSqliteMachine
+
+if TYPE_CHECKING:
+    from ..node import ConsensusNode
+
+T = TypeVar("T")
+
+
+class SqliteApplication(Application[Request, Response, Database]):
+    """An :class:`~zlayer_consensus.Application` whose state is an SQLite database.
+
+    The functions that are passed to ``read_state`` get a :class:`Database` that cannot write.
+
+    :param apply: ``apply(db, command, context)`` changes the :class:`Database`, and returns the command's result. It
+        runs in one transaction. A :class:`~zlayer_consensus.errors.DomainError` rolls that back, and is the command's
+        refusal. So is a broken constraint, with the reason ``constraint``. Any other exception stops the node.
+    :param migrations: by version of the application, what creates or changes the tables for it: SQL statements that
+        are separated by semicolons, or a function ``migrate(db, context)``. A version need not have one.
+    :param types: the types of commands and results; by default plain values.
+    :param version: the version of the application; by default that of the last migration, or 1.
+    :param next_timer: ``next_timer(db)`` returns the cluster time in ms at which ``on_timer`` is to be called, or None.
+    :param on_timer: ``on_timer(db, context)`` executes the timers that are due, in one transaction.
+    :param exceptions_are_results: return other exceptions of ``apply`` to the proposer as well, after the rollback. A
+        failure of the disk still stops the node.
+    :param options: further arguments of :class:`~zlayer_consensus.Application`, such as ``resource`` and ``main``.
+    :raises TypeError: if a function does not take these arguments, or only one of the two for timers is given.
+    :raises ValueError: if a migration is not for a version from 1 to ``version``.
+    :raises RuntimeError: if Python's SQLite is older than 3.35.
+    """
+
+    def __init__(
+        self,
+        apply: Callable[[Database, Request, ApplyContext], Response],
+        *,
+        migrations: Mapping[int, Migration] | None = None,
+        types: RaftTypes[Request, Response] | None = None,
+        version: int | None = None,
+        next_timer: Callable[[Database], int | None] | None = None,
+        on_timer: Callable[[Database, ApplyContext], object] | None = None,
+        exceptions_are_results: bool = False,
+        **options: Any,
+    ) -> None:
+        if sqlite3.sqlite_version_info < (3, 35):
+            raise RuntimeError(f"SQLite 3.35 or later is needed, and this Python has {sqlite3.sqlite_version}")
+        _check_function("apply", apply, "db", "command", "context")
+        if next_timer is not None or on_timer is not None:
+            _check_function("next_timer", next_timer, "db")
+            _check_function("on_timer", on_timer, "db", "context")
+        if not isinstance(migrations, Mapping | None):
+            raise TypeError(f"migrations must be a dict by version, such as {{1: 'CREATE ...'}}, not {migrations!r}")
+        migrations = dict(migrations or {})
+        for number, migration in migrations.items():
+            if type(number) is not int or number < 1:
+                raise ValueError(f"the keys of migrations must be versions from 1 on, not {number!r}")
+            if not isinstance(migration, str):
+                _check_function(f"migrations[{number}]", migration, "db", "context")
+        last = max(migrations, default=1)
+        definition = Definition(apply, migrations, next_timer, on_timer, exceptions_are_results)
+        make = partial(SqliteMachine if next_timer is None else TimedSqliteMachine, definition)
+        super().__init__(make, types=types, version=last if version is None else version, **options)
+        if last > self.version:
+            raise ValueError(f"migration {last} would never run, because version is {self.version}")
+
+
+def _check_function(name: str, function: Any, *parameters: str) -> None:
+    """Refuse a function that would fail only when it is first called, and then stop every node."""
+    wanted = f"{name} must be a function of ({', '.join(parameters)})"
+    if inspect.iscoroutinefunction(function):
+        raise TypeError(f"{wanted}, not a coroutine function")
+    try:
+        inspect.signature(function).bind(*parameters)
+    except TypeError as error:
+        raise TypeError(f"{wanted}: {error}") from None
+
+
+def query(
+    node: ConsensusNode[Any, Any, Database],
+    read: Callable[[Database], T],
+    timeout: float = 60.0,
+    *,
+    linearizable: bool = True,
+) -> Deferred[T]:
+    """Call ``read(db)`` in a thread, while commands go on; fires with its result, or fails with its exception.
+
+    All statements of ``read`` see the same state, and cannot write. Rows are fetched as they are needed, so ``read``
+    has to use them before it returns. Four queries run at a time. Cancelling the Deferred interrupts the query.
+
+    :param node: a node that runs an :class:`SqliteApplication`.
+    :param timeout: seconds after which the statements are interrupted, from the moment at which the state is taken.
+    :param linearizable: as for :meth:`~zlayer_consensus.node.ConsensusNode.read_state`, whose errors apply, too.
+    :raises DeadlineExceeded: if the query was interrupted by ``timeout``.
+    :raises Overloaded: if 64 queries are running or waiting, or overlapping ones have let SQLite's log grow to 1 GiB.
+    :raises TypeError: if the node runs another kind of application.
+    """
+
+    def start(state: Database) -> list[Deferred[T]]:
+        if not isinstance(state, SqliteMachine):
+            raise TypeError("query needs a node that runs an SqliteApplication")
+        return [state.start_query(read, timeout)]  # in a list, because a Deferred cannot be the result of another
+
+    return node.read_state(start, linearizable=linearizable).addCallback(lambda started: started[0])
