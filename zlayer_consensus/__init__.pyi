@@ -51,6 +51,7 @@ from .errors import TargetMismatch as TargetMismatch
 from .errors import TransferFailed as TransferFailed
 from .errors import TransferInProgress as TransferInProgress
 from .errors import TypesChanged as TypesChanged
+from .errors import WrongApplication as WrongApplication
 from .errors import VersionTooOld as VersionTooOld
 from .errors import WrongIdentity as WrongIdentity
 from .network import HttpNetwork as HttpNetwork

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeAlias, overload
 
 from typing_extensions import TypeForm
 
+from .raft import name_rule
 from .storage import ApplyContext, FunctionStateMachine, IStateMachine, as_state_machine
 from .types import RaftTypes, Request, Response, State, declare_raft_types
 
@@ -33,6 +34,8 @@ class Application(Generic[Request, Response, State]):
         :class:`~zlayer_consensus.storage.IStateMachine`, or a function without arguments that returns a new instance.
     :param apply: ``apply(state, command)`` or ``apply(state, command, context)``, with an
         :class:`~zlayer_consensus.storage.ApplyContext`.
+    :param name: the name that operators see: 1 to 80 letters, digits and ``. _ -``. The log records it, so it cannot
+        change later. By default the state machine's attribute ``application_name``, or else ``app``.
     :param types: the types of commands and results, from :func:`~zlayer_consensus.declare_raft_types`; by default plain
         values.
     :param state_type: the initial state's type for conversion, for example ``dict[str, Job]``.
@@ -55,7 +58,7 @@ class Application(Generic[Request, Response, State]):
     :param while_leader: a coroutine function ``work(node, leadership)`` that runs only while the node leads; see
         :meth:`ConsensusNode.while_leader <zlayer_consensus.node.ConsensusNode.while_leader>`.
     :raises TypeError: if an argument has the wrong type.
-    :raises ValueError: if the version is not positive.
+    :raises ValueError: if the version is not positive, or the name is invalid.
     """
 
     @overload
@@ -64,6 +67,7 @@ class Application(Generic[Request, Response, State]):
         state: State,
         apply: Callable[[State, Request], Response] | Callable[[State, Request, ApplyContext], Response],
         *,
+        name: str | None = None,
         types: RaftTypes[Request, Response] | None = None,
         state_type: TypeForm[State] | None = None,
         exceptions_are_results: bool = False,
@@ -81,6 +85,7 @@ class Application(Generic[Request, Response, State]):
         self,
         state: Callable[[], State],
         *,
+        name: str | None = None,
         types: RaftTypes[Request, Response] | None = None,
         version: int = 1,
         command_version: Callable[[Request], int] | None = None,
@@ -94,6 +99,7 @@ class Application(Generic[Request, Response, State]):
         state: Any,
         apply: Callable[..., Response] | None = None,
         *,
+        name: str | None = None,
         types: RaftTypes[Request, Response] | None = None,
         state_type: TypeForm[State] | None = None,
         exceptions_are_results: bool = False,
@@ -107,13 +113,15 @@ class Application(Generic[Request, Response, State]):
     ) -> None:
         if types is not None and not isinstance(types, RaftTypes):
             raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
+        if name is not None and (rule := name_rule(name)):
+            raise ValueError(f"name {rule}, not {name!r}")
         if type(version) is not int or version < 1:
             raise ValueError(f"version must be an integer from 1 on, not {version!r}")
         if command_version is not None and not callable(command_version):
             raise TypeError(f"command_version must be a function of a command, not {command_version!r}")
-        for name, function in (("resource", resource), ("main", main), ("while_leader", while_leader)):
+        for what, function in (("resource", resource), ("main", main), ("while_leader", while_leader)):
             if function is not None and not callable(function):
-                raise TypeError(f"{name} must be a function of the node, not {function!r}")
+                raise TypeError(f"{what} must be a function of the node, not {function!r}")
         if IStateMachine.providedBy(state):
             raise TypeError(f"each node needs a state machine of its own: pass the class {type(state).__qualname__}")
         self._make: Callable[[], object]
@@ -136,6 +144,7 @@ class Application(Generic[Request, Response, State]):
         else:
             self._make = state
         self.types: RaftTypes[Request, Response] = types or declare_raft_types()
+        self.name = name
         self.version = version
         self.command_version = command_version
         self.resource = resource
@@ -150,7 +159,7 @@ class Application(Generic[Request, Response, State]):
         return as_state_machine(self._make())
 
     def make_node(self, **arguments: Any) -> ConsensusNode[Request, Response, State]:
-        """Return a node with this application's types, version and ``while_leader`` function. It is not started.
+        """Return a node with this application's name, types, version and ``while_leader`` function. It is not started.
 
         Running ``main`` and serving ``resource`` is up to the caller.
 
@@ -160,7 +169,11 @@ class Application(Generic[Request, Response, State]):
         from .node import ConsensusNode  # a program that only inspects an application does not load a node
 
         node: ConsensusNode[Request, Response, State] = ConsensusNode(
-            types=self.types, version=self.version, command_version=self.command_version, **arguments
+            application_name=self.name,
+            types=self.types,
+            version=self.version,
+            command_version=self.command_version,
+            **arguments,
         )
         if self.while_leader is not None:
             node.while_leader(self.while_leader)

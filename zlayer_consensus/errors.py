@@ -485,10 +485,11 @@ class NodeRemoved(ConsensusError):
 
 
 class VersionTooOld(ConsensusError):
-    """The cluster works at feature levels that this version of the node does not understand.
+    """The cluster works at a later version of the application, or of zlayer-consensus, than this node supports.
 
-    :param needed: the cluster's levels, as ``TOOLKIT.APPLICATION``.
-    :param understood: those of this node.
+    :param what: ``application version`` or ``toolkit level``.
+    :param needed: the one at which the cluster works.
+    :param understood: the highest that this node supports.
     """
 
     code = "version_too_old"
@@ -497,13 +498,36 @@ class VersionTooOld(ConsensusError):
     travels = False
     exit_code = ExitCode.OUTDATED
 
-    def __init__(self, needed: str, understood: str) -> None:
+    def __init__(self, what: str, needed: int, understood: int) -> None:
         super().__init__(
-            f"the cluster works at feature levels {needed} (toolkit.application), and this node understands only "
-            f"{understood}; start the version that the other members run"
+            f"the cluster works at {what} {needed}, and this node has {what} {understood}; "
+            "start the version that the other members run"
         )
+        self.what = what
         self.needed = needed
         self.understood = understood
+
+
+class WrongApplication(ConsensusError):
+    """This node runs another application than the one that its cluster has recorded.
+
+    :param recorded: the name of the cluster's application.
+    :param running: the name of this node's.
+    """
+
+    code = "wrong_application"
+    http_status = 503
+    may_have_happened = False
+    travels = False
+    exit_code = ExitCode.CONFIGURATION
+
+    def __init__(self, recorded: str, running: str) -> None:
+        super().__init__(
+            f"the cluster runs {recorded}, and this node runs {running}; correct node.application in its configuration "
+            f"file. If the application was only renamed, keep its old name: Application(..., name={recorded!r})"
+        )
+        self.recorded = recorded
+        self.running = running
 
 
 class TypesChanged(ConsensusError):

@@ -255,6 +255,7 @@ class Status(Struct, frozen=True, kw_only=True):
     :param purged: entries up to this index were removed from the log.
     :param snapshot: position of the newest snapshot, or None.
     :param snapshot_bytes: its size.
+    :param application: the name of the application that this node runs.
     :param application_version: the version of the application that this node runs.
     :param cluster_version: the version at which the cluster works; see :doc:`/upgrades`.
     :param toolkit_level: the feature level of zlayer-consensus that this node understands.
@@ -321,6 +322,7 @@ class Status(Struct, frozen=True, kw_only=True):
     snapshot: LogPosition | None = None
     snapshot_bytes: int = 0
 
+    application: str = ""
     application_version: int = 1
     cluster_version: int = 1
     toolkit_level: int = 1

@@ -243,7 +243,7 @@ class BackupCommandTests(CliTestCase):
 
     def test_names_in_a_backup_cannot_move_the_cursor(self) -> None:
         """A-34."""
-        self.path.write_bytes(real_snapshot().file("\x1b[1m", "\x1b[2m"))
+        self.path.write_bytes(Parts(frame(b"keys"), application="\x1b[2m").file("\x1b[1m"))
         self.assertNotIn("\x1b", self.run_program("backup", "--verify", self.path).output)
 
     def test_a_damaged_backup(self) -> None:
@@ -320,9 +320,10 @@ class RestoreCommandTests(CliTestCase):
         self.assertIn("exists already", self.restore("--member", "1=a:1,a:2", exit_code=6).output)
 
     def test_restore_names_the_application_that_the_nodes_must_run(self) -> None:
-        self.path.write_bytes(Parts(frame(b"keys")).file(application="shop:Orders"))
+        self.path.write_bytes(Parts(frame(b"keys"), application="shop").file())
+        self.assertIn("application  shop, version 1", self.run_program("backup", "--verify", self.path).output)
         restored = self.restore("--member", "1=a:7001,a:8001")
-        self.assertIn("application of the old cluster, shop:Orders", restored.stderr)
+        self.assertIn("application of the old cluster, shop", restored.stderr)
 
     def test_what_cannot_be_restored_does_not_verify(self) -> None:
         """The digests of these files are right."""

@@ -46,6 +46,15 @@ class InitTests(CliTestCase):
             client = config.clients.identify(b"Bearer " + token, str)
             self.assertEqual(client and client.name, "shop")
 
+    def test_application_is_set_for_all_nodes_and_for_those_that_join(self) -> None:
+        said = self.init("db1=10.0.0.1", "db2=10.0.0.2", "--application", "shop.seats:app")
+        self.assertIn("The nodes import shop.seats", said)
+        self.init("db3=10.0.0.3", "--join", "10.0.0.1:7001")
+        self.assertEqual({self.config(name).application for name in ("db1", "db2", "db3")}, {"shop.seats:app"})
+
+    def test_application_needs_a_module_and_a_name(self) -> None:
+        self.assertIn("package.module:attribute", self.init("db1", "--application", "seats.py", exit_code=2))
+
     def test_operator_by_default(self) -> None:
         """A cluster that other machines reach requires tokens, and with tokens somebody must be able to administer."""
         everything = ClientRights(read=("",), write=("",), administer=True)

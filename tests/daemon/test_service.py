@@ -30,14 +30,18 @@ from tests.kits.pki import issue, write
 from zlayer_consensus import errors
 from zlayer_consensus._clock import install_monotonic_clock, monotonic_source
 from zlayer_consensus.application import Application
-from zlayer_consensus.daemon._application import application_resource
+from zlayer_consensus.daemon._application import application_named, application_resource
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.daemon.api._errors import ErrorResponses
 from zlayer_consensus.daemon.config._model import ConfigFileError
+from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.daemon.process._exit import explain
 from zlayer_consensus.daemon.process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
 from zlayer_consensus.daemon.service import Options
 from zlayer_consensus.node._background import BackgroundTasks
+from zlayer_consensus.node._upgrades import Release
+from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite, Member, Membership
+from zlayer_consensus.storage import FileLogStore, InlineExecutor
 
 CONFIG = """
 [node]
@@ -117,6 +121,45 @@ class OptionsTests(SynchronousTestCase):
             ("collections:OrderedDict", "must be a zlayer_consensus.Application, not a type"),
         ):
             self.assertIn(problem, self.refused("--config", self.write(application=application), "--check"))
+
+    def test_missing_module_is_reported_with_the_search_path(self) -> None:
+        self.patch(sys, "path", [*sys.path, "/srv/elsewhere"])
+        line = self.refused("--config", self.write(application="no_such_module:app"), "--check")
+        self.assertRegex(line, "Python has looked in .*/srv/elsewhere; .* PYTHONPATH")
+
+    def test_check_compares_the_application_with_the_data_directory(self) -> None:
+        module = self.own(
+            "def release(request=str, name='seats', version=2):\n"
+            "    return zc.Application(machine, types=zc.declare_raft_types(request), name=name, version=version)\n"
+            "same, wider, older = release(), release(str | int, version=3), release(version=1)\n"
+            "changed, other = release(int, version=3), release(name='shop')\n"
+        )
+        path = self.write(application=f"{module}:same")
+        same = application_named(f"{module}:same", path)
+        release = Release(same.name, same.version, None, same.types, same.make_machine())
+        recorded = Membership.initial([Member(1, bytes(16), "127.0.0.1:7001")], release.levels, release.schema)
+        log = FileLogStore(load_config(path).data_dir, node_id=1, executor=InlineExecutor(), segment_bytes=1 << 20)
+        self.successResultOf(log.open())
+        entry = Entry.make(1, 1, EntryKind.CONFIG, recorded.encode(), 0, 0)
+        self.successResultOf(log.write(LogWrite(entries=(entry,), hard_state=HardState(1, 0, 1))))
+        self.addCleanup(log.close)
+        text = Path(path).read_text(encoding="utf-8")
+        for name, expected, message in (
+            ("same", 0, ""),
+            ("wider", 0, ""),
+            ("changed", 15, "request has changed its type from str to int"),
+            ("older", 15, "works at application version 2"),
+            ("other", 2, "the cluster runs seats, and this node runs shop"),
+        ):
+            Path(path).write_text(text.replace(":same", f":{name}"), encoding="utf-8")
+            code, _, err, _ = self.run_options("--config", path, "--check")
+            self.assertEqual(code, expected, err)
+            self.assertIn(message, err)
+
+    def test_check_refuses_an_initial_state_that_is_too_large(self) -> None:
+        module = self.own("application = zc.Application([bytes(20 << 20)], lambda state, command: None)\n")
+        line = self.refused("--config", self.write(application=f"{module}:application"), "--check")
+        self.assertIn("must have room for the initial state", line)
 
     def own(self, text: str) -> str:
         """Return the name of a new module, which has a state machine and this."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from hashlib import sha256
 
 from twisted.internet.defer import Deferred, fail, succeed
@@ -10,6 +11,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from tests.kits.disasters import back_up_directory, verified
 from tests.kits.log_store import DIRECTORY, entry, log_on, records, result, segments
 from tests.kits.snapshots import ignore, save
+from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.offline.backup import BackupFile, BackupHeader, encode_backup_head
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, SnapshotPoint
 from zlayer_consensus.storage import FileStateMachine, Identity, InlineExecutor, Manifest
@@ -17,16 +19,19 @@ from zlayer_consensus.storage.snapshots.format import frame
 from zlayer_consensus.testing import SimulatedFileSystem
 
 CLUSTER = b"c" * 16
-MEMBERS = Membership.initial([Member(n, bytes([n]) * 16, f"old-{n}:7001") for n in (1, 2, 3)])
+MEMBERS = Membership.initial(
+    [Member(n, bytes([n]) * 16, f"old-{n}:7001") for n in (1, 2, 3)], schema=_cbor.dumps({"name": "kv"})
+)
 POINT = SnapshotPoint(LogId(4, 70), MEMBERS, 1_700_000_000_000, 9000)
 
 
 class Parts:
     """A snapshot in memory, and a reader of it."""
 
-    def __init__(self, *parts: bytes) -> None:
+    def __init__(self, *parts: bytes, application: str = "kv") -> None:
         self.parts = parts
-        self.manifest = Manifest(POINT, tuple((len(part), sha256(part).digest()) for part in parts))
+        point = replace(POINT, membership=replace(MEMBERS, schema=_cbor.dumps({"name": application})))
+        self.manifest = Manifest(point, tuple((len(part), sha256(part).digest()) for part in parts))
         self.closed = 0
         self.reads: list[tuple[int, int, int]] = []
         self.held: list[Deferred[bytes]] | None = None
@@ -44,8 +49,8 @@ class Parts:
     def close(self) -> None:
         self.closed += 1
 
-    def file(self, name: str = "a name", application: str = "kv", stale_of: int | None = None) -> bytes:
-        header = BackupHeader(b"c" * 16, name, application, self.manifest, stale_of)
+    def file(self, name: str = "a name", stale_of: int | None = None) -> bytes:
+        header = BackupHeader(b"c" * 16, name, self.manifest, stale_of)
         body = encode_backup_head(header) + b"".join(self.parts)
         return body + sha256(body).digest()
 

@@ -26,7 +26,7 @@ def back_up(cluster: DiskCluster, node: ConsensusNode) -> bytes:
     """Return a backup of a running node's state."""
     cluster.result(node.trigger("snapshot"))
     reader = node._store.reader()
-    data = encode_backup_head(BackupHeader(node.cluster_id, "name", "kv", reader.manifest))
+    data = encode_backup_head(BackupHeader(node.cluster_id, "name", reader.manifest))
     for part, (size, _) in enumerate(reader.manifest.parts):
         data += result(reader.read(part, 0, size))
     reader.close()

@@ -129,6 +129,7 @@ class NodeCluster:
         self.make_machine: Callable[[], Any] = lambda: MemStateMachine({}, apply)
         self.make_log: Callable[..., Any] = MemLogStore
         self.types = declare_raft_types()
+        self.application_name: str | None = None
         self.version = 1
         self.command_version: Callable[[Any], int] | None = None
         test.addCleanup(self.close)
@@ -160,6 +161,7 @@ class NodeCluster:
             network=self.network.endpoint(self.address(node_id)),
             clock=self.clock,
             types=self.types,
+            application_name=self.application_name,
             version=self.version,
             command_version=self.command_version,
             check_command=lambda command: self.check_command(node_id, command),

@@ -21,10 +21,11 @@ from zlayer_consensus.errors import (
     SnapshotFailed,
     TypesChanged,
     VersionTooOld,
+    WrongApplication,
 )
 from zlayer_consensus.storage import ApplyContext, IStateMachine, MemStateMachine
 
-from ..kits.node_cluster import NodeCluster, log_lines
+from ..kits.node_cluster import NodeCluster, log_lines, problems_of
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 OPERATIONS = {"add": 1, "multiply": 2}
@@ -72,7 +73,7 @@ class UpgradeTestCase(SynchronousTestCase):
         cluster = self.cluster
         cluster.make_machine = lambda: MemStateMachine(application.make_machine())
         cluster.types, cluster.version = application.types, application.version
-        cluster.command_version = application.command_version
+        cluster.application_name, cluster.command_version = application.name, application.command_version
 
     def replace(self, node_id: int, application: Application, **settings: Any) -> ConsensusNode:
         """Stop a node in order, and start this application on its data."""
@@ -180,7 +181,8 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.result(self.propose(1, "multiply", 2))
         self.cluster.settle()
         error = self.refusal(2, counter(1), VersionTooOld)
-        self.assertEqual((error.needed, error.understood), ("2.2", "2.1"))
+        self.assertEqual((error.needed, error.understood), (2, 1))
+        self.assertIn("works at application version 2, and this node has application version 1", str(error))
         self.cluster.result(self.restart(3, 2).trigger("snapshot"))
         self.refusal(3, counter(1), VersionTooOld)
 
@@ -378,9 +380,17 @@ class DeclaredTypesTests(UpgradeTestCase):
             _ = self.cluster.make(node_id).bootstrap(members).addErrback(lambda _stopped: None)
         self.cluster.run(5.0)
         self.assertEqual({node.cluster_id for node in self.cluster.nodes.values()}, {b""})
-        [line] = [line for line in lines if "node 1 has waited" in line][-1:]
-        self.assertIn("node2:7000 has the feature levels 2.2, not 2.1", line)
-        self.assertIn("node3:7000 runs an application with other types", line)
+        log = "\n".join(lines)
+        self.assertIn("node 2 runs application version 2, and this node runs version 1", log)
+        self.assertIn("node 3 runs app with other types than this node", log)
+
+    def test_a_field_can_be_widened_unless_it_has_a_single_class(self) -> None:
+        mail, sms = make_dataclass("Mail", [("to", str)]), make_dataclass("Sms", [("to", str)])
+        self.begin(limiter(1, [KEY, ("notify", mail)]))
+        error = self.refusal(1, limiter(2, [KEY, ("notify", mail | sms)]), TypesChanged)
+        self.assertIn("request.Take.notify has changed its type", error.changes)
+        node = self.replace(1, limiter(2, [("key", str | int), ("notify", mail | None)]))
+        self.cluster.until(lambda: node.metrics().ready)
 
     def test_a_node_with_other_types_is_not_added(self) -> None:
         self.begin(limiter(1))
@@ -388,6 +398,52 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.make(4)
         error = self.cluster.error(self.cluster.leader().add_learner(4, self.cluster.address(4)), MembershipRefused)
         self.assertIn("node 4 has other types than version 1", str(error))
+
+
+class NameTests(UpgradeTestCase):
+    """The cluster runs version 2 of seats, and one node runs version 1 of another application."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.seats = Application(lambda: Counter(1), name="seats", version=2)
+        self.other = Application(lambda: Counter(1), name="other")
+        self.install(self.seats)
+
+    def test_initial_members_report_another_application_until_it_is_corrected(self) -> None:
+        members = [self.cluster.member(node_id) for node_id in (1, 2, 3)]
+        for node_id, application in enumerate((self.seats, self.seats, self.other), 1):
+            self.install(application)
+            _ = self.cluster.make(node_id).bootstrap(members).addErrback(lambda _stopped: None)
+        self.cluster.run(5.0)
+        node = self.cluster.nodes[1]
+        expected = "cannot bootstrap the cluster: node 3 runs other, and this node runs seats"
+        self.assertEqual(problems_of(node, "release_differs"), {"3": expected})
+        self.cluster.crash(3)
+        self.install(self.seats)
+        self.cluster.result(self.cluster.make(3).bootstrap(members))
+        self.cluster.until(lambda: node.metrics().ready)
+        self.assertEqual((node.metrics().application, node.metrics().problems), ("seats", ()))
+
+    def test_a_member_does_not_start_with_another_application(self) -> None:
+        self.cluster.begin(1, 2, 3)
+        self.cluster.settle()
+        self.cluster.result(self.cluster.nodes[1].trigger("snapshot"))
+        for node_id in (1, 2):
+            self.cluster.crash(node_id)
+            error = self.refusal(node_id, self.other, WrongApplication)
+            self.assertIn("the cluster runs seats, and this node runs other", str(error))
+
+    def test_a_node_with_another_application_neither_joins_nor_is_added(self) -> None:
+        leader = self.cluster.begin(1, 2, 3)
+        self.install(self.other)
+        node = self.cluster.make(4)
+        error = self.cluster.error(leader.add_learner(4, node.address), MembershipRefused)
+        self.assertIn("node 4 runs other, and the cluster runs seats", str(error))
+        self.cluster.error(node.join([leader.address]), WrongApplication)
+        self.assertEqual(node.cluster_id, b"")
+
+    def test_an_invalid_name_is_refused(self) -> None:
+        self.assertRaises(ValueError, Application, lambda: Counter(1), name="two words")
 
 
 class GuideTests(UpgradeTestCase):

@@ -22,7 +22,6 @@ from zope.interface.verify import verifyObject
 from tests.daemon.api.test_api import ApiTestCase
 from tests.kits.backups import POINT, Parts, real_snapshot
 from tests.kits.crashes import power_failures
-from tests.kits.fake_node import FakeNode
 from tests.kits.log_store import result
 from tests.kits.node_cluster import NodeTestCase
 from zlayer_consensus._encoding import _cbor
@@ -95,7 +94,7 @@ class FileTests(SynchronousTestCase):
 
     def test_intact_headers_that_are_none(self) -> None:
         self.assertIn("format 2", str(self.assertRaises(BackupDamage, self.read, self.sealed(b"", 2))))
-        good: dict[str, Any] = {"cluster_id": b"c" * 16, "cluster_name": "n", "application": "kv", "manifest": b""}
+        good: dict[str, Any] = {"cluster_id": b"c" * 16, "cluster_name": "n", "manifest": b""}
         good |= {"stale_of": None, "directory": None}
         odd = good | {"manifest": encode_manifest(self.parts.manifest), "stale_of": "1"}
         for body in (b"\xff", _cbor.dumps([]), _cbor.dumps({}), _cbor.dumps(good), _cbor.dumps(odd)):
@@ -228,7 +227,7 @@ class AnswerTests(ApiTestCase):
         ))  # fmt: skip
         backup = BackupFile(io.BytesIO(answer.body))
         backup.verify()
-        self.assertEqual(("fake", "kv"), (backup.header.cluster_name, backup.header.application))
+        self.assertEqual("fake", backup.header.cluster_name)
         self.assertEqual((len(answer.body), self.parts.manifest), (backup.size, backup.header.manifest))
         self.assertEqual(1, self.parts.closed)
         self.assertLessEqual(max(size for _, _, size in self.parts.reads), 256 << 10)
@@ -245,14 +244,6 @@ class AnswerTests(ApiTestCase):
             backup = BackupFile(io.BytesIO(self.ask("GET", f"/v1/backup?consistency={consistency}").body))
             self.assertEqual(("backup", None, None, linearizable), self.node.calls[-1])
             self.assertEqual(stale_of, backup.header.stale_of)
-
-    def test_an_application_of_ones_own(self) -> None:
-        self.node = FakeNode(MemStateMachine({}, lambda _state, _command: None).machine)
-        self.node.readers = [self.parts]
-        self.serve()
-        kind = type(self.node.machine)
-        backup = BackupFile(io.BytesIO(self.ask("GET", "/v1/backup").body))
-        self.assertEqual(f"{kind.__module__}:{kind.__qualname__}", backup.header.application)
 
     def test_what_fails_before_it_begins_is_an_error_like_any_other(self) -> None:
         for failure, status, code in (

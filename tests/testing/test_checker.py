@@ -129,14 +129,14 @@ class UpgradeTests(SynchronousTestCase):
     def test_new_commands_are_used_once_all_nodes_are_upgraded(self) -> None:
         outcome = self.run_with()
         self.assertEqual(outcome.verdict, "passed", str(outcome))
-        self.assertEqual(outcome.counts["feature levels raised"], 1)
+        self.assertEqual(outcome.counts["versions raised"], 1)
         self.assertGreater(outcome.counts["failed: command_too_new"], 0)
         self.assertGreater(outcome.counts["ok new put"], 0)
 
     def test_a_node_that_accepts_new_commands_too_early_is_found(self) -> None:
         self.patch(Release, "check_command", lambda *_: None)
         outcome = self.run_with(seed=4)
-        self.assertEqual((outcome.verdict, outcome.invariant), ("safety", "feature levels"), str(outcome))
+        self.assertEqual((outcome.verdict, outcome.invariant), ("safety", "versions"), str(outcome))
 
 
 class OperatorsWorldTests(SynchronousTestCase):

@@ -198,7 +198,7 @@ class UpgradeTests(StatesTestCase):
         scenario = upgrade(read=lambda limits: {key: window.used for key, window in limits.windows.items()})
         counts = [self.passes(scenario, (seed,)) for seed in SEEDS]
         self.assertTrue(all(each["upgrade"] for each in counts))
-        for event in ("feature levels raised", "failed: command_too_new", "ok read"):
+        for event in ("versions raised", "failed: command_too_new", "ok read"):
             self.assertTrue(any(each[event] for each in counts), event)
 
     def test_reads_return_objects_of_the_version_that_serves_them(self) -> None:

@@ -24,6 +24,7 @@ from .._sync import sync_file
 from ..client import ConsensusClient
 from ..errors import DeadlineExceeded, ExitCode, NotLeader
 from ..node._initial_members import decode_members
+from ..node._upgrades import application_of
 from ..offline.backup import BACKUP_MAGIC, BackupDamage, BackupFile, DirectorySummary
 from ..offline.directory_backup import DirectoryBackup
 from ._exit import CommandFailed
@@ -282,7 +283,7 @@ def _show(backup: BackupFile, path: str, out: Output) -> None:
     lines = [
         f"{out.heading('backup')}  {path}: {backup.size:,} bytes, {out.good('whole')}",
         f"  cluster      {header.cluster_id.hex()}" + (f", {header.cluster_name!r}" if header.cluster_name else ""),
-        *([f"  application  {printable(header.application)}"] if header.application else []),
+        f"  application  {application_of(end.membership) or 'unknown'}, version {end.membership.levels.application}",
         f"  state        as of entry {end.last.index} (term {end.last.term}), {at_time(end.time_ms)}",
         f"  members      {describe_membership(end.membership)}",
     ]
@@ -308,7 +309,8 @@ def backup_fields(backup: BackupFile, path: str) -> dict[str, Any]:
         "parts": len(header.parts),
         "cluster_id": header.cluster_id.hex(),
         "cluster_name": header.cluster_name,
-        "application": header.application,
+        "application": application_of(end.membership),
+        "application_version": end.membership.levels.application,
         "stale_of": header.stale_of,
         "snapshot_index": header.snapshot.last.index,
         "commit_index": backup.commit_index,

@@ -12,12 +12,14 @@ import shutil
 import tomllib
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
+from importlib.machinery import PathFinder
 from typing import Any
 
 import attrs
 import click
 
 from .._addresses import address_rule, is_loopback
+from ..daemon.config._tables import application_rule
 from ..tls import CertificateAuthority
 from ..tls._files import read_secret
 from ._certs import check_name, checked_host
@@ -217,7 +219,20 @@ def members_table(members: Iterable[tuple[int, str, str, str]]) -> str:
     return "\n".join([*lines, "]"])
 
 
+def _application(_ctx: click.Context, _param: click.Parameter, given: str | None) -> str:
+    """Check the form of ``--application``. The module is not imported, because only the nodes' machines need it."""
+    if given is not None and (rule := application_rule(given)):
+        raise click.BadParameter(f"{given!r} {rule}")
+    return given or ""
+
+
 _SETUP_OPTIONS = (
+    click.option(
+        "--application",
+        callback=_application,
+        metavar="MODULE:NAME",
+        help="The Application that the nodes import and run, instead of the key-value store.",
+    ),
     click.option(
         "--token",
         "clients",
@@ -242,7 +257,7 @@ _SETUP_OPTIONS = (
 
 
 def setup_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of a :class:`Setup`: ``clients``, ``peer_port`` and ``client_port``."""
+    """Add the options of a :class:`Setup`: ``application``, ``clients``, ``peer_port`` and ``client_port``."""
     for option in reversed(_SETUP_OPTIONS):
         command = option(command)
     return command
@@ -260,6 +275,7 @@ def setup_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def init_command(
     directory: str,
     nodes: tuple[str, ...],
+    application: str,
     clients: list[Client],
     peer_port: int | None,
     client_port: int | None,
@@ -275,6 +291,7 @@ def init_command(
     \b
       zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3
       zconsensus init trial node-1 node-2 node-3
+      zconsensus init trial --application seats:app node-1 node-2 node-3
       zconsensus init cluster --join 10.0.0.1:7001 node-4=10.0.0.4
 
     A client's rights are read and write for all keys, read=PREFIX and write=PREFIX for some keys, and administer.
@@ -285,8 +302,8 @@ def init_command(
       --token shop:read=shop/,read=prices/,write=shop/ --token backups:read --token prometheus:
 
     The certificate authority (CA) is kept in DIRECTORY/authority: anyone who has its key can join the cluster. With
-    --join, use the same DIRECTORY again; by default, the nodes then get the next ids, and the ports of the nodes in it.
-    The files of existing nodes are not changed.
+    --join, use the same DIRECTORY again; by default, the nodes then get the next ids, and the ports and the
+    application of the nodes in it. The files of existing nodes are not changed.
     """
     if first_id and not join:
         raise click.UsageError("--first-id needs --join")
@@ -295,7 +312,7 @@ def init_command(
             raise click.UsageError(f"--join {address} {rule}")
     if compose:
         nodes = tuple(node if "=" in node else f"{node}={node}" for node in nodes)
-    setup = Setup(directory, nodes, clients, peer_port, client_port, join, first_id, compose)
+    setup = Setup(directory, nodes, application, clients, peer_port, client_port, join, first_id, compose)
     setup.write()
     click.echo(setup.instructions())
 
@@ -313,6 +330,7 @@ class Setup:
         self,
         directory: str,
         nodes: Sequence[str],
+        application: str,
         clients: Sequence[Client],
         peer_port: int | None,
         client_port: int | None,
@@ -330,7 +348,10 @@ class Setup:
             )
         first_id = first_id or (self._last_id + 1 if join else 1)
         existing = min(glob.glob(os.path.join(glob.escape(directory), "*", "node.toml")), default="node.toml")
-        ports = _ports(existing) if join else {}
+        settings = _settings(existing) if join else {}
+        ports = _ports(settings)
+        self.application: str = application or settings.get("node", {}).get("application", "")
+        """The value of ``node.application``; empty for the default."""
         self.nodes = _nodes(
             nodes, first_id, peer_port or ports.get("peer", 7001), client_port or ports.get("client", 8001)
         )
@@ -374,7 +395,9 @@ class Setup:
         for node in self.nodes:
             if tables:
                 shutil.copytree(tokens, os.path.join(self.folder(node), "tokens"))
-            files = {"node.toml": _configuration(node, self.nodes, tables, self._join, self._restored)}
+            files = {
+                "node.toml": _configuration(node, self.nodes, self.application, tables, self._join, self._restored)
+            }
             if not is_loopback(node.peer) and not self._compose:
                 files |= SYSTEMD_UNITS
             for name, text in files.items():
@@ -386,6 +409,12 @@ class Setup:
         lines = [*(f"{self.folder(node)}: members at {node.peer}, clients at {node.client}" for node in nodes), ""]
         folders = {node.name: shlex.quote(self.folder(node)) for node in nodes}
         tool, config = "zconsensus", shlex.quote(self._config)
+        module, path = self.application.rpartition(":")[0], ""
+        if module and (self._compose or not is_loopback(nodes[0].peer)):
+            place = "the containers' image" if self._compose else "/srv/zconsensus on each machine"
+            lines.append(f"The nodes import {module}: install it in {place}, next to zlayer-consensus.")
+        elif module and PathFinder.find_spec(module.partition(".")[0], [os.getcwd()]):
+            path = f"PYTHONPATH={shlex.quote(os.getcwd())} "  # twistd does not look in the current directory
         if self._compose:
             member = join[0].rpartition(":")[0] if join else nodes[0].name
             tool, config = f"docker compose exec {member} zconsensus", f"{_FILES}/node.toml"
@@ -396,7 +425,9 @@ class Setup:
             ]
         elif is_loopback(nodes[0].peer):
             lines += ["Start each node in a terminal of its own:"]
-            lines += [f"  twistd -n --pidfile= zconsensus --config {folder}/node.toml" for folder in folders.values()]
+            lines += [
+                f"  {path}twistd -n --pidfile= zconsensus --config {folder}/node.toml" for folder in folders.values()
+            ]
         else:
             lines += [
                 "On each machine, install zlayer-consensus in /srv/zconsensus, from its checkout or a wheel built from "
@@ -472,16 +503,17 @@ def _nodes(arguments: Sequence[str], first_id: int, peer_port: int, client_port:
     return found
 
 
-def _ports(path: str) -> dict[str, int]:
-    """Return the ``peer`` and ``client`` ports with which a cluster was set up, if a node's file has them.
-
-    :param path: the configuration file of one of its nodes.
-    """
+def _settings(path: str) -> dict[str, Any]:
+    """Return the tables of a node's configuration file; none if the file does not exist."""
     try:
         with open(path, "rb") as file:
-            config = tomllib.load(file)
+            return tomllib.load(file)
     except FileNotFoundError:
         return {}
+
+
+def _ports(config: dict[str, Any]) -> dict[str, int]:
+    """Return the ``peer`` and ``client`` ports with which a cluster was set up, if a node's settings have them."""
     ports = {}
     for name, endpoint in config.get("listen", {}).items():
         if found := re.fullmatch(r"tcp6?:(\d+)(:interface=.*)?", str(endpoint)):
@@ -521,7 +553,9 @@ def _make_token(folder: str, name: str) -> None:
         write_new_file(path, f"{secrets.token_hex(32)}\n".encode())
 
 
-def _configuration(node: _Node, nodes: Sequence[_Node], tables: str, join: Sequence[str], existing: bool) -> str:
+def _configuration(
+    node: _Node, nodes: Sequence[_Node], application: str, tables: str, join: Sequence[str], existing: bool
+) -> str:
     """Return a node's configuration file."""
     local = is_loopback(node.peer)
     interface = ":interface=" + node.host.replace(":", "\\:") if local else ""
@@ -539,6 +573,7 @@ def _configuration(node: _Node, nodes: Sequence[_Node], tables: str, join: Seque
         f"id = {node.node_id}",
         f"name = {json.dumps(node.name)}",
         f"data_dir = {json.dumps('data' if local else _DATA)}",
+        *([f"application = {json.dumps(application, ensure_ascii=False)}"] if application else []),
         "",
         "[listen]",
         f"peer = {endpoint(node.peer)}",

@@ -16,6 +16,7 @@ from .._addresses import address_rule
 from ..config import ConsensusConfig
 from ..errors import ExitCode
 from ..node import InitialMember, encode_members
+from ..node._upgrades import application_of
 from ..offline.backup import BackupDamage, BackupFile
 from ..offline.restore import NewMember, RestorePlan, restore_backup
 from ..raft import name_rule
@@ -128,10 +129,11 @@ def _restore(
         fields = {"directory": each.directory, "node_id": each.node_id, "name": each.name}
         text = f"{each.directory} {out.good('is node')} {each.node_id} of the new cluster {cluster_id.hex()}"
         out.put("restored", {**fields, "cluster_id": cluster_id.hex(), "cluster_name": name}, text)
-    application = plan.chosen.header.application
+    application = application_of(plan.chosen.end.membership)
     if application != "kv":
         known = f", {application}" if application else ""
-        out.note(f"each node has to run the application of the old cluster{known}, with its settings")
+        how = ": set node.application in each node.toml" if setup is not None and not setup.application else ""
+        out.note(f"each node has to run the application of the old cluster{known}, with its settings{how}")
     out.note(_MOVE_AWAY)
     if setup is not None:
         out.text(setup.instructions())
@@ -202,6 +204,7 @@ def restore_command(
     files: tuple[str, ...],
     directory: str,
     nodes: tuple[str, ...],
+    application: str,
     clients: list[Client],
     peer_port: int | None,
     client_port: int | None,
@@ -223,9 +226,9 @@ def restore_command(
     """
     if bool(nodes) == bool(members):
         raise click.UsageError("name the nodes of the new cluster, either with --node or with --member")
-    if members and (clients or peer_port or client_port):
-        raise click.UsageError("--token, --peer-port and --client-port need --node")
-    setup = Setup(directory, nodes, clients, peer_port, client_port, restored=True) if nodes else None
+    if members and (application or clients or peer_port or client_port):
+        raise click.UsageError("--application, --token, --peer-port and --client-port need --node")
+    setup = Setup(directory, nodes, application, clients, peer_port, client_port, restored=True) if nodes else None
     places = [
         NewMember(m.node_id, m.peer_address, m.client_address, m.name, os.path.join(directory, f"node-{m.node_id}"))
         for m in members

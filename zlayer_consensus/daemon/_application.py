@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import importlib
+import os
+import sys
 from typing import TYPE_CHECKING, Any
 
 from twisted.logger import Logger
 from twisted.web.resource import IResource
 
 from ..application import Application
+from ..node._upgrades import Release
+from ..node.state._digests import digest_kind_of
+from ..offline.inspect_membership import newest_membership
+from ..storage import RealFileSystem
 from .config._model import ConfigFileError, NodeConfig
 
 if TYPE_CHECKING:
@@ -20,6 +26,22 @@ _log = Logger()
 def load_application(config: NodeConfig) -> Application:
     """Import the application that the configuration names; see :func:`application_named`."""
     return application_named(config.application, config.sources.of("node.application"))
+
+
+def check_application(application: Application, config: NodeConfig) -> None:
+    """Check an application against a node's settings and its data directory, as the start of the node does.
+
+    :raises ConfigError: if the initial state is too large.
+    :raises WrongApplication, VersionTooOld, TypesChanged: if it does not fit what the cluster has recorded.
+    :raises StorageFailed: if the data directory cannot be read.
+    """
+    release = _release(application, application.make_machine())
+    release.check_config(config.consensus)
+    release.check_cluster(newest_membership(RealFileSystem(), config.data_dir))
+
+
+def _release(application: Application, machine: object) -> Release:
+    return Release(application.name, application.version, application.command_version, application.types, machine)
 
 
 def application_named(name: str, source: str) -> Application:
@@ -41,7 +63,8 @@ def application_named(name: str, source: str) -> Application:
     try:
         found: object = importlib.import_module(module_name)
     except Exception as error:
-        raise refuse(f"{module_name} cannot be imported ({_one_line(error)})") from error
+        hint = _search_path_hint(error.name or "") if isinstance(error, ModuleNotFoundError) else ""
+        raise refuse(f"{module_name} cannot be imported ({_one_line(error)}){hint}") from error
     for step in attribute.split("."):
         if not hasattr(found, step):
             raise refuse(f"{getattr(found, '__name__', found)} has no attribute {step}")
@@ -49,10 +72,24 @@ def application_named(name: str, source: str) -> Application:
     if not isinstance(found, Application):
         raise refuse(f"must be a zlayer_consensus.Application, not a {type(found).__qualname__}")
     try:
-        found.make_machine()
+        machine = found.make_machine()
     except Exception as error:
         raise refuse(f"cannot create its state machine ({_one_line(error)})") from error
+    try:
+        digest_kind_of(machine)
+        _release(found, machine)
+    except (TypeError, ValueError) as error:
+        raise refuse(str(error)) from error
     return found
+
+
+def _search_path_hint(module_name: str) -> str:
+    """Say where Python has looked for a module that it has not found."""
+    if package := sys.modules.get(module_name.rpartition(".")[0]):
+        folders = getattr(package, "__path__", ())
+        return f". Python has looked in {', '.join(folders)}" if folders else ""
+    places = ", ".join(dict.fromkeys(map(os.path.abspath, sys.path)))
+    return f". Python has looked in {places}; install it for {sys.executable}, or add its directory to PYTHONPATH"
 
 
 def application_resource(application: Application, node: ConsensusNode, source: str) -> IResource | None:

@@ -21,7 +21,7 @@ from ..node import ConsensusNode
 from ..node._problems import Found, ProblemKind
 from ..offline.backup import BackupDamage, BackupFile, BackupHeader, encode_backup_head
 from ..status import BackupStatus, Status
-from ..storage import IExecutor, ISnapshotReader, RealFileSystem
+from ..storage import IExecutor, RealFileSystem
 from .config._tables import BackupConfig
 
 _T = TypeVar("_T")
@@ -49,17 +49,6 @@ BACKUP_FAILED: Final = ProblemKind(
 )
 
 _log = Logger("zlayer_consensus.daemon")
-
-
-def header_of(node: ConsensusNode, reader: ISnapshotReader, stale_of: int | None = None) -> BackupHeader:
-    """Return the header for a backup of a snapshot.
-
-    :param stale_of: see :class:`BackupHeader`.
-    """
-    kind = type(node.machine)
-    is_ours = kind.__module__.startswith("zlayer_consensus.kv.")
-    application = "kv" if is_ours else f"{kind.__module__}:{kind.__qualname__}"
-    return BackupHeader(node.cluster_id, node.cluster_name, application, reader.manifest, stale_of)
 
 
 async def copy_backup(
@@ -220,7 +209,7 @@ class ScheduledBackups:
             await self._run(self._make_room, suffix, reader.manifest.size, self._node.metrics().needed_bytes)
             file = await self._run(_NewFile, path, path + suffix)
             try:
-                header = header_of(self._node, reader)
+                header = BackupHeader(self._node.cluster_id, self._node.cluster_name, reader.manifest)
                 await copy_backup(header, read, lambda data: self._run(file.write, data))
                 size = await self._run(file.publish)
             finally:

@@ -119,13 +119,14 @@ class Options(usage.Options):
 
     def _check(self, path: str) -> NoReturn:
         """Print what a start would do, and exit."""
-        from ._application import load_application
+        from ._application import check_application, load_application
         from .config._effective import effective_config
         from .process._exit import exit_on_error, print_error
 
-        load_application(self.settings)
+        application = load_application(self.settings)
         with exit_on_error():
             config, cluster_id, ignored = effective_config(self.settings)
+            check_application(application, config)
         certificates = [tls.warning for tls in config.certificates.values()]
         for line in filter(None, (config.exposure, *config.warnings, *certificates)):
             print_error(f"warning: {line}")

@@ -106,6 +106,8 @@ class KeyValueMachine:
         the same on all members. A snapshot has its own, and :class:`~zlayer_consensus.kv.ResizeHistory` changes them.
     """
 
+    application_name = "kv"
+    """See ``name`` in :class:`~zlayer_consensus.Application`."""
     digest_kind = "zlayer kv 1"
     """See :class:`~zlayer_consensus.storage.IStateDigest`."""
     stops_if_diverged = True

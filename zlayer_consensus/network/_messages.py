@@ -232,6 +232,7 @@ class IdentifyReply(Message, frozen=True):
     :param run_id: identifies the current run of its data directory.
     :param cluster_name_digest: the SHA-256 digest of its cluster's name.
     :param schema_id: identifies the types of its application.
+    :param application: the name of its application.
     """
 
     node_id: NodeId
@@ -247,6 +248,7 @@ class IdentifyReply(Message, frozen=True):
     run_id: RunId = NO_RUN_ID
     cluster_name_digest: Sha256 = bytes(32)
     schema_id: SchemaId = b""
+    application: _Name = "app"
 
 
 class DigestAt(NamedTuple):

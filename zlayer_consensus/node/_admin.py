@@ -38,6 +38,7 @@ from ._deadlines import check_timeout
 from ._driver import Driver
 from ._log_limit import LogLimit
 from ._observers import Observers
+from ._upgrades import application_of
 from .commands._forward_client import ForwardClient
 from .members._address_book import GENERATION, AddressBook
 
@@ -196,7 +197,7 @@ class Admin(Part):
         self._core.membership.check_new_id(node_id)  # before waiting for a node that can never be added
         found = await self._book.verify(node_id, address, timeout=self._reply_timeout(budget))
         self._check_name(node_id, found.name)
-        _check_levels(node_id, found, self._core.membership)
+        _check_release(node_id, found, self._core.membership)
         self._check_reachable(node_id, address, new=True)
         clients = self._client_address(found, client_address)
         member = Member(node_id, found.incarnation, address, clients, found.name)
@@ -215,7 +216,7 @@ class Admin(Part):
         address, found = await self._book.find_lost(member, peer_address)
         if address != self._book.address(member):
             self._check_reachable(node_id, address)
-        _check_levels(node_id, found, membership)
+        _check_release(node_id, found, membership)
         new_id = node_id
         while new_id in membership.members or new_id in membership.tombstones:
             new_id += GENERATION
@@ -411,7 +412,9 @@ class Admin(Part):
             raise OutcomeUnknown(f"leadership was lost while {meanwhile}")
 
 
-def _check_levels(node_id: int, found: IdentifyReply, membership: Membership) -> None:
+def _check_release(node_id: int, found: IdentifyReply, membership: Membership) -> None:
+    if (name := application_of(membership)) not in (found.application, ""):
+        raise MembershipRefused("invalid", f"node {node_id} runs {found.application}, and the cluster runs {name}")
     try:
         found.levels.check(membership.levels)
     except VersionTooOld as error:

@@ -21,7 +21,7 @@ from .._clock import monotonic
 from .._version import VERSION
 from ..admission import Turns
 from ..config import ConsensusConfig
-from ..errors import ConfigError, ConsensusError, DeadlineExceeded, NodeRemoved, NodeStopped
+from ..errors import ConsensusError, DeadlineExceeded, NodeRemoved, NodeStopped
 from ..network import Event
 from ..network.interfaces import Envelope, INetwork, IRaftService, RpcReply, RpcRequest
 from ..raft import EntryKind, Member, Membership, NewEntry, RaftCore, Role, name_rule
@@ -93,6 +93,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
     :param turns: the event loop's time budget for reads. Share it with the sites that serve this node's clients. By
         default the node has its own.
     :param types: the application's types; by default any plain values.
+    :param application_name: the ``name`` of an :class:`~zlayer_consensus.Application`.
     :param version, command_version: as for :class:`~zlayer_consensus.Application`.
     :param check_command: called with each command before this node, as the leader, appends it to the log.
         To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, and nothing else. The caller gets
@@ -118,6 +119,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         clock: IReactorTime,
         turns: Turns | None = None,
         types: RaftTypes[Request, Response] | None = None,
+        application_name: str | None = None,
         version: int = 1,
         command_version: Callable[[Request], int] | None = None,
         check_command: Callable[[Request], None] | None = None,
@@ -137,12 +139,10 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             raise ValueError(f"name {rule}, not {name!r}")
         digest_kind_of(state_machine.machine)
         self._types = types or declare_raft_types()
-        release = Release(version, command_version, self._types, state_machine.machine)
+        release = Release(application_name, version, command_version, self._types, state_machine.machine)
         self.name = name
         config = config or ConsensusConfig()
-        if len(release.initial_state) > config.max_proposal_bytes:
-            rule = f"must have room for the initial state of {len(release.initial_state)} bytes; load data by commands"
-            raise ConfigError("max_proposal_bytes", config.max_proposal_bytes, rule)
+        release.check_config(config)
         # With the clock of a test or a simulation, the results must not depend on real processor time.
         loop_work = time.thread_time if IReactorThreads.providedBy(clock) else None
         clock = monotonic(clock)
@@ -197,8 +197,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         :raises StorageError: if the stores cannot be opened, are damaged, or belong to another node. The node has then
             stopped.
-        :raises VersionTooOld, TypesChanged: if the application is incompatible with the cluster's; see
-            :doc:`/upgrades`.
+        :raises WrongApplication, VersionTooOld, TypesChanged: if the application is incompatible with the cluster's;
+            see :doc:`/upgrades`.
         :raises NodeRemoved: if this node was removed from its cluster. The node has then stopped, too.
         """
         self._lifecycle.check_thread()
@@ -247,6 +247,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         applied = AppliedState(store.machine)
         if recovered.snapshot is not None:
             await load_newest_snapshot(node, store, applied)
+        if recovered.configs:  # before the core compares the versions, which means nothing between two applications
+            node.release.check_name(Membership.decode(recovered.configs[0].payload))
         core = RaftCore(
             node_id=me.node_id,
             config=node.config,
@@ -866,6 +868,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             "node_id": self._me.node_id,
             "name": self._me.name,
             "version": VERSION,
+            "application": self._node.release.name,
             "stopped": self._lifecycle.over,
             "term_jumps": self._observers.term_jumps,
             "loop": self._probe.metrics(),

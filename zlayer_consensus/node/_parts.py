@@ -13,7 +13,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ..errors import ConsensusError, NodeStopped, PeerUnreachable, TransferFailed, TypesChanged
+from ..errors import ConsensusError, NodeStopped, PeerUnreachable, TransferFailed, TypesChanged, WrongApplication
 from ..network import IdentifyRequest, INetwork
 from ..raft import Membership, RaftCore, RecoveredState, Role, StateChange
 from ..status import LogPosition, PeerStatus, Status
@@ -242,7 +242,7 @@ class Parts:
     def _committed_membership(self, membership: Membership) -> None:
         try:
             self._node.release.check_cluster(membership)
-        except TypesChanged as error:
+        except (TypesChanged, WrongApplication) as error:
             self._node.lifecycle.fail(error)  # before any entry is applied with the wrong types
         else:
             self.announcements.members(membership)

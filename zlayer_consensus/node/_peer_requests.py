@@ -292,6 +292,7 @@ class PeerRequests(Part):
             run_id=self._run_ids.mine,
             cluster_name_digest=name_digest(self._me.cluster_name),
             schema_id=schema_id(self._node.release.schema),
+            application=self._node.release.name,
         )
 
     def _first_contact(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:

@@ -83,6 +83,13 @@ NO_COMMITS: Final = ProblemKind(
 )
 NO_DATA: Final = ProblemKind("no_data", ExitCode.DATA_DIRECTORY, LogLevel.warn, "", "", ended="no longer waits")
 NOT_MEMBER: Final = ProblemKind("not_member", ExitCode.UNAVAILABLE, LogLevel.info, "", "", ended="no longer waits")
+RELEASE_DIFFERS: Final = ProblemKind(
+    "release_differs",
+    ExitCode.CONFIGURATION,
+    LogLevel.error,
+    "The cluster is bootstrapped only when all initial members run the same release of the same application.",
+    "correct node.application or the installed release at the node that is wrong, and restart it",
+)
 WRONG_ADDRESS: Final = ProblemKind(
     "wrong_address", ExitCode.UNAVAILABLE, LogLevel.error, "Waiting does not help.", "", delay=10.0
 )
@@ -134,7 +141,14 @@ STALLED: Final = ProblemKind(
     ExitCode.HARMLESS,
     LogLevel.warn,
     "Its heartbeats and responses were late, which can cost it the leadership.",
-    "look for other programs that use the processor or memory: vmstat 1",
+    "look for code that blocks its event loop, and for other programs that use the processor or memory: vmstat 1",
+)
+SLOW_FUNCTION: Final = ProblemKind(
+    "slow_function",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Meanwhile it sent no heartbeats and no responses, which can cost it the leadership.",
+    "divide the work among several commands",
 )
 
 # The other members.
@@ -224,8 +238,8 @@ class Problems:
         self._logged.pop((kind, subject), None)
 
     def has(self, kind: ProblemKind) -> bool:
-        """Return whether a problem of this kind, without a subject, is reported."""
-        return (kind, "") in self._reported
+        """Return whether a problem of this kind is reported."""
+        return any(each is kind for each, _subject in self._reported)
 
     def find(self, status: Status) -> list[Found]:
         """Return all problems that the node has now."""

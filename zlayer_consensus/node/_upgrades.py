@@ -8,8 +8,9 @@ from typing import Any
 
 from .._encoding import _cbor
 from .._encoding._shapes import Change, changes
-from ..errors import CommandTooNew, NotLeader, TypesChanged
-from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership
+from ..config import ConsensusConfig
+from ..errors import CommandTooNew, ConfigError, NotLeader, TypesChanged, WrongApplication
+from ..raft import TOOLKIT_LEVEL, FeatureLevels, Membership, name_rule
 from ..storage import IStateTimers
 from ..types import RaftTypes
 from ._replies import describe
@@ -19,29 +20,39 @@ _MAX_SCHEMA_BYTES = 64 << 10
 
 
 class Release:
-    """The version of the application that this node runs, with its declared types.
+    """The application that this node runs: its name, its version and its declared types.
 
+    :param name: see :class:`~zlayer_consensus.Application`.
     :param command_version: returns the version that a command needs, beyond what its type shows.
     :param machine: the application's state machine. If its state is declared, it has the attributes of a
         :class:`~zlayer_consensus.storage.FunctionStateMachine`.
-    :raises ValueError: if the version is out of range, or the description of the types is too large.
+    :raises ValueError: if the name or the version is invalid, or the description of the types is too large.
     """
 
     def __init__(
-        self, version: int, command_version: Callable[[Any], int] | None, types: RaftTypes, machine: object
+        self,
+        name: str | None,
+        version: int,
+        command_version: Callable[[Any], int] | None,
+        types: RaftTypes,
+        machine: object,
     ) -> None:
         if type(version) is not int or not 0 < version < 1 << 31:
             raise ValueError(f"version must be an integer from 1 to 2^31 - 1, not {version!r}")
+        self.name: str = getattr(machine, "application_name", "app") if name is None else name
+        if rule := name_rule(self.name):
+            raise ValueError(f"the application's name {rule}, not {self.name!r}")
         self.version = version
         self.levels = FeatureLevels(TOOLKIT_LEVEL, version)
         shapes = {
+            "name": self.name,
             "request": types.request_codec.shape,
             "response": types.response_codec.shape,
             "state": getattr(machine, "state_shape", None),
             "timers": IStateTimers.providedBy(machine),
         }
         self.schema = _cbor.dumps(shapes, canonical=True)
-        """The shapes of the declared types, as the log records them."""
+        """The name, and the shapes of the declared types, as the log records them."""
         if len(self.schema) > _MAX_SCHEMA_BYTES:
             raise ValueError(f"describing the types takes {len(self.schema)} bytes, more than {_MAX_SCHEMA_BYTES}")
         self.initial_state: bytes = getattr(machine, "encode_initial_state", bytes)()
@@ -49,12 +60,31 @@ class Release:
         self._command_version = command_version
         self._misfit = types.request_codec.find_incompatibility
 
+    def check_config(self, config: ConsensusConfig) -> None:
+        """Check that the initial state fits into a log entry.
+
+        :raises ConfigError: if it does not.
+        """
+        if len(self.initial_state) > config.max_proposal_bytes:
+            rule = f"must have room for the initial state of {len(self.initial_state)} bytes; load data by commands"
+            raise ConfigError("max_proposal_bytes", config.max_proposal_bytes, rule)
+
+    def check_name(self, recorded: Membership) -> None:
+        """Check that a cluster runs this application. All of a cluster's configurations have the same name.
+
+        :raises WrongApplication: if it runs another one.
+        """
+        if (name := application_of(recorded)) not in (self.name, ""):
+            raise WrongApplication(name, self.name)
+
     def check_cluster(self, recorded: Membership) -> None:
         """Check that this release can take part in a cluster with a committed configuration.
 
+        :raises WrongApplication: if the cluster runs another application.
         :raises VersionTooOld: if the cluster works at a later version.
         :raises TypesChanged: if the types differ without a new version, or in a way that no version allows.
         """
+        self.check_name(recorded)
         self.levels.check(recorded.levels)
         if recorded.schema in (self.schema, b""):
             return
@@ -93,9 +123,18 @@ class Release:
 
 @lru_cache(maxsize=8)
 def shapes_in(schema: bytes) -> dict[str, Any]:
-    """Decode a schema: the shapes of ``request``, ``response`` and ``state``, and whether there are ``timers``."""
+    """Decode a schema: ``name``, the shapes of ``request``, ``response`` and ``state``, and the flag ``timers``."""
     shapes: dict[str, Any] = _cbor.loads(schema, max_items=_cbor.MANY_ITEMS)
     return shapes
+
+
+def application_of(recorded: Membership) -> str:
+    """Return the name of the application in a configuration; empty if it has no valid name."""
+    try:
+        name: str = shapes_in(recorded.schema)["name"]
+    except (ValueError, LookupError, TypeError):  # it may come from any file
+        return ""
+    return "" if name_rule(name) else name
 
 
 def _changes(old: dict[str, Any], new: dict[str, Any]) -> list[Change]:

@@ -80,7 +80,6 @@ class BackupHeader:
 
     :param cluster_id: the id of the cluster, or :data:`UNKNOWN_CLUSTER`.
     :param cluster_name: the name of the cluster; empty if it is not known.
-    :param application: the kind of state: ``kv``, or the class of the state machine; empty if it is not known.
     :param manifest: the manifest of the snapshot: position, members, time, parts. None if there is no snapshot.
     :param stale_of: None for a backup with every write that was acknowledged before it was started. Otherwise, the id
         of the member whose data was saved without a leader, so that the newest writes may be missing. Also None if
@@ -90,7 +89,6 @@ class BackupHeader:
 
     cluster_id: bytes
     cluster_name: str
-    application: str
     manifest: Manifest | None
     stale_of: int | None = None
     directory: DirectorySummary | None = None
@@ -111,7 +109,6 @@ class _Body(msgspec.Struct, forbid_unknown_fields=True):
 
     cluster_id: _Id
     cluster_name: str
-    application: str
     manifest: bytes | None
     stale_of: NodeId | None
     directory: DirectorySummary | None
@@ -120,9 +117,7 @@ class _Body(msgspec.Struct, forbid_unknown_fields=True):
 def encode_backup_head(header: BackupHeader) -> bytes:
     """Return the header as it is written before the parts."""
     manifest = None if header.manifest is None else encode_manifest(header.manifest)
-    fields = _Body(
-        header.cluster_id, header.cluster_name, header.application, manifest, header.stale_of, header.directory
-    )
+    fields = _Body(header.cluster_id, header.cluster_name, manifest, header.stale_of, header.directory)
     body = _cbor.dumps(msgspec.to_builtins(fields, builtin_types=(bytes,)))
     return _HEAD.pack(BACKUP_MAGIC, _FORMAT, len(body), _digest(_FORMAT, body)) + body
 
@@ -144,9 +139,7 @@ def _header_of(body: bytes) -> BackupHeader:
         raise BackupDamage(f"the header cannot be read: {error}") from None
     if manifest is not None and not manifest.parts:
         raise BackupDamage("its snapshot has no state")
-    return BackupHeader(
-        fields.cluster_id, fields.cluster_name, fields.application, manifest, fields.stale_of, fields.directory
-    )
+    return BackupHeader(fields.cluster_id, fields.cluster_name, manifest, fields.stale_of, fields.directory)
 
 
 class BackupFile:

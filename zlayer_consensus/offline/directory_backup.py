@@ -220,7 +220,7 @@ class DirectoryBackup:
     def _contents(self, cluster_name: str) -> Iterator[bytes]:
         identity = self.identity
         cluster_id, node_id = identity.cluster_id or UNKNOWN_CLUSTER, identity.node_id or None
-        header = BackupHeader(cluster_id, cluster_name, "", self._manifest, node_id, self._summary())
+        header = BackupHeader(cluster_id, cluster_name, self._manifest, node_id, self._summary())
         yield encode_backup_head(header)
         if self._snapshot is not None:
             for part, (size, _) in enumerate(header.parts):

@@ -108,8 +108,10 @@ class FeatureLevels(NamedTuple):
 
         :raises VersionTooOld: if it cannot.
         """
-        if self.toolkit < needed.toolkit or self.application < needed.application:
-            raise VersionTooOld(str(needed), str(self))
+        if self.toolkit < needed.toolkit:
+            raise VersionTooOld("toolkit level", needed.toolkit, self.toolkit)
+        if self.application < needed.application:
+            raise VersionTooOld("application version", needed.application, self.application)
 
     def for_new_cluster(self) -> FeatureLevels:
         """Return the levels of a restored cluster, whose members must all know :data:`NEW_CLUSTER`."""

@@ -144,6 +144,8 @@ def _unavailable(cluster: _Cluster) -> Iterator[Finding]:
     if not cluster.is_unavailable or _awaits_membership(cluster.best):  # or only a non-member responds
         return
     if not voters:
+        if any(each.kind == "release_differs" for status in cluster.responding.values() for each in status.problems):
+            return  # that problem says why, and what to do
         problem, stops = "is not bootstrapped", "That happens when all of its initial members run at the same time."
         remedy = "start the others; the log of each node names those that it waits for"
     elif cluster.is_uncertain:

@@ -113,7 +113,8 @@ def _awaited(responses: Sequence[Response]) -> str:
     if best is None:
         return f"a response: {responses[0].error}"
     if not best.members:
-        return f"{best.name}: {best.not_ready}"
+        reasons = (problem.text for problem in best.problems if problem.kind == "release_differs")
+        return f"{best.name}: {next(reasons, best.not_ready)}"
     problems = {node_id: status.not_ready for node_id, status in _statuses(responses).items()}
     errors = {each.address: each.error for each in responses}
     found = {
@@ -146,7 +147,8 @@ def _show(responses: Sequence[Response], best: Status, out: Output) -> None:
         padding = (" " * (width - len(click.unstyle(cell))) for cell, width in zip(cells, widths, strict=True))
         return "  ".join(map("".join, zip(cells, padding, strict=True))).rstrip()
 
-    out.text(f"{out.heading('cluster')}  {best.cluster_id}, application version {best.cluster_version}")
+    application = f"{printable(best.application)}, application version {best.cluster_version}"
+    out.text(f"{out.heading('cluster')}  {best.cluster_id}, {application}")
     out.text(out.heading(line(_HEAD)))
     for row in rows:
         out.text(line(row))

@@ -12,9 +12,9 @@ from ...admission import Kind
 from ...errors import Overloaded
 from ...kv import Right
 from ...node import ConsensusNode
-from ...offline.backup import BACKUP_DIGEST_BYTES, encode_backup_head
+from ...offline.backup import BACKUP_DIGEST_BYTES, BackupHeader, encode_backup_head
 from ...storage import ISnapshotReader
-from .._backups import copy_backup, header_of
+from .._backups import copy_backup
 from ._access import Policy, principal_of
 from ._http import Options
 from ._routes import route
@@ -57,7 +57,8 @@ class BackupApi:
         return b""
 
     async def _send(self, request: Any, reader: ISnapshotReader, stale_of: int | None) -> None:
-        manifest, header = reader.manifest, header_of(self._node, reader, stale_of)
+        manifest = reader.manifest
+        header = BackupHeader(self._node.cluster_id, self._node.cluster_name, manifest, stale_of)
         size = len(encode_backup_head(header)) + manifest.size + BACKUP_DIGEST_BYTES
         request.setHeader(b"content-type", b"application/octet-stream")
         request.setHeader(b"content-length", b"%d" % size)

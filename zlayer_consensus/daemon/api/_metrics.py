@@ -212,7 +212,7 @@ def _member(m: Status) -> Iterator[Metric]:
     )
     yield _gauges(
         "zconsensus_feature_level",
-        "The feature levels at which the cluster works, and those that the node understands.",
+        "The toolkit level and application version of the cluster, and those that the node supports.",
         ("of", "kind"),
         {
             ("cluster", "toolkit"): m.cluster_toolkit_level,

@@ -32,7 +32,8 @@ def text_rule(value: str) -> str | None:
     return None
 
 
-def _application_rule(value: str) -> str | None:
+def application_rule(value: str) -> str | None:
+    """Return the rule that a value of ``node.application`` breaks, or None if it is valid."""
     return None if value == "kv" or _DOTTED.fullmatch(value) else 'must be "kv" or "package.module:attribute"'
 
 
@@ -86,7 +87,7 @@ class NodeTable(Struct, frozen=True):
     data_dir: _Directory
     id: _Id = 0
     name: _Name = ""
-    application: Annotated[_Text, _application_rule] = "kv"
+    application: Annotated[_Text, application_rule] = "kv"
     cluster_name: _Text = ConsensusConfig().cluster_name
     transport: _Transport = "stream"
 

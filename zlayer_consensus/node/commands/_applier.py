@@ -29,6 +29,7 @@ from .._context import NodeContext, Part
 from .._lifecycle import end_all
 from .._observers import Observers
 from .._replies import KeptReply, Replies, describe, refusal_for
+from .._slow_functions import SlowFunctions
 from ..state._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
 from ..state._digests import Digests
 from ._appended import AppendedProposals
@@ -70,6 +71,7 @@ class Applier(Part):
         self._proposals = proposals
         self._digests = digests
         self._observers = observers
+        self._slow = SlowFunctions(node)
         self._change: Change | None = None
         """What the present entry has changed, if anybody has subscribed. It is published once the entry is applied."""
         self._chunk_sizes = node.chunk_sizes
@@ -266,6 +268,7 @@ class Applier(Part):
         """
         state, machine = self._state, self._state.machine
         state.applying = True
+        started = self._clock.seconds()
         try:
             due_ms = machine.next_timer()
             if due_ms is not None and due_ms <= state.elapsed_ms:
@@ -277,12 +280,15 @@ class Applier(Part):
             raise self._failed(entry, "a timer", error) from error
         finally:
             state.applying = False
+            if (seconds := self._clock.seconds() - started) > self._slow.limit:
+                self._slow.applied("on_timer", seconds, f"entry {entry.index}")
 
     def _execute(self, entry: Entry, payload: bytes) -> tuple[Any, bool]:
         """Have the application apply a command; return the result, and whether it must not be converted."""
         state = self._state
         state.applying, state.changed_at = True, entry.index
         command = None
+        started = self._clock.seconds()
         try:
             command = self._types.decode_request(payload)
             context = ApplyContext(entry.index, state.time_ms, state.elapsed_ms, state.version)
@@ -293,6 +299,9 @@ class Applier(Part):
             return self._refused(entry, command, self._refusal(entry, payload, error))
         finally:
             state.applying = False
+            if (seconds := self._clock.seconds() - started) > self._slow.limit:
+                what = f"entry {entry.index}, a command of type {type(command).__qualname__}"
+                self._slow.applied("apply", seconds, what)
         if self._observers.subscribers:
             self._change = CommandApplied(entry.index, command, result)
         return result, False

@@ -17,6 +17,7 @@ from .._clock import Timer
 from .._context import NodeContext, Part
 from .._deadlines import Deadlines
 from .._driver import Driver
+from .._slow_functions import SlowFunctions
 from ..members._address_book import AddressBook
 from ..state._applied import AppliedState
 from ..state._space import Space
@@ -66,6 +67,7 @@ class Reads(Part):
         self._book = book
         self._space = space
         self._applier = applier
+        self._slow = SlowFunctions(node)
         self._gathered: list[Read] = []
         self._waiting: dict[Deferred[int], list[Read]] = {}
         self.count = 0
@@ -171,15 +173,17 @@ class Reads(Part):
 
         Raises any exception of ``read``, and a ``TypeError`` if the result cannot be copied.
         """
-        machine = self._state.machine
-        if not isinstance(machine, FunctionStateMachine):
-            return read(machine)
-        value = read(machine.state)
+        machine, seconds = self._state.machine, self._clock.seconds
+        started, returned = seconds(), None
         try:
-            return deepcopy(value)
-        except Exception as error:
-            rule = "results of reads are copied: return a list, a dict or the like"
-            raise TypeError(f"{type(value).__qualname__} cannot be copied; {rule}") from error
+            if not isinstance(machine, FunctionStateMachine):
+                return read(machine)
+            value = read(machine.state)
+            returned = seconds()
+            return _copy(value)
+        finally:
+            if (now := seconds()) - started > self._slow.limit:
+                self._slow.read(read, now - started, 0.0 if returned is None else now - returned)
 
     def _failed(self, failure: Failure, token: Deferred[int]) -> None:
         batch = self._waiting.pop(token, None)
@@ -219,3 +223,11 @@ class Reads(Part):
         again, self._again = self._again, []
         for batch in (gathered, again, *waiting.values()):
             self._refuse(batch, NodeStopped(self._lifecycle.cause))
+
+
+def _copy(value: T) -> T:
+    try:
+        return deepcopy(value)
+    except Exception as error:
+        rule = "results of reads are copied: return a list, a dict or the like"
+        raise TypeError(f"{type(value).__qualname__} cannot be copied; {rule}") from error

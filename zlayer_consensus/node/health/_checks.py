@@ -33,7 +33,9 @@ class Checks(Part):
             yield Found(kinds.WRONG_ADDRESS, text, remedy=self._book.remedy())
         elif reason := self._announcements.commit_problem():
             yield Found(kinds.NO_COMMITS, f"leads, but {reason}")
-        elif not (status.ready or status.full or self._problems.has(kinds.NO_QUORUM)):
+        elif not (
+            status.ready or status.full or any(map(self._problems.has, (kinds.NO_QUORUM, kinds.RELEASE_DIFFERS)))
+        ):
             yield Found(kinds.NOT_READY, f"is not ready: {status.not_ready}")
 
     def _disk(self, status: Status) -> Iterator[Found]:
@@ -51,6 +53,8 @@ class Checks(Part):
 
     def _loop(self, status: Status) -> Iterator[Found]:
         """Yield stalls that can cause an election. Shorter ones are normal on a busy machine."""
+        if self._problems.has(kinds.SLOW_FUNCTION):  # which names the cause
+            return
         limit = self._config.election_timeout_min_ms / 1000
         if status.loop is not None and status.loop.longest_recent > limit:
             yield Found(kinds.STALLED, f"has stalled for more than {limit:g} s within the last minute")

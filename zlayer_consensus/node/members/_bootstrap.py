@@ -34,6 +34,8 @@ from .._driver import Driver
 from .._initial_members import InitialMember, cluster_id_of, decode_members, encode_members
 from .._log_limit import LogLimit
 from .._observers import Observers
+from .._problems import RELEASE_DIFFERS, Found
+from .._upgrades import Release
 from ._address_book import AddressBook
 
 
@@ -143,6 +145,8 @@ class Bootstrap(Part):
             await self._start(found, listed, name)
         finally:
             self._me.initial_members = b""
+            for member in members:
+                self._problems.resolve(RELEASE_DIFFERS, str(member.node_id))
 
     async def _finish_interrupted(self) -> None:
         """Finish a bootstrap that a crash has interrupted before the first entry, with the stored list of members.
@@ -191,21 +195,23 @@ class Bootstrap(Part):
                     continue
                 reply = await self._ask_anywhere(member, listed)
                 if isinstance(reply, str):
+                    self._problems.forget(RELEASE_DIFFERS, str(member.node_id))
                     missing.append(f"{_where(member)} {reply}")
                 elif reply.cluster_id and reply.membership:
                     return self._existing(member, reply, members, listed)
-                elif reply.levels != release.levels:
-                    missing.append(f"{_where(member)} has the feature levels {reply.levels}, not {release.levels}")
-                elif reply.schema_id != schema_id(release.schema):
-                    missing.append(f"{_where(member)} runs an application with other types")
+                elif difference := _difference(reply, release):
+                    text = f"cannot bootstrap the cluster: node {member.node_id} {difference}"
+                    self._problems.report(Found(RELEASE_DIFFERS, text, str(member.node_id)))
                 else:
+                    self._problems.resolve(RELEASE_DIFFERS, str(member.node_id))
                     found[member.node_id] = reply.incarnation
-            if not missing:
+            if len(found) == len(members):
                 voters = [
                     Member(m.node_id, found[m.node_id], m.peer_address, m.client_address, m.name) for m in members
                 ]
                 return Membership.initial(voters, release.levels, release.schema)
-            self._log_waiting(log_limit, "the other initial members", missing)
+            if missing:
+                self._log_waiting(log_limit, "the other initial members", missing)
             await self._lifecycle.sleep(next(delays))
 
     def _log_waiting(self, log_limit: LogLimit, whom: str, reasons: Iterable[str]) -> None:
@@ -284,6 +290,7 @@ class Bootstrap(Part):
         :param name: this node's name.
         :raises NodeRemoved: if the configuration has this node's id among its tombstones.
         :raises BootstrapMismatch: if the id belongs to another member.
+        :raises WrongApplication: if the cluster runs another application.
         """
         try:
             membership = Membership.decode(reply.membership)
@@ -291,6 +298,7 @@ class Bootstrap(Part):
             raise BootstrapMismatch(
                 f"node {reply.node_id} sent a configuration that cannot be read: {error}"
             ) from error
+        self._node.release.check_name(membership)
         node_id, members = self._me.node_id, membership.members
         for member in members.values():
             if member.incarnation == self._me.identity.incarnation:
@@ -408,6 +416,19 @@ class Bootstrap(Part):
                 self._me.remedy = f"zconsensus member add {self._me.node_id} {self._me.address}"
             return None
         return reasons
+
+
+def _difference(reply: IdentifyReply, release: Release) -> str:
+    """Return how the release of another node differs from this node's; an empty string if it does not."""
+    if reply.application != release.name:
+        return f"runs {reply.application}, and this node runs {release.name}"
+    if reply.levels.application != release.version:
+        return f"runs application version {reply.levels.application}, and this node runs version {release.version}"
+    if reply.levels.toolkit != release.levels.toolkit:
+        return f"has toolkit level {reply.levels.toolkit}, and this node has {release.levels.toolkit}"
+    if reply.schema_id != schema_id(release.schema):
+        return f"runs {release.name} with other types than this node"
+    return ""
 
 
 def _names(members: Iterable[tuple[int, str]]) -> str:

@@ -432,7 +432,7 @@ class Checker:
         old, new = self.configs[before[-1]], self.configs[configured]
         ahead = [i for i in new.members if i != core.node_id and self._reported.get(i, FIRST_LEVELS) < new.levels]
         if new.levels != old.levels and ahead:
-            return f"the feature levels go from {old.levels} to {new.levels}, which nodes {ahead} have never reported"
+            return f"the versions go from {old.levels} to {new.levels}, which nodes {ahead} have never reported"
         if before[-1].index > core.commit_index:
             return f"{before[-1]} is not committed"
         if old.outgoing:
@@ -472,7 +472,7 @@ class Checker:
                 former, levels = self.levels(), self.configs[position].levels
                 if levels.toolkit < former.toolkit or levels.application < former.application:
                     text = f"node {node_id} commits {position} with {levels}, and the cluster works at {former}"
-                    raise self.violated("feature levels", text)
+                    raise self.violated("versions", text)
                 self.raised += bool(self._committed_configs) and levels != former
                 self._committed_configs.append(position)
         if commit > len(committed):

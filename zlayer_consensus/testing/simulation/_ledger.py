@@ -104,11 +104,11 @@ class Ledger:
         raw, needed = self._types.encode_request(command), self._scenario.version_needed(command)
         if needed > source.version.number:
             text = f"{source.name} applies {self.show(raw)} at {index}, which it does not know"
-            raise self._checker.violated("feature levels", text)
+            raise self._checker.violated("versions", text)
         levels = self._checker.levels_at(source.node_id, index)
         if needed > levels.application:
-            text = f"{self.show(raw)} at {index} needs level {needed}, and the cluster works at {levels}"
-            raise self._checker.violated("feature levels", text)
+            text = f"{self.show(raw)} at {index} needs version {needed}, and the cluster works at {levels}"
+            raise self._checker.violated("versions", text)
         return raw
 
     def check_due(self, machine: Any, context: ApplyContext, source: Source, invariant: str) -> None:

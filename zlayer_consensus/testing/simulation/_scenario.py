@@ -155,7 +155,7 @@ class Version:
     @cached_property
     def release(self) -> Release:
         """The version as a node describes it."""
-        return Release(self.number, None, self.types, self.application.make_machine())
+        return Release(self.application.name, self.number, None, self.types, self.application.make_machine())
 
     def client_command(self, command: Any) -> Any:
         """Return a command of this version in the classes that the clients use."""

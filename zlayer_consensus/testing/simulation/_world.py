@@ -190,7 +190,7 @@ class World:
         """Count what the checker has seen, and add the final state of all machines to the checksum."""
         checker, counts = self.checker, self.context.counts
         counts["election"] += checker.elections
-        counts["feature levels raised"] += checker.raised
+        counts["versions raised"] += checker.raised
         counts["snapshot taken"] += max(0, checker.snapshots - checker.received)
         counts["snapshot received"] += checker.received
         if timers := sum(entry.raw is None for entry in self._ledger.entries.values()):

@@ -266,6 +266,8 @@ const login = follow({
     data.members.forEach(remember);
     find("details").hidden = false; // first, because plots measure their container
     write(find("cluster"), data.cluster);
+    const own = data.members.find((each) => each.id === data.node)?.status;
+    if (own) write(find("application"), `${own.application}, version ${own.cluster_version}`);
     showHealth(judge(data), data.cluster);
     find("plots").hidden = !data.members.some((each) => each.votes); // a node alone has nothing to plot
     plot(data);
