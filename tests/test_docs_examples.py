@@ -16,6 +16,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientTestCase
+from zlayer_consensus import Application
 from zlayer_consensus.errors import ConversionError, DomainError
 from zlayer_consensus.kv import APPLICATION
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
@@ -44,6 +45,18 @@ class StoreServiceTests(SynchronousTestCase):
         with Cluster(APPLICATION, 1) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
             cluster.wait(main(cluster.node()))
         self.assertEqual(printed.getvalue(), "workers/a is gone\n")
+
+
+class MoveAccountsTests(SynchronousTestCase):
+    def test_exported_accounts_arrive_in_the_database(self) -> None:
+        names = runpy.run_path(str(EXAMPLES / "move_accounts.py"))
+        accounts, file = {f"account {n}": n for n in range(1200)}, io.StringIO()
+        with Cluster(Application(accounts, lambda state, command: None), 1) as old:
+            old.wait(names["export"](old.node(), file))
+        with Cluster(names["accounts"], 1) as new:
+            for _ in range(2):
+                new.wait(names["load"](new.node(), io.StringIO(file.getvalue())))
+            self.assertEqual(new.read(lambda db: dict(db.execute("SELECT * FROM accounts"))), accounts)
 
 
 class ThreeCoresTests(SynchronousTestCase):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -17,14 +16,14 @@ from typing import Any
 
 import pytest
 from treq.testing import StubTreq
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
 from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+from zlayer_consensus.sqlite import SqliteApplication
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, MemStateMachine
-from zlayer_consensus.testing import StateMachineContract
-from zlayer_consensus.testing.simulation import simulate
+from zlayer_consensus.testing import Cluster
 
 from . import ROOT
 from .kits.node_cluster import NodeCluster
@@ -257,122 +256,57 @@ class SchedulerTests(SynchronousTestCase):
             self.start(node_id)
 
 
-def at_once(work: Any, *arguments: Any) -> Deferred[Any]:
-    """Work in no thread, so that a run can be repeated."""
-    return succeed(work(*arguments))
-
-
-class SqlTests(StateMachineContract, SynchronousTestCase):
+class SqlTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.patch(sqlite3, "connect", partial(self.connect, sqlite3.connect))
         self.program = load("sql")
-        self.program.TemporaryDirectory = self.directory
-        self.index = 0
+        self.cluster = Cluster(self.program.database, 1)
+        self.addCleanup(self.cluster.close)
 
-    def connect(self, connect: Callable[..., sqlite3.Connection], *arguments: Any, **options: Any) -> Any:
-        """Open a database, and close it with the test: since 3.13, Python warns if nobody does."""
-        database = connect(*arguments, **options)
-        self.addCleanup(database.close)
-        return database
+    def test_error_in_a_statement_is_a_result_and_changes_nothing(self) -> None:
+        self.cluster.propose([["CREATE TABLE t (id)", []]])
+        for wrong in (["nonsense", []], ["COMMIT", []], ["SELECT ?", []], 7):
+            self.assertRaises(zc.DomainError, self.cluster.propose, [["INSERT INTO t VALUES (?)", [1]], wrong])
+        self.assertEqual(self.cluster.propose([["SELECT count(*) FROM t", []]]), [[(0,)]])
 
-    def directory(self) -> tempfile.TemporaryDirectory[str]:
-        """Return a directory that goes with the test, since machines end here without a word, like processes."""
-        made = tempfile.TemporaryDirectory()
-        self.addCleanup(made.cleanup)
-        return made
+    def test_queries_return_json_and_bad_requests_get_400(self) -> None:
+        browser: Any = StubTreq(self.program.pages(self.cluster.node()))
 
-    def make_machine(self) -> Any:
-        return self.program.Database(at_once)
+        def request(method: str, path: str, body: bytes = b"") -> Any:
+            responses: list[Any] = []
+            browser.request(method, f"http://sql{path}", data=body).addCallback(responses.append)
+            return self.cluster.wait_until(lambda: browser.flush() or responses)[0]
 
-    def commands(self) -> list[Any]:
-        table = "CREATE TABLE t (id INTEGER PRIMARY KEY, at DEFAULT CURRENT_TIMESTAMP, chance DEFAULT (random()))"
-        return [[[table, []]], *([["INSERT INTO t (id) VALUES (?) RETURNING *", [n]]] for n in (1, 2, 2, 3))]
+        self.assertEqual(self.successResultOf(request("GET", "/?sql=SELECT+1,x'00ff'").json()), [[1, "00ff"]])
+        for path in ("/", "/?sql=%ff", "/?sql=CREATE+TABLE+t(id)"):
+            self.assertEqual(request("GET", path).code, 400, path)
+        self.assertEqual(request("POST", "/", b"{").code, 400)
 
-    def state_of(self, machine: Any) -> Any:
-        return list(machine.db.iterdump())
 
-    def ask(self, machine: Any, *statements: str) -> Any:
-        """Run statements; return the rows of the last one, or the text of the error."""
-        self.index += 1
-        try:
-            rows = machine.apply([[sql, []] for sql in statements], ApplyContext(self.index, 1_700_000_000_000, 0))
-        except zc.DomainError as error:
-            return error.message
-        return rows[-1]
-
-    def test_time_is_that_of_the_log(self) -> None:
-        machine = self.make_machine()
-        for sql, expected in (
-            ("CURRENT_TIMESTAMP", "2023-11-14 22:13:20"),
-            ("CURRENT_DATE || CURRENT_TIME", "2023-11-1422:13:20"),
-            ("datetime('NOW', '+1 day')", "2023-11-15 22:13:20"),
-            ("strftime('%s')", "1700000000"),
-            ("date('2020-02-28', '+1 day')", "2020-02-29"),
-        ):
-            self.assertEqual(self.ask(machine, f"SELECT {sql}"), [(expected,)])
-
-    def test_what_would_differ_is_refused(self) -> None:
-        machine = self.make_machine()
-        for sql, problem in (
-            ("SELECT last_insert_rowid()", "not authorized to use function: last_insert_rowid"),
-            ("SELECT datetime('now', 'localtime')", "user-defined function raised exception"),
-            ("CREATE TEMP TABLE t (id)", "not authorized"),
-            ("PRAGMA user_version = 1", "not authorized"),
-            ("ATTACH 'other' AS other", "not authorized"),
-            ("COMMIT", "not authorized"),
-        ):
-            self.assertEqual(self.ask(machine, sql), problem)
-        self.assertEqual(self.ask(machine, "CREATE TABLE t (a, b DEFAULT (changes()))"), [])
-        self.assertEqual(self.ask(machine, "INSERT INTO t (a) VALUES (1)"), "user-defined function raised exception")
-
-    def test_a_transaction_that_fails_changes_nothing(self) -> None:
-        machine = self.make_machine()
-        self.ask(machine, "CREATE TABLE t (id INTEGER PRIMARY KEY)")
-        for conflict in ("", "OR ROLLBACK", "OR FAIL"):
-            error = self.ask(machine, "INSERT INTO t VALUES (1)", f"INSERT {conflict} INTO t VALUES (2), (1)")
-            self.assertEqual(error, "UNIQUE constraint failed: t.id")
-            self.assertEqual(self.ask(machine, "SELECT * FROM t"), [])
-
-    def test_a_full_disk_is_no_answer(self) -> None:
-        machine = self.make_machine()
-        machine.db.execute("PRAGMA max_page_count = 1")
-        self.assertRaises(self.program.sqlite3.OperationalError, self.ask, machine, "CREATE TABLE t (id)")
-
-    def test_queries_change_nothing(self) -> None:
-        machine = self.make_machine()
-        self.ask(machine, "CREATE TABLE t (id)")
-        reader = machine.reader()
-        self.ask(machine, "INSERT INTO t VALUES (1)")
-        self.assertEqual(self.program.query("SELECT * FROM t", reader), "[]")
-        self.assertEqual(self.program.query("SELECT *, x'00ff' FROM t", machine.reader()), '[[1, "00ff"]]')
-        for sql in ("COMMIT", "ATTACH 'other' AS other"):
-            error = self.assertRaises(zc.DomainError, self.program.query, sql, machine.reader())
-            self.assertEqual(error.message, "not authorized")
-        error = self.assertRaises(zc.DomainError, self.program.query, "DELETE FROM t", machine.reader())
-        self.assertEqual(error.message, "attempt to write a readonly database")
-
-    def test_bad_requests(self) -> None:
-        """They are the caller's defects, and leave no traceback in the log."""
-        browser: Any = StubTreq(self.program.pages(SimpleNamespace(propose=succeed)))
-        for method, path, body in (
-            ("GET", "/", b""),
-            ("GET", "/?sql=%ff", b""),
-            ("POST", "/", b""),
-            ("POST", "/", b"{"),
-        ):
-            response = self.successResultOf(browser.request(method, f"http://sql{path}", data=body))
-            self.assertEqual(response.code, 400, (method, path, body))
-
-    @pytest.mark.slow
-    def test_it_passes_the_simulator(self) -> None:
-        table = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, n DEFAULT 0, at DEFAULT CURRENT_TIMESTAMP)"
-        add = "INSERT INTO t (id) VALUES (?) ON CONFLICT DO UPDATE SET n = n + random() % 9 RETURNING *"
-
-        def commands(random: Random, _client: int) -> Any:
-            key = random.randint(1, 9)
-            return random.choice([[[table, []], [add, [key]]], [["DELETE FROM t WHERE id = ?", [key]]]])
-
-        simulate(zc.Application(self.make_machine), commands=commands, seeds=(1,))
+class SeatsTests(SynchronousTestCase):
+    def test_seats_are_held_sold_and_released_across_the_migration(self) -> None:
+        program = load("seats")
+        first = SqliteApplication(
+            program.apply,
+            name="seats",
+            migrations={1: program.MIGRATIONS[1]},
+            types=program.seats.types,
+            next_timer=program.next_expiry,
+            on_timer=program.release_seats,
+        )
+        with Cluster(first, 1) as cluster:
+            for seat in ("A1", "A2", "A3"):
+                cluster.propose(program.Hold(seat, "anna"))
+            self.assertEqual(cluster.propose(program.Buy("A1", "anna")), "sold")
+            cluster.restart(1, program.seats)
+            cluster.wait_until(lambda: cluster.read(lambda db: db.version) == 2)
+            self.assertEqual(cluster.propose(program.Buy("A2", "anna")), "sold")
+            for command, reason in ((program.Hold, "constraint"), (program.Buy, "not_held")):
+                self.assertEqual(
+                    self.assertRaises(zc.DomainError, cluster.propose, command("A3", "bert")).reason, reason
+                )
+            cluster.skip(601)
+            customers = cluster.read(lambda db: [program.customer_of(db, seat) for seat in ("A1", "A2", "A3")])
+        self.assertEqual(customers, ["anna", "anna", None])
 
 
 class SessionsTests(SynchronousTestCase):

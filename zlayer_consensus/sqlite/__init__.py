@@ -1,4 +1,4 @@
-"""An application's state in SQLite. See :doc:`/sqlite`."""
+"""An application's state in SQLite."""
 
 from ._application import SqliteApplication, query
 from ._database import Database, Rows

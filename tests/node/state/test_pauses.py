@@ -137,6 +137,6 @@ class PauseTests(SynchronousTestCase):
         for lead.machine.seconds in (0.8, 1.2, 1.6, 2.6):
             self.write(1)
             self.cluster.result(lead.trigger("snapshot"))
-        first, second = (line for line in self.said if "implement IStateMachine" in line)
+        first, second = (line for line in self.said if "use zlayer_consensus.sqlite" in line)
         self.assertIn("node 1 applied no commands for 1.2 s, while it encoded the state for a snapshot", first)
         self.assertIn("2.6 s", second)

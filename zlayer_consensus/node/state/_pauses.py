@@ -58,7 +58,7 @@ class Pauses(Part):
             self._log_from = 2 * seconds
             self._log.warn(
                 "node {node} applied no commands for {seconds:.1f} s, while it encoded the state for {purpose}. For a "
-                "state of this size, implement IStateMachine, which can take snapshots and keep a digest while it "
+                "state of this size, use zlayer_consensus.sqlite, which takes snapshots and digests while it "
                 "applies commands",
                 node=self._me.node_id,
                 seconds=seconds,

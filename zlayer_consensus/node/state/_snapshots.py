@@ -20,7 +20,7 @@ from ...errors import (
     StorageFull,
 )
 from ...raft import RaftCore, SnapshotPoint
-from ...storage import FunctionStateMachine
+from ...storage import FunctionStateMachine, IStateThreads
 from ...storage.interfaces import ISnapshotWriter, IStateMachineStore
 from .._context import NodeContext, Part
 from .._driver import Driver
@@ -32,7 +32,7 @@ from ._pauses import Pauses
 from ._space import Space
 
 _REST_FACTOR = 20
-"""After a snapshot has paused applying, the number of entries triggers none for this many times as long."""
+"""After a snapshot has paused applying, or run in a thread, the entry count triggers none for so many times as long."""
 
 
 class SnapshotBuilder(Part):
@@ -163,7 +163,10 @@ class SnapshotBuilder(Part):
                 await _end_of(self._aborting)
                 self._aborting = None
             writer = self._store.writer(point)
+            started = self._clock.seconds()
             await self._drain(writer, chunks)
+            if IStateThreads.providedBy(self._applied.machine):  # a large state would be copied all the time
+                self._rest_until = self._clock.seconds() + _REST_FACTOR * (self._clock.seconds() - started)
             await self._driver.until_durable(point.last.index)
             if point.last.index <= self._published():
                 await writer.abort()  # a newer one was received from a leader
