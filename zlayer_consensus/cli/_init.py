@@ -412,7 +412,7 @@ class Setup:
         module, path = self.application.rpartition(":")[0], ""
         if module and (self._compose or not is_loopback(nodes[0].peer)):
             place = "the containers' image" if self._compose else "/srv/zconsensus on each machine"
-            lines.append(f"The nodes import {module}: install it in {place}, next to zlayer-consensus.")
+            lines.append(f"The nodes import {module}: install it in {place}, too.")
         elif module and PathFinder.find_spec(module.partition(".")[0], [os.getcwd()]):
             path = f"PYTHONPATH={shlex.quote(os.getcwd())} "  # twistd does not look in the current directory
         if self._compose:
