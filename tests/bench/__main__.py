@@ -27,6 +27,7 @@ from ._protocols import measure_protocols, missing_h2load
 from ._report import TABLES, Column, cells, save
 from ._requests import CONNECTIONS, KINDS, PLACES, cases, measure_requests
 from ._sizes import measure_entries, measure_keys, measure_nodes
+from ._sqlite import measure_sqlite
 from ._types import measure_types
 from ._wan import measure_wan, missing_wan
 
@@ -94,6 +95,9 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             yield from measure_proposals(home, options.rounds, seconds, options.against)
         case "types":
             yield from measure_types(home, 10_000 if quick else 100_000, options.rounds, seconds)
+        case "sqlite":
+            applications = ["objects", "small"] if quick else ["objects", "small", "million", "large"]
+            yield from measure_sqlite(home, applications, (3 if quick else 20) * seconds)
         case "nodes":
             yield from measure_nodes(home, [3] if quick else [3, 5, 7], options.rounds, seconds)
         case "keys":

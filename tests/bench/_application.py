@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -16,10 +17,10 @@ from zlayer_consensus import Application, declare_raft_types
 
 from ._outstanding import COMMAND, Outstanding
 
-__all__ = ["application", "limiter"]
+__all__ = ["Bucket", "Run", "Verdict", "application", "limiter"]
 
 
-class _Run(Resource):
+class Run(Resource):
     """POST ``[outstanding, seconds]`` proposes for this time, and answers with the summary.
 
     POST ``[number]`` proposes that number as a ``Fill``.
@@ -27,7 +28,7 @@ class _Run(Resource):
 
     isLeaf = True
 
-    def __init__(self, command: Any, node: Any) -> None:
+    def __init__(self, command: Callable[[], Any], node: Any) -> None:
         super().__init__()
         self._command = command
         self._node = node
@@ -44,7 +45,7 @@ class _Run(Resource):
             return NOT_DONE_YET
         # A command that fails is never followed by another one, so the run does not end, and the caller notices.
         Outstanding(
-            lambda applied: self._node.propose(self._command).addCallback(lambda _: applied()),
+            lambda applied: self._node.propose(self._command()).addCallback(lambda _: applied()),
             count,
             seconds[0],
             answer,
@@ -93,7 +94,8 @@ def _limit(state: Limiter, command: Hit | Fill) -> Verdict:
     return Verdict(bucket.tokens > 0, bucket.tokens)
 
 
-application = Application(Total, types=declare_raft_types(bytes, int), resource=partial(_Run, COMMAND))
+_HIT = Hit("user", 2)
+application = Application(Total, types=declare_raft_types(bytes, int), resource=partial(Run, lambda: COMMAND))
 limiter = Application(
-    Limiter(), _limit, types=declare_raft_types(Hit | Fill, Verdict), resource=partial(_Run, Hit("user", 2))
+    Limiter(), _limit, types=declare_raft_types(Hit | Fill, Verdict), resource=partial(Run, lambda: _HIT)
 )

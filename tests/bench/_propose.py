@@ -26,9 +26,15 @@ class Embedded(ZLayer):
     """Nodes of this project whose application proposes."""
 
     def __init__(
-        self, directory: str, source: str | None = None, *, application: str = "application", nodes: int = 3
+        self,
+        directory: str,
+        source: str | None = None,
+        *,
+        module: str = "_application",
+        application: str = "application",
+        nodes: int = 3,
     ) -> None:
-        super().__init__(directory, nodes, source=source, application=f"tests.bench._application:{application}")
+        super().__init__(directory, nodes, source=source, application=f"tests.bench.{module}:{application}")
 
     def fill(self, objects: int) -> None:
         """Put so many objects into the state of the application ``limiter``, in commands that are quick to apply."""

@@ -1,0 +1,88 @@
+"""What a state in SQLite costs as it grows, beside the same commands on plain objects."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+
+from ._buckets import BUCKETS
+from ._clusters import ask, wait_for
+from ._machine import Steal
+from ._measure import Row, memory
+from ._propose import Embedded, measure_outstanding
+from ._sizes import snapshot_and_stalls
+
+__all__ = ["measure_sqlite"]
+
+_OUTSTANDING = 256
+_PATIENCE = 600.0
+
+
+def measure_sqlite(directory: str, applications: Sequence[str], seconds: float) -> Iterator[Row]:
+    """Yield a row for each of the applications in ``_buckets``.
+
+    The clusters run one after another, because the snapshots and digests of one would slow down the others.
+
+    :param seconds: how long commands are proposed.
+    """
+    for name in applications:
+        home = os.path.join(directory, name)
+        with Embedded(home, module="_buckets", application=name) as cluster:
+            cluster.wait_ready()
+            row = {"cluster": "objects" if name == "objects" else "SQLite", "rows": BUCKETS[name]}
+            steal = Steal()
+            row |= measure_outstanding(cluster, _OUTSTANDING, seconds) | {"steal_percent": steal.percent()}
+            row |= _snapshot(cluster)
+            loops = [cluster.status(node)["loop"] for node in range(cluster.nodes)]
+            row["stall_ms"] = 1000 * max(loop["longest"] for loop in loops)
+            row["longest_work_ms"] = 1000 * max(loop["longest_work"] for loop in loops)
+            peak = _peak_memory(cluster)
+            row |= {"start_s": _restart_follower(cluster), "join_s": _join(cluster)}
+            row["memory_mb"] = max(peak, _peak_memory(cluster))
+        shutil.rmtree(home)
+        yield row
+
+
+def _peak_memory(cluster: Embedded) -> float:
+    return max(memory(cluster.pid(node), "VmHWM") for node in range(cluster.nodes))
+
+
+def _snapshot(cluster: Embedded) -> Row:
+    """Return the time and size of a snapshot that the leader takes while the others are idle."""
+    for node in range(cluster.nodes):  # waits for those that are under way
+        if not ask(cluster.address(node), "/v1/snapshot", {}, timeout=_PATIENCE):
+            raise ConnectionError(f"node {node + 1} took no snapshot")
+    cluster.propose(cluster.leader(), 1, 0)
+    seconds = snapshot_and_stalls(cluster)["snapshot_s"]
+    return {"snapshot_s": seconds, "size_mb": cluster.status(cluster.leader())["snapshot_bytes"] / 1e6}
+
+
+def _restart_follower(cluster: Embedded) -> float:
+    """Kill a follower, and return the seconds from its start until it is ready."""
+    follower = (cluster.leader() + 1) % cluster.nodes
+    cluster.processes.kill(follower + 1)
+    began = time.monotonic()
+    cluster.restart(follower)
+    cluster.wait_ready()
+    return time.monotonic() - began
+
+
+def _join(cluster: Embedded) -> float:
+    """Add a learner with an empty directory, and return the seconds until it is ready."""
+    leader = cluster.leader()
+    new = cluster.processes.add_node()
+    wait_for(lambda: cluster.status(new.node_id - 1))
+    began = time.monotonic()
+    member = {
+        "id": new.node_id,
+        "role": "learner",
+        "peer_address": new.peer_address,
+        "client_address": new.client_address,
+    }
+    if not ask(cluster.address(leader), "/v1/members", member, timeout=_PATIENCE):
+        raise ConnectionError("the leader has not added the new member")
+    cluster.nodes += 1
+    cluster.wait_ready()
+    return time.monotonic() - began
