@@ -140,7 +140,7 @@ class ClusterTests(SynchronousTestCase):
 
     def test_full_disk_stops_the_node_even_if_exceptions_are_results(self) -> None:
         cluster = self.start(release(exceptions_are_results=True), 1)
-        self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, 1 << 63).reason, "OverflowError")
+        self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, []).reason, "ProgrammingError")
         machine: Any = cluster.read(lambda db: db)
         machine._writer.run("PRAGMA max_page_count = 1")
         self.assertRaises(zc.StorageFull, cluster.propose, "a" * 50_000)

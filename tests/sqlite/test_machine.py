@@ -6,10 +6,11 @@ import contextlib
 import os
 import shutil
 import sqlite3
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, execute
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import ApplyContext, DeadlineExceeded, DomainError, Overloaded, StorageFull
@@ -23,6 +24,7 @@ TABLES = """
 CREATE TABLE t (id INTEGER PRIMARY KEY, value);
 CREATE TABLE child (parent REFERENCES t ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED);
 """
+LARGEST = 2**63 - 1
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
 
 
@@ -77,6 +79,35 @@ class CommandTests(Base):
             error = self.assertRaises(DomainError, self.apply, "INSERT INTO t (id) VALUES (1)", statement)
             self.assertEqual((error.reason, rows(self.machine)), ("constraint", []))
 
+    def test_largest_rowid_is_refused(self) -> None:
+        """After it, SQLite would choose rowids at random, or report a full disk with AUTOINCREMENT (J-113)."""
+        self.apply("CREATE TABLE auto (id INTEGER PRIMARY KEY AUTOINCREMENT, value)", "ALTER TABLE t RENAME TO old")
+        self.apply("CREATE TABLE t (id INTEGER PRIMARY KEY, value)", "CREATE TABLE k (id PRIMARY KEY) WITHOUT ROWID")
+        restored = self.make()
+        self.successResultOf(restore_snapshot(restored, list(self.machine.snapshot(1))))
+        for self.machine in (self.machine, restored):  # noqa: B020
+            self.apply(f"INSERT INTO k VALUES ({LARGEST})")
+            for table in ("auto", "old", "t"):
+                self.apply(f"INSERT INTO {table} VALUES ({LARGEST - 1}, 0)")
+                for statement in ("INSERT OR IGNORE INTO {} (value) VALUES (1), (2)", "UPDATE {} SET id = id + 1"):
+                    error = self.assertRaises(DomainError, self.apply, statement.format(table))
+                    self.assertIn("largest rowid", str(error))
+
+    def test_integer_parameter_that_is_too_large_is_a_refusal(self) -> None:
+        error = self.assertRaises(DomainError, self.apply, lambda db: db.execute("SELECT ?", [LARGEST + 1]))
+        self.assertIn("too large", str(error))
+
+    def test_error_for_a_parameter_does_not_depend_on_the_statement_cache(self) -> None:
+        def bind_after_an_error(value: object, db: Database) -> str:
+            with contextlib.suppress(sqlite3.IntegrityError):
+                db.execute("INSERT INTO t VALUES (1, 1), (1, 1)")
+            return repr(self.failureResultOf(execute(db.execute, "SELECT ?", [value])).value)
+
+        for value in (LARGEST + 1, [], "\ud800"):
+            self.machine = self.make()
+            command = partial(bind_after_an_error, value)
+            self.assertEqual(self.apply(command), self.apply(command))
+
     def test_command_cannot_go_on_after_sqlite_has_rolled_back(self) -> None:
         def persist(db: Database) -> None:
             for statement in ("INSERT OR ROLLBACK INTO t (id) VALUES (1), (1)", "INSERT INTO t (id) VALUES (2)"):
@@ -129,6 +160,7 @@ class CommandTests(Base):
         for sql in (
             "SELECT last_insert_rowid()",
             "SELECT sqlite_version()",
+            "SELECT fts3_tokenizer('simple')",
             "INSERT INTO d (a) VALUES (1)",
             "SELECT datetime('now', 'localtime')",
             "CREATE TEMP TABLE u (id)",
@@ -181,6 +213,22 @@ class ReadTests(Base):
 
     def test_query_is_interrupted_by_its_timeout(self) -> None:
         self.failureResultOf(self.machine.start_query(lambda db: db.execute(ENDLESS), 0.01), DeadlineExceeded)
+
+    def test_query_runs_no_statement_after_its_timeout(self) -> None:
+        self.failureResultOf(self.machine.start_query(rows, 0), DeadlineExceeded)
+
+    def test_log_cannot_start_over_while_a_thread_copies_it(self) -> None:
+        """SQLite before 3.51.3 could lose transactions then (J-115)."""
+        writer, busy = self.machine._writer, []
+        writer.run("PRAGMA busy_timeout = 0")
+
+        def start_over(statement: str) -> None:
+            if "wal_checkpoint" in statement:
+                busy.append(writer.run("PRAGMA wal_checkpoint(RESTART)")[0][0])
+
+        self.apply("INSERT INTO t VALUES (1, 1)")
+        self.successResultOf(self.machine.start_query(lambda db: db.raw.set_trace_callback(start_over), 60))
+        self.assertEqual(busy, [1])
 
     def test_cancelled_query_is_interrupted(self) -> None:
         threads = HeldExecutor()

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sqlite3
+import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from math import inf
+from pathlib import Path
 from secrets import token_hex
 from time import monotonic
 from typing import Any, TypeAlias
@@ -15,6 +17,7 @@ from ..errors import DomainError, StorageFailed, StorageFull
 from ..storage import ApplyContext
 from ._database import Database, Parameters, Rows
 from ._functions import Functions
+from ._rowids import guard_rowids, unguard_rowids
 
 Migration: TypeAlias = str | Callable[[Database, ApplyContext], object]
 
@@ -87,13 +90,18 @@ class _Connection(Database):
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
         """See :meth:`Database.execute`."""
-        self._explanation = ""
+        if self.is_late():  # SQLite checks that only during long statements
+            raise sqlite3.OperationalError("interrupted")
+        self._explanation, handled = "", sys.exception()
         try:
             cursor = self.raw.execute(sql, parameters)
             return Rows(cursor, self._fetch(cursor))
         except sqlite3.Error as error:
             if self._explanation:
                 raise sqlite3.NotSupportedError(self._explanation) from error
+            if error.__context__ not in (None, handled):
+                # A parameter was unusable. For a cached statement, sqlite3 hides that behind the previous error.
+                raise error.__context__ from None
             raise
 
     def _fetch(self, cursor: sqlite3.Cursor) -> Any:
@@ -167,10 +175,16 @@ class ThreadReader(Reader):
         self._close_cursors()
         self.raw.set_progress_handler(None, 0)
         length = 0
-        with suppress(sqlite3.Error):  # after a failure, the log still has the data
+        uri = f"{Path(self.path).absolute().as_uri()}?mode=ro"
+        # After a failure, the log still has the data.
+        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as other:
             self.end()
             for _ in range(_CHECKPOINT_PASSES):  # each pass copies what was written during the one before
+                # Before 3.51.3, SQLite can lose transactions if the writer starts the log over as a checkpoint begins.
+                # A read transaction prevents either the one or the other (J-115).
+                other.executescript("BEGIN; PRAGMA user_version")
                 before, [(_, length, _)] = length, self.run("PRAGMA wal_checkpoint(PASSIVE)")
+                other.rollback()
                 if length - before < _CHECKPOINT_PAGES:
                     break
         return length
@@ -191,12 +205,19 @@ class Writer(_Connection):
         """The failure of this machine, if there was one. The application cannot suppress it."""
         self._aborted: Exception | None = None
         """The error with which SQLite has rolled back the current transaction, as ``OR ROLLBACK`` does."""
+        self._migrating = False
+        guard_rowids(self.run)
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
         """See :meth:`Database.execute`."""
         self._check()
         try:
-            return super().execute(sql, parameters)
+            rows = super().execute(sql, parameters)
+            if rows.rowcount < 0 and not rows.columns and not self._migrating:  # it may have created a table
+                guard_rowids(self.run)
+            return rows
+        except OverflowError as error:  # any client could otherwise stop all members with a large number
+            raise sqlite3.IntegrityError(f"a parameter is too large: {error}") from error
         except (sqlite3.Error, MemoryError) as error:
             self._record(error)
             raise
@@ -262,7 +283,9 @@ class Writer(_Connection):
     def migrate(self, migrations: Mapping[int, Migration], context: ApplyContext) -> None:
         """Run the migrations that are missing for the version of ``context``, in one transaction."""
         self.run("PRAGMA foreign_keys = OFF")  # so that tables can be rebuilt; it has no effect within a transaction
+        self._migrating = True
         with self.transaction(context):
+            unguard_rowids(self.run)
             for version in sorted(each for each in migrations if self.version < each <= context.version):
                 migration = migrations[version]
                 if isinstance(migration, str):
@@ -273,6 +296,8 @@ class Writer(_Connection):
             for table, rowid, parent, _ in self.run("SELECT * FROM pragma_foreign_key_check LIMIT 1"):
                 raise sqlite3.IntegrityError(f"row {rowid} of {table} refers to a row that is missing in {parent}")
             self.run(f"PRAGMA user_version = {context.version}")
+            guard_rowids(self.run)
+        self._migrating = False
         self.version = context.version
         self.run("PRAGMA foreign_keys = ON")
 

@@ -13,6 +13,7 @@ from msgspec.msgpack import encode
 
 from ..errors import StorageFull
 from ._connections import Reader
+from ._database import quoted
 
 DIGEST_KIND = "sqlite rows 1"
 CHUNK_BYTES = 256 << 10
@@ -39,12 +40,12 @@ def digest(reader: Reader) -> bytes:
 
 def _select(reader: Reader, table: str) -> tuple[list[str], str]:
     """Return the stored columns of a table, and a statement that reads them in the order of the table's key."""
-    described = reader.run(f"PRAGMA table_xinfo({_quoted(table)})")
+    described = reader.run(f"PRAGMA table_xinfo({quoted(table)})")
     columns = [name for _, name, *_, hidden in described if hidden != _VIRTUAL_COLUMN]
-    values = [_quoted(name) for name in columns]
+    values = [quoted(name) for name in columns]
     order = [
-        f"{_quoted(name)} COLLATE {_quoted(collation)} {'DESC' if descending else 'ASC'}"
-        for _, _, name, descending, collation, is_key in reader.run(f"PRAGMA index_xinfo({_quoted(table)})")
+        f"{quoted(name)} COLLATE {quoted(collation)} {'DESC' if descending else 'ASC'}"
+        for _, _, name, descending, collation, is_key in reader.run(f"PRAGMA index_xinfo({quoted(table)})")
         if is_key
     ]
     if not order:  # only a table WITHOUT ROWID is an index
@@ -52,11 +53,7 @@ def _select(reader: Reader, table: str) -> tuple[list[str], str]:
         order = [name for name in ("rowid", "_rowid_", "oid") if name not in taken][:1]
         values += order
     ending = f"ORDER BY {', '.join(order)}" if order else "NOT INDEXED"
-    return columns, f"SELECT {', '.join(values)} FROM {_quoted(table)} {ending}"
-
-
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+    return columns, f"SELECT {', '.join(values)} FROM {quoted(table)} {ending}"
 
 
 def size_of(reader: Reader) -> int:

@@ -9,6 +9,11 @@ from typing import Any, TypeAlias
 Parameters: TypeAlias = Sequence[Any] | Mapping[str, Any]
 
 
+def quoted(name: str) -> str:
+    """Return a name as an identifier of SQL."""
+    return '"' + name.replace('"', '""') + '"'
+
+
 class Rows(Iterator[Any]):
     """The result of a statement: an iterator over its rows, which are tuples.
 

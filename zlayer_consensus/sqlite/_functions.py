@@ -15,6 +15,7 @@ _DATES = {name: name for name in ("date", "datetime", "julianday", "strftime", "
 _DATES |= {"current_date": "date", "current_time": "time", "current_timestamp": "datetime"}
 _LOCAL = (
     "changes",
+    "fts3_tokenizer",
     "last_insert_rowid",
     "sqlite_compileoption_get",
     "sqlite_compileoption_used",
@@ -42,7 +43,7 @@ class Functions:
         for name, function in _DATES.items():
             connection.create_function(name, -1, partial(self._date, function))
         for name in _LOCAL:  # an authorizer would miss them in the default of a column
-            for arguments in (0, 1):
+            for arguments in (0, 1, 2):
                 connection.create_function(name, arguments, partial(self._refuse, f"{name}()"))
         connection.create_function("random", 0, lambda: int.from_bytes(self._random(8), signed=True))
         connection.create_function("randomblob", 1, self._random)
