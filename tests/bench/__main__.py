@@ -97,7 +97,7 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             yield from measure_types(home, 10_000 if quick else 100_000, options.rounds, seconds)
         case "sqlite":
             applications = ["objects", "small"] if quick else ["objects", "small", "million", "large"]
-            yield from measure_sqlite(home, applications, (3 if quick else 20) * seconds)
+            yield from measure_sqlite(home, applications, (3 if quick else 10) * seconds)
         case "nodes":
             yield from measure_nodes(home, [3] if quick else [3, 5, 7], options.rounds, seconds)
         case "keys":

@@ -6,13 +6,14 @@ import os
 import shutil
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 from ._buckets import BUCKETS
 from ._clusters import ask, wait_for
 from ._machine import Steal
 from ._measure import Row, memory
 from ._propose import Embedded, measure_outstanding
-from ._sizes import snapshot_and_stalls
 
 __all__ = ["measure_sqlite"]
 
@@ -31,7 +32,8 @@ def measure_sqlite(directory: str, applications: Sequence[str], seconds: float) 
         home = os.path.join(directory, name)
         with Embedded(home, module="_buckets", application=name) as cluster:
             cluster.wait_ready()
-            row = {"cluster": "objects" if name == "objects" else "SQLite", "rows": BUCKETS[name]}
+            row: Row = {"cluster": "objects" if name == "objects" else "SQLite", "rows": BUCKETS[name]}
+            row["copying_per_second"] = _rate_while_copying(cluster)
             steal = Steal()
             row |= measure_outstanding(cluster, _OUTSTANDING, seconds) | {"steal_percent": steal.percent()}
             row |= _snapshot(cluster)
@@ -45,18 +47,47 @@ def measure_sqlite(directory: str, applications: Sequence[str], seconds: float) 
         yield row
 
 
+def _rate_while_copying(cluster: Embedded) -> float:
+    """Return the commands per second while all nodes take a snapshot; then go on until all have taken a digest.
+
+    Both are followed by a long rest in a large database, so they would distort a measurement of a few seconds.
+    """
+    nodes = range(cluster.nodes)
+    _propose(cluster)
+    count, began = 0, time.monotonic()
+    with ThreadPoolExecutor() as threads:
+        snapshots = threads.map(partial(_take_snapshot, cluster), nodes)
+        all_taken = threads.submit(list, snapshots)
+        while not count or not all_taken.done():
+            count += _propose(cluster)
+        all_taken.result()
+    rate = count / (time.monotonic() - began)
+    wait_for(lambda: _propose(cluster) and all(cluster.status(node)["digest"]["index"] for node in nodes), _PATIENCE)
+    return rate
+
+
+def _propose(cluster: Embedded) -> int:
+    """Keep commands outstanding for a moment, and return how many were applied."""
+    found = cluster.propose(cluster.leader(), _OUTSTANDING, 0.2)
+    if not found:
+        raise ConnectionError("a command has failed")
+    return int(found["count"])
+
+
+def _take_snapshot(cluster: Embedded, node: int) -> None:
+    if not ask(cluster.address(node), "/v1/snapshot", {}, timeout=_PATIENCE):
+        raise ConnectionError(f"node {node + 1} took no snapshot")
+
+
 def _peak_memory(cluster: Embedded) -> float:
     return max(memory(cluster.pid(node), "VmHWM") for node in range(cluster.nodes))
 
 
 def _snapshot(cluster: Embedded) -> Row:
-    """Return the time and size of a snapshot that the leader takes while the others are idle."""
-    for node in range(cluster.nodes):  # waits for those that are under way
-        if not ask(cluster.address(node), "/v1/snapshot", {}, timeout=_PATIENCE):
-            raise ConnectionError(f"node {node + 1} took no snapshot")
-    cluster.propose(cluster.leader(), 1, 0)
-    seconds = snapshot_and_stalls(cluster)["snapshot_s"]
-    return {"snapshot_s": seconds, "size_mb": cluster.status(cluster.leader())["snapshot_bytes"] / 1e6}
+    """Return the time and size of a snapshot that the leader takes while no commands arrive."""
+    leader, began = cluster.leader(), time.monotonic()
+    _take_snapshot(cluster, leader)
+    return {"snapshot_s": time.monotonic() - began, "size_mb": cluster.status(leader)["snapshot_bytes"] / 1e6}
 
 
 def _restart_follower(cluster: Embedded) -> float:
