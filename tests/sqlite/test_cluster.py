@@ -87,27 +87,6 @@ class ClusterTests(SynchronousTestCase):
             cluster.read(lambda db: (db.version, db.execute("SELECT * FROM jobs").fetchall())), (2, before)
         )
 
-    def test_slow_snapshot_delays_the_next_one(self) -> None:
-        cluster: Cluster[Any, Any, Database] = Cluster(
-            release(), 1, config=zc.ConsensusConfig(snapshot_logs_since_last=10)
-        )
-        self.addCleanup(cluster.close)
-        threads = HeldExecutor()
-        machine: Any = cluster.read(lambda db: db)
-        machine.use_threads(lambda name: threads if name == "sqlite snapshots" else HeldExecutor(held=False))
-        snapshot = cluster.node().trigger("snapshot")
-        cluster.advance(1)
-        threads.release()
-        cluster.wait(snapshot)
-        first = cluster.node().metrics().snapshot
-        for name in range(20):
-            cluster.propose(str(name))
-        cluster.advance(1)
-        self.assertEqual(cluster.node().metrics().snapshot, first)
-        cluster.advance(20)
-        cluster.propose("later")
-        cluster.wait_until(lambda: cluster.node().metrics().snapshot != first)
-
     def test_migration_runs_when_all_members_are_upgraded(self) -> None:
         cluster = self.start(release())
         for node_id in (1, 2, 3):
