@@ -691,6 +691,36 @@ class StateDiverged(InvariantBroken):
         self.agreed = agreed.hex()
 
 
+class ReplayDiverged(ConsensusError):
+    """At its start, the node has computed another state from its log than all voters had after the same entry.
+
+    The node stops. It has served no read, and has not saved that state.
+
+    :param index: the index of that entry.
+    :param own, recorded: the digest of this node's state, and the one in the log, in hexadecimal. ``own`` is empty if
+        the state could not be hashed.
+    """
+
+    code = "replay_diverged"
+    http_status = 503
+    may_have_happened = False
+    travels = False
+    exit_code = ExitCode.APPLICATION_FAILED
+    advice = (
+        "nothing is lost: start the previous release again, and guard the change with context.version. If the code has "
+        'not changed, see "A replay that differs" in the troubleshooting guide'
+    )
+
+    def __init__(self, index: int, own: bytes, recorded: bytes) -> None:
+        super().__init__(
+            f"this code computes another state from the log than the cluster had: after entry {index} the digest is "
+            f"{own.hex() or 'none'}, and all voters had {recorded.hex()}"
+        )
+        self.index = index
+        self.own = own.hex()
+        self.recorded = recorded.hex()
+
+
 # Errors of a data directory
 
 

@@ -140,6 +140,10 @@ class DigestStatus(Struct, frozen=True):
     :param agreed: the last entry after which this node is known to have had the same state as a majority.
     :param alarm: at the leader: where members differ; else empty.
     :param alarms: how often this node has raised such an alarm; each was logged.
+    :param started_after: the last entry that its log had when it started.
+    :param compared: at the leader: in its last comparison, every member had a digest for this entry or a later one.
+        None at other nodes, and if no comparison is to be expected: there is a single member, ``digest_interval`` is 0,
+        the state has never changed, or the cluster lacks disk space.
     """
 
     kind: str
@@ -147,6 +151,8 @@ class DigestStatus(Struct, frozen=True):
     agreed: int
     alarm: str
     alarms: int
+    started_after: int = 0
+    compared: int | None = None
 
 
 class StoreStatus(Struct, frozen=True, kw_only=True):

@@ -52,7 +52,7 @@ class SliceTests(SynchronousTestCase):
 
     def test_entries_are_read_once_for_many_slices(self) -> None:
         """A start may find more of them than stay in memory. Slow commands must not cost a read for each slice."""
-        cluster = NodeCluster(self, _log_cache_bytes=0)
+        cluster = NodeCluster(self, _log_cache_bytes=0, digest_interval=0)
         cluster.result(cluster.begin(1).propose_many([None] * 100))
         cluster.crash(1)
         turns = Turns(cluster.clock, 0.01, 100)

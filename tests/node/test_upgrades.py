@@ -284,6 +284,7 @@ class DeclaredTypesTests(UpgradeTestCase):
         def release(version: int) -> Application:
             return Application({}, lambda state, command, context: seen.append(context.version), version=version)
 
+        self.cluster.settings["snapshot_policy"] = "never"
         self.begin(release(1))
         self.cluster.result(self.cluster.leader().propose(None))
         self.upgrade_all(release(3))

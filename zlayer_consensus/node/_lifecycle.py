@@ -48,7 +48,7 @@ class Lifecycle:
     :param clock: monotonic time.
     :param log: the node's log.
     :param start: opens the stores and makes the node run; it sets :attr:`running` by calling :meth:`started`.
-    :param leave: hands leadership over before an orderly stop, in bounded time.
+    :param leave: hands leadership over and saves the state before an orderly stop, in bounded time.
     :param halt: makes the node refuse new work; called at once when it fails.
     :param close: ends all waiting calls, and closes the stores. Never fails.
     """
@@ -292,7 +292,7 @@ class Lifecycle:
 
     def _has_left(self, result: Any) -> None:
         if isinstance(result, Failure) and not result.check(NodeStopped):
-            self._log.failure("Handing leadership over failed", result)
+            self._log.failure("Preparing the shutdown failed", result)
         if self.running:
             self._begin_stop()
             _ = self._end()

@@ -49,6 +49,7 @@ from .health._loop_lag import LoopProbe
 from .members._run_ids import RunIds
 from .state._applied import AppliedState, load_newest_snapshot
 from .state._digests import digest_kind_of
+from .state._recorded_digests import newest_recorded_digest
 from .state._recovery import recover
 from .state._sessions import SessionSettings
 
@@ -205,12 +206,14 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         return self._lifecycle.start()
 
     def shutdown(self) -> Deferred[None]:
-        """Stop the node: hand over leadership, wait for the proposals in progress, and close the stores.
+        """Stop the node: hand over leadership, wait for pending proposals, take a snapshot, and close the stores.
 
         The node refuses new proposals at once, and waits for two election timeouts at most. Proposals that have no
         outcome by then have an unknown one, and other waiting calls fail. Repeated calls are harmless. If a store
         takes longer than ``rpc_timeout`` to close, the node stops without it, and :meth:`when_stopped` fires with a
         :class:`~zlayer_consensus.errors.StorageFailed`.
+
+        The snapshot is given up after five seconds; see :ref:`replay-check`.
         """
         self._lifecycle.check_thread()
         return self._lifecycle.shutdown()
@@ -249,6 +252,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             await load_newest_snapshot(node, store, applied)
         if recovered.configs:  # before the core compares the versions, which means nothing between two applications
             node.release.check_name(Membership.decode(recovered.configs[0].payload))
+        if node.config.digest_interval and (kind := digest_kind_of(store.machine)):
+            applied.unchecked = await newest_recorded_digest(log_store, kind, applied.index, recovered.last.index)
         core = RaftCore(
             node_id=me.node_id,
             config=node.config,
@@ -554,7 +559,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :param timeout: seconds, a day at most; by default ``proposal_timeout``.
         :param linearizable: False reads this node's state at once, which may be stale. (While a leader's snapshot is
             installed, an application with ``restores_in_place`` has no state, and every read waits for the new one;
-            see :class:`~zlayer_consensus.storage.IStateMachine`.)
+            see :class:`~zlayer_consensus.storage.IStateMachine`. Reads also wait for the :ref:`check at the start
+            <replay-check>`.)
         :param forward: False lets only the leader read.
         :raises NotLeader: there was no leader in time; with ``forward=False``, if this node does not lead or loses
             leadership; also if it lacks entries because its disk is full.
@@ -629,7 +635,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
         def check() -> Any:
             parts = self._parts
-            if parts is None or not self._lifecycle.running or parts.applied.replacing:
+            if parts is None or not self._lifecycle.running or not parts.applied.readable:
                 return None
             return parts.reads.call(condition)
 
@@ -992,7 +998,8 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         """Return a new Deferred that fires when the node has stopped: with the cause, or None after an orderly stop.
 
         It never fails. Causes are, among others, a :class:`~zlayer_consensus.errors.StorageError`, an
-        :class:`~zlayer_consensus.errors.ApplyFailed`, a :class:`~zlayer_consensus.errors.StateDiverged`, another broken
+        :class:`~zlayer_consensus.errors.ApplyFailed`, a :class:`~zlayer_consensus.errors.ReplayDiverged`, a
+        :class:`~zlayer_consensus.errors.StateDiverged`, another broken
         invariant, or :class:`~zlayer_consensus.errors.NodeRemoved`.
         """
         self._lifecycle.check_thread()

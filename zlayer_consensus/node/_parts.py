@@ -142,7 +142,9 @@ class Parts:
             self.command_check,
         )
         pauses = Pauses(node, applied, resume=lambda: self.applier.pump_later())
-        self.digests = Digests(node, core, self.driver, self.peers, applied, pauses)
+        self.digests = Digests(
+            node, core, self.driver, self.peers, applied, pauses, checked=lambda: self.applier.checked()
+        )
         self.applier = Applier(
             node, core, log_store, store, types, applied, replies, self.appended, self.digests, observers
         )
@@ -256,6 +258,7 @@ class Parts:
         if self.applied.index:
             self.observers.publish(SnapshotRestored(self.applied.index))
         self.observers.check_state()
+        self.announcements.members(self.core.committed_membership)  # so that the very next change is logged as one
         self.driver.start()
         if not self._node.lifecycle.running:  # an entry has failed, or a callback has stopped the node
             return
@@ -276,6 +279,13 @@ class Parts:
         self.applier.pause()
 
     async def leave(self) -> None:
+        """Prepare a clean stop: hand over, and then take a snapshot."""
+        await self._hand_over()
+        if self._node.lifecycle.running:
+            self.applier.pause()  # so that the snapshot has every command whose result this node has given out
+            await self.snapshots.take_at_shutdown(self.digests.members_differ)
+
+    async def _hand_over(self) -> None:
         """Transfer leadership, and wait for the proposals made here: for two election timeouts at most in total.
 
         Meanwhile the node refuses new ones. So every client learns the outcome of its write.
@@ -381,7 +391,7 @@ class Parts:
             leads=core.leads,
             ready=not not_ready,
             not_ready=not_ready,
-            recovered=applied.index >= self._commit_at_start,
+            recovered=applied.index >= self._commit_at_start and applied.unchecked is None,
             transferring=core.transferring,
             pending_proposals=self.proposals.counts.pending,
             pending_reads=self.reads.count,

@@ -98,7 +98,8 @@ def replicate(s: State, peer: int, p: Progress) -> None:
     config = s.config
     while _has_room(s, p) and not _is_spared(s, peer, p):
         prev = s.log.id_at(p.next_index - 1)
-        if prev is None:
+        # A blank member starts from the state, because its code may be newer than the entries.
+        if prev is None or (prev.index == 0 and s.snapshot is not None and not reserve):
             _start_snapshot(s, peer, p)
             return
         entries: Sequence[Entry] | None = ()
@@ -172,7 +173,7 @@ def send_append(s: State, peer: int, p: Progress, prev: LogId, entries: Sequence
 
 
 def _start_snapshot(s: State, peer: int, p: Progress) -> None:
-    """Send a snapshot, since the log lacks entries for the peer (H-60); keep the log after it meanwhile (H-65)."""
+    """Send a snapshot in place of the entries that it covers (H-60); keep the log after it meanwhile (H-65)."""
     if s.snapshot is None or s.snapshot.last.index < p.next_index - 1:
         raise s.broken(f"entry {p.next_index - 1} was purged, but there is no snapshot that covers it")
     p.start_over(p.next_index)

@@ -62,7 +62,8 @@ class EntryKind(enum.IntEnum):
     TIMER = 4
     """Carries only the cluster time. Every replica runs the application's timers that are due by then."""
     DIGEST = 5
-    """Asks every replica to hash its state at this index, so that the leader can compare them."""
+    """Asks every replica to hash its state at this index, so that the leader can compare them. With a payload, it
+    asks for nothing, and records a digest that all voters had at an earlier index."""
     INITIAL = 6
     """The application's initial state. The first leader appends it in place of its no-op, so it is always entry 2."""
 

@@ -35,7 +35,7 @@ from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
 from zlayer_consensus.kv import Revoke, encode
 from zlayer_consensus.raft import LogId, Membership
-from zlayer_consensus.status import LogPosition, Problem, Status
+from zlayer_consensus.status import DigestStatus, LogPosition, Problem, Status
 from zlayer_consensus.tls import CertificateAuthority
 
 
@@ -316,6 +316,21 @@ class ClusterCommandTests(RemoteTestCase):
             found = self.run_program("status", "--wait")
         self.assertRegex(found.stderr, "(?s)waiting for a response: .*waiting for node-1: its log lacks entries\n$")
         self.assertIn("leader", found.stdout)
+
+    def test_status_waits_until_a_restarted_member_has_been_compared(self) -> None:
+        self.node.membership = Membership.initial([member(1)])
+        restarted = DigestStatus("kind", 0, 0, "", 0, started_after=7, compared=7)
+        steps = [structs.replace(restarted, index=8, compared=8), structs.replace(restarted, index=8)]
+
+        async def later(*_: object) -> None:
+            self.node.digest = steps.pop()
+
+        with patch.object(_status, "deferLater", later):
+            for self.node.digest in (structs.replace(restarted, compared=None), None):  # no comparison can happen
+                self.assertEqual(self.run_program("status", "--wait").stderr, "")
+            self.node.digest = restarted
+            self.assertIn("waiting for the next comparison", self.run_program("status", "--wait").stderr)
+        self.assertEqual(steps, [])
 
     def test_status_when_nobody_answers(self) -> None:
         self.cluster.down = {"127.0.0.1:8001"}

@@ -42,17 +42,17 @@ class DigestCase(SynchronousTestCase):
         return self.lead.metrics().last.index - before
 
     def assert_all_agree(self) -> None:
-        last = self.lead.metrics().last.index
+        last = self.lead.metrics().last.index - 1  # the record follows
         seen = {(digest_of(node).index, digest_of(node).agreed) for node in self.cluster.nodes.values()}
         self.assertEqual((seen, digest_of(self.lead).alarms), ({(last, last)}, 0))
 
 
 class EntryTests(DigestCase):
-    def test_one_entry_follows_a_change_and_none_follows_idleness(self) -> None:
+    def test_a_request_and_a_record_follow_a_change_and_nothing_follows_idleness(self) -> None:
         self.begin()
         self.assertEqual(self.wait(25), 0)
         self.write()
-        self.assertEqual(self.wait(45), 1)
+        self.assertEqual(self.wait(45), 2)
         self.assert_all_agree()
 
     def test_an_election_and_a_session_are_no_change(self) -> None:
@@ -76,12 +76,13 @@ class EntryTests(DigestCase):
         self.wait(35)
         self.assert_all_agree()
 
-    def test_a_single_node_hashes_only_once_it_has_company(self) -> None:
+    def test_a_single_node_hashes_and_does_so_again_for_a_new_member(self) -> None:
         self.begin(1)
         self.write()
-        self.assertEqual(self.wait(25), 0)
+        self.assertEqual(self.wait(25), 2)
+        self.cluster.result(self.lead.trigger("snapshot"))
         self.cluster.result(self.lead.add_learner(2, self.cluster.make(2).address))
-        self.assertEqual(self.wait(25), 1)
+        self.assertEqual(self.wait(25), 2)
         self.assert_all_agree()
 
     def test_off(self) -> None:
@@ -89,7 +90,7 @@ class EntryTests(DigestCase):
         self.write()
         self.assertEqual(self.wait(25), 0)
 
-    def test_a_restart_hashes_no_old_entry_and_gets_a_new_one(self) -> None:
+    def test_a_restart_hashes_only_at_the_newest_record_and_gets_a_new_request(self) -> None:
         self.begin()
         for value in range(3):
             self.write(value)
@@ -99,8 +100,8 @@ class EntryTests(DigestCase):
         self.assertEqual(self.wait(25), 0, "a member that does not answer needs none")
         node = self.cluster.make(node_id)
         self.cluster.until(lambda: node.machine.state == {"a": 2})
-        self.assertEqual(node.machine.digests, [])
-        self.assertEqual(self.wait(35), 1)
+        self.assertEqual(len(node.machine.digests), 1)
+        self.assertEqual(self.wait(35), 2)
         self.assert_all_agree()
 
     def test_a_snapshot_from_the_leader_replaces_a_wrong_state_and_its_digests(self) -> None:
@@ -116,9 +117,9 @@ class EntryTests(DigestCase):
         self.cluster.result(self.lead.trigger("snapshot"))
         self.cluster.result(self.lead.trigger("purge"))
         self.cluster.network.heal()
-        self.assertEqual(self.wait(35), 1)
+        self.assertEqual(self.wait(35), 2)
         self.assertEqual((digest_of(self.lead).alarm, digest_of(self.lead).alarms), ("", 1))
-        self.assertEqual(digest_of(node).agreed, self.lead.metrics().last.index)
+        self.assertEqual(digest_of(node).agreed, self.lead.metrics().last.index - 1)
 
 
 class CostTests(DigestCase):
@@ -315,7 +316,7 @@ class UpgradeTests(UpgradeTestCase):
         self.replace(1, GUARDED)
         self.add()
         self.assertEqual(self.alarm_after(35), "")
-        last = self.cluster.leader().metrics().last.index
+        last = self.cluster.leader().metrics().last.index - 1  # the record follows
         self.assertEqual({digest_of(node).agreed for node in self.cluster.nodes.values()}, {last})
 
     def test_the_comparison_does_not_wait_for_the_interval(self) -> None:
@@ -338,7 +339,8 @@ class UpgradeTests(UpgradeTestCase):
                 raise KeyError("defect")
 
         for interval in (10, 0):
-            with Cluster(FIRST, 1, config=ConsensusConfig(digest_interval=interval)) as cluster:
+            config = ConsensusConfig(digest_interval=interval, snapshot_policy="never")
+            with Cluster(FIRST, 1, config=config) as cluster:
                 cluster.wait(cluster.node().propose_many([1] * 1000))
                 with self.assertRaises(KeyError):
                     cluster.restart(1, Application(Count(), fail_late, version=2))
@@ -348,7 +350,7 @@ class UpgradeTests(UpgradeTestCase):
         self.flushLoggedErrors(KeyError)
 
     def test_a_change_that_is_not_guarded_raises_the_alarm_and_can_be_rolled_back(self) -> None:
-        self.begin()
+        self.begin(snapshot_policy="never")
         self.replace(1, UNGUARDED)
         self.replace(2, UNGUARDED)
         self.assertTrue(self.alarm_after(25))
@@ -376,12 +378,12 @@ class UpgradeTests(UpgradeTestCase):
 
     def test_an_earlier_agreement_does_not_count(self) -> None:
         """The leader has found all equal; then the last member comes back with a state that differs."""
-        self.begin()
+        self.begin(snapshot_policy="never")
         self.replace(1, GUARDED)
         self.replace(2, GUARDED)
         self.cluster.result(self.cluster.leader().transfer_leadership(1))
         self.assertEqual(self.alarm_after(25), "")
-        self.replace(3, UNGUARDED)
+        self.replace(3, UNGUARDED, digest_interval=0)  # without the check at its start, which would stop it
         self.assertEqual((bool(self.alarm_after(5)), self.levels()), (True, {"2.1"}))
 
     def test_without_comparisons_nothing_holds_it(self) -> None:

@@ -154,7 +154,7 @@ class ComparisonTests(DigestCase):
         """They know it, and up to where."""
         self.work(200)
         self.compare()
-        applied = self.lead.metrics().last_applied
+        applied = self.lead.metrics().last_applied - 1  # the record follows
         self.compare()
         for node in self.cluster.nodes.values():
             digest: Any = node.metrics().digest
@@ -323,7 +323,7 @@ class KeptDigestsTests(DigestCase):
             self.work(1)
             self.compare()
         kept = self.kept(self.follower)
-        self.assertEqual((len(kept), kept[-1]), (MAX_DIGESTS, self.lead.metrics().last.index))
+        self.assertEqual((len(kept), kept[-1]), (MAX_DIGESTS, self.lead.metrics().last.index - 1))
 
 
 class TwoNodesTests(DigestCase):

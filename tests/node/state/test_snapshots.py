@@ -251,7 +251,7 @@ class SnapshotTests(NodeTestCase):
             def snapshot(self, version: int = 1) -> Iterator[bytes]:
                 return Iterating()
 
-        cluster = NodeCluster(self)
+        cluster = NodeCluster(self, snapshot_policy="never")
         cluster.make_machine = lambda: MemStateMachine(Machine())
         lead = cluster.begin(1)
         cluster.result(lead.propose(["time"]))
@@ -329,6 +329,8 @@ class SnapshotTests(NodeTestCase):
 
 class ReceiverTests(NodeTestCase):
     """Chunks that no correct leader sends."""
+
+    settings = {"snapshot_policy": "never"}  # noqa: RUF012
 
     def setUp(self) -> None:
         super().setUp()

@@ -26,7 +26,9 @@ _HEAD: Final = ("ID", "NAME", "ROLE", "TERM", "LAG", "LOG", "SNAPSHOT", "FREE", 
 
 @click.command("status")
 @click.option("--watch", is_flag=True, help="Refresh every second, until Ctrl-C.")
-@click.option("--wait", is_flag=True, help="First wait until all members are ready, so that you may stop one.")
+@click.option(
+    "--wait", is_flag=True, help="First wait until all members are ready and compared, so that you may stop one."
+)
 @cluster_command
 @click.pass_context
 def status_command(ctx: click.Context, remote: Remote, out: Output, watch: bool, wait: bool) -> None:
@@ -83,7 +85,7 @@ async def _poll(client: ConsensusClient, remote: Remote, out: Output, *, clear: 
 
 
 async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> None:
-    """Wait until all members are ready, and print which ones are not.
+    """Wait until all members are ready, and the restarted ones have been compared. Print which ones are not.
 
     Each member has to report that itself: the others may not have noticed yet that it was restarted.
 
@@ -98,7 +100,7 @@ async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> No
                 raise each.error
         if all(isinstance(each.error, WrongCluster) for each in responses):
             raise WrongCluster(client.cluster_id)
-        awaited = _awaited(responses)
+        awaited = _awaited(responses) or _not_compared(responses)
         if not awaited:
             return
         if awaited != noted:
@@ -122,6 +124,28 @@ def _awaited(responses: Sequence[Response]) -> str:
         for member in best.members
     }
     return "; ".join(f"{name}: {problem}" for name, problem in found.items() if problem)
+
+
+def _not_compared(responses: Sequence[Response]) -> str:
+    """Return which members the leader has yet to compare since their restart; an empty string if there are none."""
+    statuses = _statuses(responses).values()
+    leaders = [status for status in statuses if status.role == "leader"]
+    leader = max(leaders, key=lambda status: status.term, default=None)
+    if leader is None:
+        return "a leader"
+    if leader.digest is None or (compared := leader.digest.compared) is None:
+        return ""
+    members = {member.id for member in leader.members}
+    names = [
+        status.name
+        for status in statuses
+        if status.node_id in members
+        and status.digest is not None
+        and status.digest.kind == leader.digest.kind
+        and status.digest.started_after
+        and (compared <= status.digest.started_after or not status.digest.index)
+    ]
+    return f"the next comparison of the states, after the restart of {', '.join(sorted(names))}" if names else ""
 
 
 def _statuses(responses: Sequence[Response]) -> dict[int, Status]:

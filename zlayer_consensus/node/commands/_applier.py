@@ -103,7 +103,7 @@ class Applier(Part):
 
     def when_applied(self, index: int) -> Deferred[int]:
         """Return a Deferred that fires with ``index`` once it is applied, and the state can be read."""
-        if self._state.index >= index and not self._state.replacing:
+        if self._state.index >= index and self._state.readable:
             return succeed(index)
         waiter: Deferred[int] = Deferred()
         heappush(self._waiters, (index, next(self._numbers), waiter))
@@ -127,6 +127,12 @@ class Applier(Part):
         """Call :meth:`pump` in a reactor turn of its own."""
         if not self._paused and not self._later.active():
             self._later.start(0)
+
+    def checked(self) -> None:
+        """Go on, and let reads through, now that the replay has reproduced the recorded digest."""
+        if not self._pumping:
+            self._progress()
+            self.pump_later()
 
     def _slice(self) -> None:
         clock = self._clock
@@ -163,7 +169,7 @@ class Applier(Part):
                 value, as_is = self._apply_special(entry, session, sequence, payload)
             state.index, state.term = index, term
             if kind == _DIGEST:
-                digests.requested()
+                digests.apply(payload)
             state.bytes += len(raw)
             if self._change is not None:
                 change, self._change = self._change, None
@@ -350,7 +356,7 @@ class Applier(Part):
     def _progress(self) -> None:
         """Announce the applied index to waiting callers and to subscribers."""
         applied = self._state.index
-        while self._waiters and self._waiters[0][0] <= applied:
+        while self._waiters and self._waiters[0][0] <= applied and self._state.unchecked is None:
             index, _, waiter = heappop(self._waiters)
             if not waiter.called:
                 waiter.callback(index)

@@ -89,11 +89,11 @@ class Reads(Part):
         return read
 
     def submit_stale(self, action: Callable[[Any], Any], timeout: float | None) -> Deferred[Any]:
-        """Read this node's state without a read index: at once, unless a snapshot is replacing the state.
+        """Read this node's state without a read index: at once, unless the state is being replaced or checked.
 
         :raises ConsensusError: if the read is refused at once.
         """
-        if not self._state.replacing:
+        if self._state.readable:
             return execute(self.call, action)
         read = self._begin(action, timeout, forward=False)
         token: Deferred[int] = Deferred()

@@ -82,6 +82,8 @@ class Readiness(Part):
         if self._lifecycle.leaving:
             return "the node is stopping"
         core, me = self._core, self._me.node_id
+        if (expected := self._state.unchecked) is not None:
+            return f"it replays its log, and has yet to check its state after entry {expected.entry}"
         lag = self._lag()
         if lag and (arriving := self._receiver.under_way()):
             return arriving
@@ -99,7 +101,7 @@ class Readiness(Part):
     def has_passed_barrier(self) -> bool:
         """Return whether any barrier was completed since the start."""
         _ = self._lag()  # notes the barriers that have become complete
-        return self._complete > float("-inf")
+        return self._complete > float("-inf") and self._state.unchecked is None
 
     def _lag(self) -> str:
         """Return why no recent barrier is complete, or an empty string if one is."""

@@ -12,6 +12,7 @@ from ...raft import LogId, Membership, SnapshotPoint
 from ...storage.interfaces import ISnapshotReader, IStateMachineStore
 from .._context import NodeContext
 from .._upgrades import shapes_in
+from ._recorded_digests import RecordedDigest
 from ._sessions import SessionLoader, SessionTable
 
 SLICE_SECONDS = 0.01
@@ -42,6 +43,7 @@ class AppliedState:
         "sessions",
         "term",
         "time_ms",
+        "unchecked",
         "upgrading",
         "version",
     )
@@ -70,6 +72,8 @@ class AppliedState:
         """How many tasks need the state to stand still; see :class:`~._pauses.Pauses`. Nothing is applied meanwhile."""
         self.replacing = False
         """Whether the old state is gone and the new one is incomplete. Nobody may read the machine then."""
+        self.unchecked: RecordedDigest | None = None
+        """The digest that the replay has yet to reproduce. Until then, the state is neither read nor saved."""
         self.bytes = 0
         """Total size of the entries applied since the start."""
 
@@ -77,6 +81,11 @@ class AppliedState:
     def last(self) -> LogId:
         """Position of the last applied entry."""
         return LogId(self.term, self.index)
+
+    @property
+    def readable(self) -> bool:
+        """Whether the state may be shown to a caller."""
+        return not self.replacing and self.unchecked is None
 
     def work_at(self, recorded: Membership) -> None:
         """Take on the version that a configuration records, for ``apply`` and for snapshots."""
@@ -112,7 +121,7 @@ async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, sta
         reader.close()
     assert loader.table is not None
     point = reader.manifest.point
-    state.replacing = False
+    state.replacing, state.unchecked = False, None
     state.sessions = loader.table
     state.term, state.index = point.last
     state.time_ms, state.elapsed_ms = point.time_ms, point.elapsed_ms

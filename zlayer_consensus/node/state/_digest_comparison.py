@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 
-from ...network import DigestReply
+from ...network import DigestAt, DigestReply
 from ...raft import Membership, has_quorum
 
 FAILED = b""
@@ -30,6 +30,16 @@ def majority_digests(membership: Membership, kind: str, reports: Mapping[int, Di
         for (index, digest), node_ids in holders.items()
         if digest != FAILED and has_quorum(membership, node_ids)
     }
+
+
+def unanimous_digest(membership: Membership, kind: str, reports: Mapping[int, DigestReply]) -> DigestAt | None:
+    """Return the newest digest that every voter has reported, or None.
+
+    :param reports: by node id.
+    """
+    voters = [reports.get(node_id) for node_id in membership.all_voters]
+    each = [set(report.digests) if report is not None and report.kind == kind else set() for report in voters]
+    return max((at for at in set.intersection(*each) if at.digest != FAILED), default=None)
 
 
 def describe_difference(leader_id: int, reports: Mapping[int, DigestReply]) -> str:

@@ -5,17 +5,21 @@ leader collects them all. While they differ, it raises an alarm, and the feature
 
 Every member also asks the others itself whether a majority has its digest, so that it relies on nobody's claim. If a
 majority has another, it stops only if its state machine asks for that: during an upgrade, the majority may be wrong.
+
+The leader records in the log the digests that all voters have. A node that replays its log must reproduce the newest
+of them, or it stops. So new code cannot change the past unnoticed, even if all members get it at once.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 from twisted.python.failure import Failure
 
-from ...errors import ConversionError, StateDiverged
+from ...errors import ConversionError, ReplayDiverged, StateDiverged
 from ...network import MAX_DIGEST_BYTES, MAX_DIGEST_KIND, MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
 from ...raft import MAX_INDEX, EntryKind, NewEntry, RaftCore
 from ...status import DigestStatus
@@ -25,8 +29,9 @@ from .._driver import Driver
 from .._problems import STATES_DIFFER, Found
 from ..members._peers import Peers
 from ._applied import AppliedState
-from ._digest_comparison import FAILED, describe_difference, majority_digests
+from ._digest_comparison import FAILED, describe_difference, majority_digests, unanimous_digest
 from ._pauses import Pauses
+from ._recorded_digests import RecordedDigest
 
 _WHOLE_STATE = "whole state 1"
 """The kind of digest that a ``FunctionStateMachine`` has by default."""
@@ -43,10 +48,20 @@ _HASHING, _COMPARING = "hashing the state", "comparing digests"
 
 
 class Digests(Part):
-    """Takes digests at ``DIGEST`` entries, which the leader appends, and compares them with the other members'."""
+    """Takes digests at ``DIGEST`` entries, which the leader appends, and compares them with the other members'.
+
+    :param checked: called when the replay has reproduced the recorded digest.
+    """
 
     def __init__(
-        self, node: NodeContext, core: RaftCore, driver: Driver, peers: Peers, state: AppliedState, pauses: Pauses
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        peers: Peers,
+        state: AppliedState,
+        pauses: Pauses,
+        checked: Callable[[], object],
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -54,13 +69,18 @@ class Digests(Part):
         self._peers = peers
         self._state = state
         self._pauses = pauses
+        self._checked = checked
         self._tasks = node.lifecycle.background_tasks
         self._kind = digest_kind_of(state.machine)
         self._enabled = bool(self._kind and node.config.digest_interval)
         self._kept = deque[DigestAt](maxlen=MAX_DIGESTS)
         """The latest digests. The older ones are compared with those of members that lag."""
         self._entry = 0
-        """The index of the last ``DIGEST`` entry that was applied to this state."""
+        """The index of the last request for a digest that was applied to this state."""
+        self._recorded = 0
+        """The index that the last applied record describes."""
+        self.members_differ = False
+        """Whether this node has seen members differ, and has not seen them agree since."""
         self._hashing: Deferred[None] | None = None
         self._cost = 0.0
         """Seconds that the last digest took."""
@@ -96,20 +116,47 @@ class Digests(Part):
 
     # This node's digests.
 
-    def requested(self) -> None:
-        """Take a digest for the ``DIGEST`` entry that was just applied.
+    def apply(self, payload: bytes) -> None:
+        """Take a digest for the ``DIGEST`` entry that was just applied, unless it is a record.
 
         Skip this during a replay of the log, and shortly after the last digest, so that a slow member can catch up.
         """
+        if payload:
+            if record := RecordedDigest.decode(payload):
+                self._recorded = record.entry
+            return
         index = self._entry = self._state.index
-        if self._kind and index > self._replayed and self._has_rested(_SKIP_FACTOR * self._cost):
-            self._hashing = self._lifecycle.task(self._hash(index))
-            _ = self._hashing.addBoth(self._hashed)
+        expected = self._state.unchecked
+        if expected is not None and expected.entry == index:
+            work = self._check_replay(expected)
+        elif self._kind and index > self._replayed and self._has_rested(_SKIP_FACTOR * self._cost):
+            work = self._keep_digest(index)
+        else:
+            return
+        self._hashing = self._lifecycle.task(work)
+        _ = self._hashing.addBoth(self._hashed)
+
+    async def _check_replay(self, expected: RecordedDigest) -> None:
+        """Stop the node unless its state has the recorded digest. No later entry is applied meanwhile."""
+        self._state.holds += 1
+        try:
+            digest = await self._hash()
+        finally:
+            self._state.holds -= 1
+        if digest == expected.digest:
+            self._state.unchecked = None
+            self._checked()
+        else:
+            self._lifecycle.fail(ReplayDiverged(expected.entry, digest, expected.digest))
+
+    async def _keep_digest(self, index: int) -> None:
+        self._kept.append(DigestAt(index, await self._hash()))
 
     def _has_rested(self, seconds: float) -> bool:
         return bool(self._clock.seconds() >= self._hashed_at + seconds)
 
-    async def _hash(self, index: int) -> None:
+    async def _hash(self) -> bytes:
+        """Return the digest of the present state, or ``FAILED``."""
         started, digest = self._clock.seconds(), FAILED
         try:
             digest = await self._digest()
@@ -124,7 +171,7 @@ class Digests(Part):
             self._tasks.succeeded(_HASHING)
         self._hashed_at = self._clock.seconds()
         self._cost = self._hashed_at - started
-        self._kept.append(DigestAt(index, digest))
+        return digest
 
     async def _digest(self) -> bytes:
         """Ask the machine for its digest, or else hash its whole state in slices."""
@@ -161,7 +208,12 @@ class Digests(Part):
         """Return how the state compares with the other members', or None if the application has no digest."""
         if not self._kind:
             return None
-        return DigestStatus(self._kind, self._newest_index, self._agreed, self._alarm, self.alarms)
+        core = self._core
+        compares = self._enabled and core.leads and len(core.membership.members) > 1 and not core.full_members
+        compared = self._all_reported if compares and self._state.changed_at else None
+        return DigestStatus(
+            self._kind, self._newest_index, self._agreed, self._alarm, self.alarms, self._replayed, compared
+        )
 
     # The comparison with the other members.
 
@@ -181,14 +233,12 @@ class Digests(Part):
             if regular:
                 regular_at = self._clock.seconds() + interval
             is_fresh = not self._has_rested(_FRESH_SECONDS)
-            if core.leads and len(core.membership.members) > 1:
+            if core.leads:
                 if regular or self._is_urgent() or (is_fresh and self._all_reported < self._newest_index):
                     await self._compare_as_leader(regular)
             else:
-                self._alarm = ""
+                self._alarm, self._all_reported = "", 0
                 self._problems.forget(STATES_DIFFER)
-                if core.rise_waits_since is not None and len(core.membership.members) == 1:  # nobody can differ
-                    self._states_agree(core.rise_waits_since + 1)
                 if (regular or is_fresh) and self._agreed < self._newest_index:
                     self._check_own_digests(await self._reports())
             self._tasks.succeeded(_COMPARING)
@@ -217,6 +267,9 @@ class Digests(Part):
             elif getattr(self._state.machine, "stops_if_diverged", False):
                 self._lifecycle.fail(StateDiverged(index, own, majority[index]))
                 return
+        # A difference is not over just because the other side no longer responds.
+        unsettled = self.members_differ and self._agreed < self._newest_index
+        self.members_differ = unsettled or bool(describe_difference(self._me.node_id, reports))
 
     def _is_urgent(self) -> bool:
         """Return whether a rise of the feature levels waits for a comparison."""
@@ -224,7 +277,7 @@ class Digests(Part):
         return since is not None and self._all_reported <= since
 
     async def _compare_as_leader(self, regular: bool) -> None:
-        """Compare the digests of all members, and append a ``DIGEST`` entry if another comparison is needed."""
+        """Compare the digests of all members, record one that all voters have, and request the next if it is needed."""
         core = self._core
         term = core.term
         reports = await self._reports()
@@ -240,12 +293,18 @@ class Digests(Part):
         else:
             rest = _REST_FACTOR * self._cost
             needed = regular and (self._state.changed_at > self._entry or self._is_missed(reports))
+        unanimous = unanimous_digest(core.membership, self._kind, reports)
         await self._lifecycle.sleep(0)  # the last call may have ended during a step, when nothing can be proposed
         # Until it has applied an entry of its own term, this node does not know the last DIGEST entry.
         up_to_date = self._state.last >= max(self._appended, (term, 0)) and self._hashing is None
-        if needed and up_to_date and self._has_rested(rest) and core.takes_proposals and not core.full_members:
-            self._appended = core.term, core.last.index + 1
-            self._driver.propose([NewEntry(b"", EntryKind.DIGEST)])
+        payloads = []
+        if unanimous is not None and unanimous.index > self._recorded:
+            payloads.append(RecordedDigest(unanimous.index, self._kind, unanimous.digest).encode())
+        if needed and self._has_rested(rest):
+            payloads.append(b"")
+        if payloads and up_to_date and core.takes_proposals and not core.full_members:
+            self._appended = core.term, core.last.index + len(payloads)
+            self._driver.propose([NewEntry(payload, EntryKind.DIGEST) for payload in payloads])
 
     def _is_missed(self, reports: dict[int, DigestReply]) -> bool:
         """Return whether a member has passed the last ``DIGEST`` entry, and has no digest for it."""

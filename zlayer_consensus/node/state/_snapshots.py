@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import TimeoutError as TimedOut
 from twisted.python.failure import Failure
 
 from ...errors import (
@@ -33,6 +34,9 @@ from ._space import Space
 
 _REST_FACTOR = 20
 """After a snapshot has paused applying, or run in a thread, the entry count triggers none for so many times as long."""
+_SHUTDOWN_SECONDS = 5.0
+"""The snapshot at a shutdown is given up after this time."""
+_CHECK_POLL_SECONDS = 0.1
 
 
 class SnapshotBuilder(Part):
@@ -78,7 +82,7 @@ class SnapshotBuilder(Part):
     def consider(self) -> None:
         """Start a snapshot if the policy says so."""
         config, applied = self._config, self._applied
-        if config.snapshot_policy == "never" or self._task is not None or self._lifecycle.over:
+        if config.snapshot_policy == "never" or not self._may_start:
             return
         if applied.upgrading:
             return
@@ -95,13 +99,19 @@ class SnapshotBuilder(Part):
         """Whether a snapshot is under way."""
         return self._task is not None
 
+    @property
+    def _may_start(self) -> bool:
+        return self._task is None and not self._lifecycle.over and self._applied.unchecked is None
+
     def start(self) -> None:
         """Start a snapshot, unless one is under way, or nothing was applied since the newest."""
-        if self._task is None and not self._lifecycle.over:
+        if self._may_start:
             self._start()
 
     async def request(self) -> None:
         """Take a snapshot; return once one is published that has at least all entries applied before the call."""
+        while self._applied.unchecked is not None:
+            await self._lifecycle.sleep(_CHECK_POLL_SECONDS)
         wanted = self._applied.index
         while self._published() < wanted:
             if not self._lifecycle.running:
@@ -117,6 +127,35 @@ class SnapshotBuilder(Part):
                 self._waiters.remove(waiter)
             else:  # the one under way may be older; then another one follows
                 await waiter
+
+    async def take_at_shutdown(self, members_differ: bool) -> None:
+        """Save the state, so that the next release does not apply old commands again. Give up after a few seconds.
+
+        A state that may be wrong is not saved, because the log can still correct it.
+        """
+        if self._config.snapshot_policy == "never" or self._applied.changed_at <= self._published():
+            return
+        if members_differ:
+            reason = "the members' states differ"
+        elif self._applied.unchecked is not None:
+            reason = "it has not checked its state yet"
+        else:
+            try:
+                await self._lifecycle.task(self.request()).addTimeout(_SHUTDOWN_SECONDS, self._clock)
+            except TimedOut:
+                reason = f"it would take more than {_SHUTDOWN_SECONDS:g} s"
+            except (StorageFull, SnapshotFailed) as error:
+                reason = str(error)
+            except ConsensusError:  # the node has failed, and has logged why
+                return
+            else:
+                return
+        self._log.warn(
+            "node {node} stops without a new snapshot: {reason}. Its next start replays the log after entry {index}",
+            node=self._me.node_id,
+            reason=reason,
+            index=self._published(),
+        )
 
     def _published(self) -> int:
         newest = self._store.newest()

@@ -1,0 +1,256 @@
+"""New code does not rewrite history: the snapshot at a shutdown, recorded digests, and the check at the start."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any
+from unittest.mock import patch
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus import Application, ConsensusNode
+from zlayer_consensus.errors import ReplayDiverged
+from zlayer_consensus.node.state._recorded_digests import RecordedDigest, newest_recorded_digest
+from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite
+from zlayer_consensus.storage import MemLogStore, MemStateMachine
+
+from ...kits import seats
+from ...kits.node_cluster import NodeCluster, log_lines, parts
+from ...kits.slow_states import SlowMachine, run_by_turns
+
+
+class DeployCase(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.lines = log_lines(self)
+        self.cluster = NodeCluster(self)
+        self.stores: dict[int, Any] = {}
+
+    def begin(self, *ids: int) -> None:
+        """Start the first release, where Ann gets a seat and Bob does not."""
+        self.cluster.make_machine = lambda: MemStateMachine(seats.first.make_machine())
+        self.cluster.begin(*ids)
+        self.assertEqual([self.hold("A1", "Ann"), self.hold("A1", "Bob")], ["Ann", "Ann"])
+
+    def hold(self, seat: str, person: str) -> Any:
+        result = self.cluster.result(self.cluster.leader().propose([seat, person]))
+        self.cluster.settle()
+        return result
+
+    def compare(self) -> None:
+        self.cluster.run(12, step=0.05)
+
+    def kill(self, *ids: int) -> None:
+        """End nodes at once, so that they save nothing."""
+        for node_id in ids:
+            node = self.cluster.nodes[node_id]
+            self.stores[node_id] = parts(node).store
+            self.cluster.crash(node_id)
+            if node._lifecycle.running:
+                node._lifecycle.abort()
+            self.cluster.result(node.when_stopped())
+
+    def stop(self, *ids: int) -> None:
+        for stopped in [self.cluster.nodes[node_id].shutdown() for node_id in ids]:
+            self.cluster.result(stopped)
+        self.kill(*ids)
+
+    def start(self, node_id: int, application: Application, **settings: Any) -> ConsensusNode:
+        self.cluster.version = application.version
+        return self.cluster.make(node_id, None, self.stores[node_id].reopened(application.make_machine()), **settings)
+
+    def holder(self, node: ConsensusNode, seat: str = "A1") -> Any:
+        return self.cluster.result(node.read_state(lambda state: state[seat][0]))
+
+    def records(self, node: ConsensusNode) -> list[RecordedDigest | None]:
+        log = self.cluster.logs[node.node_id]
+        entries = self.cluster.result(log.read(1, node.metrics().durable, 1 << 20))
+        return [RecordedDigest.decode(e.payload) for e in entries if e.kind == EntryKind.DIGEST and e.payload]
+
+    def assert_diverges(self, node: ConsensusNode) -> None:
+        self.assertIsInstance(self.cluster.result(node.when_stopped()), ReplayDiverged)
+        self.assertIsNone(parts(node).store.newest())
+
+
+class ShutdownTests(DeployCase):
+    def test_new_code_starts_from_the_state(self) -> None:
+        self.begin(1, 2, 3)
+        self.stop(1, 2, 3)
+        nodes = [self.start(node_id, seats.careless) for node_id in (1, 2, 3)]
+        self.assertEqual([self.holder(node) for node in nodes], ["Ann"] * 3)
+
+    def test_nothing_is_applied_after_the_snapshot_has_begun(self) -> None:
+        self.begin(1, 2, 3)
+        node, published = self.cluster.followers()[0], Deferred[None]()
+        self.patch(parts(node).driver, "until_durable", lambda _index: published)
+        stopped = node.shutdown()
+        self.cluster.result(self.cluster.leader().propose(["B2", "Bob"]))
+        self.cluster.run(1.0)
+        published.callback(None)
+        self.cluster.result(stopped)
+        self.assertEqual((list(node.machine.state), bool(parts(node).store.newest())), (["A1"], True))
+
+    def test_no_member_takes_a_snapshot_if_it_knows_that_members_differ(self) -> None:
+        self.begin(1, 2, 3)
+        leader, wrong = self.cluster.leader(), self.cluster.followers()[0]
+        wrong.machine.state["B2"] = ["Eve", 0]
+        self.compare()
+        self.stop(leader.node_id)
+        self.compare()
+        self.stop(wrong.node_id)
+        self.assertEqual([store.newest() for store in self.stores.values()], [None, None])
+        self.assertEqual(sum("without a new snapshot: the members' states differ" in line for line in self.lines), 2)
+
+    def test_a_slow_snapshot_is_given_up(self) -> None:
+        self.cluster.make_machine = lambda: MemStateMachine(SlowMachine(self.cluster.clock))
+        node = self.cluster.begin(1)
+        self.cluster.result(node.propose(["set", "a", 1]))
+        node.machine.seconds = 1000.0
+        stopped = node.shutdown()
+        run_by_turns(self.cluster.clock, lambda: stopped.called)
+        self.assertEqual((parts(node).store.newest(), self.cluster.result(node.when_stopped())), (None, None))
+        self.assertIn("it would take more than 5 s", "".join(self.lines))
+
+    def test_a_state_that_cannot_be_saved_does_not_fail_the_shutdown(self) -> None:
+        self.begin(1)
+        node = self.cluster.nodes[1]
+        node.machine.state["jobs"] = defaultdict(int)
+        self.stop(1)
+        self.assertIsNone(self.cluster.result(node.when_stopped()))
+        self.assertIn("stops without a new snapshot", "".join(self.lines))
+
+    def test_a_blank_member_gets_the_snapshot_although_the_log_is_complete(self) -> None:
+        self.begin(1)
+        leader = self.cluster.leader()
+        self.cluster.result(leader.trigger("snapshot"))
+        new = self.cluster.make(2, None, MemStateMachine(seats.careless.make_machine()))
+        self.cluster.result(leader.add_learner(2, new.address))
+        self.assertEqual((leader.metrics().purged, self.holder(new)), (0, "Ann"))
+
+
+class RecordTests(DeployCase):
+    def test_a_digest_is_recorded_once_even_if_the_leader_changes(self) -> None:
+        self.begin(1, 2, 3)
+        self.compare()
+        self.cluster.result(self.cluster.leader().transfer_leadership())
+        self.cluster.run(25, step=0.05)
+        [own] = parts(self.cluster.leader()).digests.report().digests
+        self.assertEqual(self.records(self.cluster.leader()), [(own.index, "whole state 1", own.digest)])
+
+    def test_a_majority_is_not_enough(self) -> None:
+        self.begin(1, 2, 3)
+        wrong = self.cluster.followers()[0]
+        wrong.machine.state["B2"] = ["Eve", 0]
+        self.compare()
+        self.kill(wrong.node_id)
+        self.hold("C3", "Cy")
+        self.compare()
+        self.assertEqual(self.records(self.cluster.leader()), [])
+
+    def test_a_failed_hash_is_not_recorded(self) -> None:
+        self.begin(1)
+        self.cluster.nodes[1].machine.state["jobs"] = defaultdict(int)
+        self.compare()
+        self.assertEqual(self.records(self.cluster.leader()), [])
+
+    def test_the_search_finds_the_newest_of_its_kind_after_the_snapshot(self) -> None:
+        records = {10: RecordedDigest(5, "a", b"1"), 20: RecordedDigest(15, "a", b"2")}
+        records[2500] = RecordedDigest(2400, "b", b"3")
+        entries = tuple(
+            Entry.make(index, 1, EntryKind.DIGEST, records[index].encode() if index in records else b"")
+            for index in range(1, 3001)
+        )
+        log = MemLogStore(1)
+        self.cluster.result(log.open())
+        self.cluster.result(log.write(LogWrite(entries=entries, hard_state=HardState(1, 0, 0))))
+        found = [
+            self.successResultOf(newest_recorded_digest(log, kind, after, 3000))
+            for kind, after in [("a", 0), ("a", 14), ("a", 15), ("b", 0), ("c", 0)]
+        ]
+        self.assertEqual(found, [records[20], records[20], None, records[2500], None])
+
+
+class CheckTests(DeployCase):
+    def test_all_members_stop_and_the_old_code_goes_on(self) -> None:
+        self.begin(1, 2, 3)
+        self.compare()
+        self.kill(1, 2, 3)
+        for application in (seats.careless, seats.careless_2):
+            for node in [self.start(node_id, application, snapshot_logs_since_last=1) for node_id in (1, 2, 3)]:
+                self.assert_diverges(node)
+            self.kill(1, 2, 3)
+        nodes = [self.start(node_id, seats.first) for node_id in (1, 2, 3)]
+        self.assertEqual([self.holder(node) for node in nodes], ["Ann"] * 3)
+        self.assertIn("start the previous release again", "".join(self.lines))
+
+    def test_a_single_node_stops_unless_the_check_is_off(self) -> None:
+        self.begin(1)
+        self.compare()
+        self.kill(1)
+        self.assert_diverges(self.start(1, seats.careless))
+        self.kill(1)
+        self.assertEqual(self.holder(self.start(1, seats.careless, digest_interval=0)), "Bob")
+        self.stop(1)
+        self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
+
+    def test_commands_after_the_newest_record_are_not_checked(self) -> None:
+        self.begin(1)
+        self.kill(1)
+        self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
+
+    def test_killing_a_member_rolls_it_back(self) -> None:
+        self.begin(1, 2, 3)
+        node_id = self.cluster.followers()[0].node_id
+        self.stop(node_id)
+        node = self.start(node_id, seats.careless)
+        self.hold("A1", "Cy")
+        self.assertEqual(self.holder(node), "Cy")
+        self.kill(node_id)
+        self.assertEqual(self.holder(self.start(node_id, seats.first)), "Ann")
+
+
+class SlowCheckTests(DeployCase):
+    def setUp(self) -> None:
+        """Restart a follower whose check takes 20 seconds."""
+        super().setUp()
+        cluster = self.cluster
+        cluster.make_machine = lambda: MemStateMachine(SlowMachine(cluster.clock))
+        self.leader = cluster.begin(1, 2, 3)
+        for value in (1, 2, 3):
+            cluster.result(self.leader.propose(["set", "a", value]))
+            if value < 3:
+                self.compare()
+        cluster.settle()
+        node_id = cluster.followers()[0].node_id
+        self.kill(node_id)
+        self.machine = SlowMachine(cluster.clock)
+        self.machine.seconds = 20.0
+        with patch.object(cluster, "result"):  # waiting for the start would run all slices of the check
+            self.node = cluster.make(node_id, None, self.stores[node_id].reopened(self.machine))
+        run_by_turns(cluster.clock, lambda: self.machine.busy)
+
+    def test_reads_snapshots_and_later_entries_wait(self) -> None:
+        node, clock = self.node, self.cluster.clock
+        stale = node.read_state(lambda state: state["a"], 60, linearizable=False)
+        waits = [stale, node.read_state(dict, 60), node.wait_until(dict), node.trigger("snapshot")]
+        ended: list[Any] = []
+        for wait in waits:
+            wait.addBoth(ended.append)
+        until = clock.seconds() + 10
+        run_by_turns(clock, lambda: clock.seconds() > until)
+        self.assertEqual((ended, self.machine.state, len(self.machine.digests)), ([], {"a": 2}, 1))
+        self.assertIn("has yet to check its state", node.metrics().not_ready)
+        self.machine.seconds = 0.0
+        run_by_turns(clock, lambda: len(ended) == len(waits))
+        self.assertIn({"a": 3}, ended)
+        self.assertIsNotNone(node.metrics().snapshot)
+
+    def test_it_votes_meanwhile(self) -> None:
+        self.cluster.crash(self.leader.node_id)
+        run_by_turns(self.cluster.clock, lambda: any(node.is_leader for node in self.cluster.nodes.values()))
+        self.assertEqual(self.machine.busy, 1)
+
+    def test_a_shutdown_saves_nothing(self) -> None:
+        stopped = self.node.shutdown()
+        run_by_turns(self.cluster.clock, lambda: stopped.called)
+        self.assertIsNone(parts(self.node).store.newest())
