@@ -235,7 +235,7 @@ class SlowCheckTests(DeployCase):
         waits = [stale, node.read_state(dict, 60), node.wait_until(dict), node.trigger("snapshot")]
         ended: list[Any] = []
         for wait in waits:
-            wait.addBoth(ended.append)
+            _ = wait.addBoth(ended.append)
         until = clock.seconds() + 10
         run_by_turns(clock, lambda: clock.seconds() > until)
         self.assertEqual((ended, self.machine.state, len(self.machine.digests)), ([], {"a": 2}, 1))
