@@ -127,6 +127,34 @@ class ClusterTests(SynchronousTestCase):
         cluster.propose("h")
         cluster.wait_until(lambda: cluster.node().metrics().snapshot != first, 1)
 
+    def test_leaders_snapshot_is_installed_only_after_the_migration_has_ended(self) -> None:
+        cluster = Cluster(release(), config=zc.ConsensusConfig(max_in_snapshot_log_to_keep=0))
+        self.addCleanup(cluster.close)
+        threads = self.hold_migration(cluster)
+        changes: list[Any] = []
+        cluster.node(1).on_state_change(changes.append)
+        cluster.partition([1])
+        cluster.propose("a")
+        cluster.advance(60)
+        cluster.propose("b")
+        cluster.wait(cluster.node().trigger("snapshot"))
+        cluster.advance(5)
+        cluster.heal()
+        cluster.wait_until(lambda: cluster.node(1).metrics().snapshot == cluster.node().metrics().snapshot)
+        self.assertEqual((len(threads.calls), changes), (1, []))
+        threads.release()
+        self.assertEqual(cluster.read(lambda db: (db.version, jobs(db)), at=1), (2, ["b"]))
+        self.assertEqual(cluster.propose("c", at=1), 2)
+
+    def test_subscribers_are_told_to_read_again_after_a_migration(self) -> None:
+        cluster = self.start(release())
+        threads = self.hold_migration(cluster)
+        changes: list[Any] = []
+        cluster.node(1).on_state_change(changes.append)
+        threads.release()
+        cluster.advance(1)
+        self.assertEqual([type(change) for change in changes], [zc.SnapshotRestored])
+
     def test_failed_migration_stops_the_node_and_a_corrected_release_goes_on(self) -> None:
         cluster = self.start(release(), 1)
         cluster.propose("a")
