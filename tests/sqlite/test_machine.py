@@ -103,7 +103,8 @@ class CommandTests(Base):
                 db.execute("INSERT INTO t VALUES (1, 1), (1, 1)")
             return repr(self.failureResultOf(execute(db.execute, "SELECT ?", [value])).value)
 
-        for value in (LARGEST + 1, [], "\ud800"):
+        values: list[object] = [LARGEST + 1, [], "\ud800"]
+        for value in values:
             self.machine = self.make()
             command = partial(bind_after_an_error, value)
             self.assertEqual(self.apply(command), self.apply(command))
