@@ -232,7 +232,7 @@ class PlainTests(SynchronousTestCase):
             deep = [deep]
         self.assertEqual(types.decode_response(types.encode_response(deep)), deep)
 
-    def test_deepest_request_fits_into_a_state_that_is_32_deep(self) -> None:
+    def test_deepest_request_fits_into_a_state_that_is_24_deep(self) -> None:
         def nested(depth: int, value: Any) -> Any:
             return nested(depth - 1, [value]) if depth else value
 
@@ -252,10 +252,10 @@ class PlainTests(SynchronousTestCase):
         kinds: list[tuple[Any, Any]] = [(Any, list), (list[Any], list), (Box, Box)]
         for kind, make in kinds:
             types = declare_raft_types(kind, configure=configure)
-            types.encode_request(make(nested(32, 1)))
-            error = self.assertRaises(ConversionError, types.encode_request, make(nested(33, 1)))
-            self.assertIn("nested deeper than 32", str(error))
-        self.assertTrue(list(FunctionStateMachine(nested(32, nested(32, 1)), lambda state, command: None).snapshot()))
+            types.encode_request(make(nested(40, 1)))
+            error = self.assertRaises(ConversionError, types.encode_request, make(nested(41, 1)))
+            self.assertIn("nested deeper than 40", str(error))
+        self.assertTrue(list(FunctionStateMachine(nested(24, nested(40, 1)), lambda state, command: None).snapshot()))
 
     def test_garbage_is_refused(self) -> None:
         types = declare_raft_types()

@@ -71,8 +71,8 @@ def declare_raft_types(
     value, or an empty container from a factory. Each factory of a container is called once here, to find that out.
 
     A request or response other than ``bytes`` contains at most 65,536 values, keys included. Containers and classes
-    are nested at most 32 deep in a request, and 64 deep in a response or a state. So there is room for any request in
-    the upper 32 levels of a state.
+    are nested at most 40 deep in a request, and 64 deep in a response or a state. So there is room for any request in
+    the upper 24 levels of a state.
 
     Conversion is strict in both directions: nothing is coerced, and an unknown or missing field raises
     :class:`~zlayer_consensus.errors.ConversionError`, which names it.

@@ -24,7 +24,7 @@ from . import _cbor
 
 MAX_DEPTH = 64
 """How deep containers may be nested."""
-MAX_REQUEST_DEPTH = 32
+MAX_REQUEST_DEPTH = 40
 """The same for a request. It is lower, because ``apply`` may store the request deep in the state."""
 CBOR_DEPTH = 2 * MAX_DEPTH + 10
 """A container takes up to two levels of CBOR. The rest is for a marked scalar, or the value of an enum's member."""
