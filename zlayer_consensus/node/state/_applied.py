@@ -115,7 +115,10 @@ async def load_newest_snapshot(node: NodeContext, store: IStateMachineStore, sta
     except Exception as error:
         node.log.failure("The newest snapshot could not be loaded")
         last = reader.manifest.point.last
-        reason = f"it could not be loaded: {type(error).__name__}: {error}"
+        reason = (
+            f"it could not be loaded: {type(error).__name__}: {error} (if that is a fault of the application, "
+            "the snapshot is intact: fix the application and start the node again)"
+        )
         raise StorageCorrupt(f"snap/{last.index}-{last.term}", 0, reason, 1, last.index) from error
     finally:
         reader.close()
