@@ -65,8 +65,8 @@ class Counter:
         return iter([b"%d" % self.value])
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
-        """No test takes a snapshot of it."""
-        raise NotImplementedError
+        """Read the sum."""
+        self.value = int(b"".join([chunk async for chunk in chunks]))
 
 
 class _MendedCounter(Counter):

@@ -472,8 +472,9 @@ class StatusTests(ApiTestCase):
         self.assertEqual(lag, [("2", 0, "replicate", 0.25), ("3", 1, "probe", None)])
 
     def test_status_of_the_comparison(self) -> None:
-        self.node.digest = DigestStatus("kind", 128, 64, "", 2)
+        self.node.digest = DigestStatus("kind", 128, 64, "", 2, 32, 96)
         expected = {"kind": "kind", "index": 128, "agreed": 64, "alarm": "", "alarms": 2}
+        expected |= {"started_after": 32, "compared": 96}
         self.assertEqual(self.ask("GET", "/v1/status").json["digest"], expected)
 
     def test_metric_of_a_problem_lasts_as_long_as_the_problem(self) -> None:
