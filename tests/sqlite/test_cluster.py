@@ -51,12 +51,14 @@ class ClusterTests(SynchronousTestCase):
         self.addCleanup(cluster.close)
         return cluster
 
-    def hold_migration(self, cluster: Cluster[Any, Any, Database]) -> HeldExecutor:
-        """Upgrade a cluster, and wait until the migration of node 1 is pending."""
+    def hold_migration(self, cluster: Cluster[Any, Any, Database], *commands: str) -> HeldExecutor:
+        """Upgrade a cluster, and wait until the migration of node 1 is pending. It applies ``commands`` before."""
         threads, application = HeldExecutor(held=False), release(RENAME)
         for node_id in (1, 2, 3):
             cluster.restart(node_id, application)
             if node_id == 1:
+                for command in commands:
+                    cluster.propose(command, at=1)
                 machine: Any = cluster.read(lambda db: db, at=1)
                 machine.use_threads(lambda name: threads if name == "sqlite changes" else HeldExecutor(held=False))
                 threads.held = True
@@ -95,6 +97,16 @@ class ClusterTests(SynchronousTestCase):
         cluster.wait_until(lambda: cluster.node().metrics().cluster_version == 2)
         self.assertEqual(cluster.propose("4"), 2)
         self.assertEqual(cluster.read(lambda db: db.execute("SELECT max(title) FROM jobs").fetchone(), at=1), ("4",))
+
+    def test_shutdown_during_a_migration_does_not_wait_for_a_snapshot(self) -> None:
+        cluster = self.start(release())
+        threads = self.hold_migration(cluster, "a")
+        node = cluster.node(1)
+        stopped = node.shutdown()
+        cluster.advance(2)
+        self.assertTrue(node.metrics().stopped)
+        threads.release()
+        cluster.wait(stopped)
 
     def test_commands_and_snapshots_wait_for_a_migration(self) -> None:
         cluster = self.start(release())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
@@ -254,6 +255,10 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             node.release.check_name(Membership.decode(recovered.configs[0].payload))
         if node.config.digest_interval and (kind := digest_kind_of(store.machine)):
             applied.unchecked = await newest_recorded_digest(log_store, kind, applied.index, recovered.last.index)
+        if applied.unchecked is not None and applied.unchecked.entry > recovered.hard_state.commit:
+            # The record proves that the entry is committed, so the check does not have to wait for a leader.
+            hard_state = recovered.hard_state._replace(commit=applied.unchecked.entry)
+            recovered = dataclasses.replace(recovered, hard_state=hard_state)
         core = RaftCore(
             node_id=me.node_id,
             config=node.config,

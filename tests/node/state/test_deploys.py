@@ -137,6 +137,24 @@ class RecordTests(DeployCase):
         [own] = parts(self.cluster.leader()).digests.report().digests
         self.assertEqual(self.records(self.cluster.leader()), [(own.index, "whole state 1", own.digest)])
 
+    def test_a_new_member_counts_as_compared_only_after_it_has_joined(self) -> None:
+        self.begin(1, 2)
+        self.compare()
+        leader, new = self.cluster.leader(), self.cluster.make(3)
+        self.cluster.result(leader.add_learner(3, new.address))
+        self.cluster.settle()
+
+        def awaited() -> list[int]:
+            """Return the members for which ``status --wait`` waits."""
+            digests: dict[int, Any] = {node_id: node.metrics().digest for node_id, node in self.cluster.nodes.items()}
+            return [
+                node_id for node_id, own in digests.items() if own.started_after >= digests[leader.node_id].compared
+            ]
+
+        self.assertEqual(awaited(), [3])
+        self.compare()
+        self.assertEqual(awaited(), [])
+
     def test_a_majority_is_not_enough(self) -> None:
         self.begin(1, 2, 3)
         wrong = self.cluster.followers()[0]
@@ -197,6 +215,16 @@ class CheckTests(DeployCase):
         self.begin(1)
         self.kill(1)
         self.assertEqual(self.holder(self.start(1, seats.careless)), "Bob")
+
+    def test_a_member_that_had_just_caught_up_needs_no_leader_for_the_check(self) -> None:
+        self.begin(1)
+        self.compare()
+        leader, new = self.cluster.leader(), self.cluster.make(2)
+        self.cluster.result(leader.add_learner(2, new.address))
+        self.cluster.settle()
+        self.kill(1, 2)
+        node = self.start(2, seats.first)
+        self.assertEqual(self.cluster.result(node.read_state(list, linearizable=False)), ["A1"])
 
     def test_killing_a_member_rolls_it_back(self) -> None:
         self.begin(1, 2, 3)

@@ -85,7 +85,7 @@ async def _poll(client: ConsensusClient, remote: Remote, out: Output, *, clear: 
 
 
 async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> None:
-    """Wait until all members are ready, and the restarted ones have been compared. Print which ones are not.
+    """Wait until all members are ready, and restarted and new ones have been compared. Print which ones are not.
 
     Each member has to report that itself: the others may not have noticed yet that it was restarted.
 
@@ -127,7 +127,7 @@ def _awaited(responses: Sequence[Response]) -> str:
 
 
 def _not_compared(responses: Sequence[Response]) -> str:
-    """Return which members the leader has yet to compare since their restart; an empty string if there are none."""
+    """Return which restarted or new members the leader has yet to compare; an empty string if there are none."""
     statuses = _statuses(responses).values()
     leaders = [status for status in statuses if status.role == "leader"]
     leader = max(leaders, key=lambda status: status.term, default=None)
@@ -145,7 +145,7 @@ def _not_compared(responses: Sequence[Response]) -> str:
         and status.digest.started_after
         and (compared <= status.digest.started_after or not status.digest.index)
     ]
-    return f"the next comparison of the states, after the restart of {', '.join(sorted(names))}" if names else ""
+    return f"the next comparison of the states, after the start of {', '.join(sorted(names))}" if names else ""
 
 
 def _statuses(responses: Sequence[Response]) -> dict[int, Status]:

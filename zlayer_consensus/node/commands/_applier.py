@@ -189,7 +189,9 @@ class Applier(Part):
             if self._state.upgrading:
                 self._state.changed_at = entry.index
                 self._change = SnapshotRestored(entry.index) if self._observers.subscribers else None
-            self._state.work_at(Membership.decode(payload))
+            membership = Membership.decode(payload)
+            self._state.work_at(membership)
+            self._digests.configured(entry.index, membership)
         elif entry.kind == EntryKind.INITIAL:
             self._start_from(entry, payload)
         elif entry.kind == EntryKind.SESSION:

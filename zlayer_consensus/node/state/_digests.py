@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 
 from ...errors import ConversionError, ReplayDiverged, StateDiverged
 from ...network import MAX_DIGEST_BYTES, MAX_DIGEST_KIND, MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
-from ...raft import MAX_INDEX, EntryKind, NewEntry, RaftCore
+from ...raft import MAX_INDEX, EntryKind, Membership, NewEntry, RaftCore
 from ...status import DigestStatus
 from ...storage import FunctionStateMachine, IStateDigest
 from .._context import NodeContext, Part
@@ -90,6 +90,7 @@ class Digests(Part):
         """The newest index at which a majority is known to have this node's digest."""
         self._replayed = core.last.index
         """The entries up to here are from before the start. The others' digests for them may be long gone."""
+        self._has_joined = core.last.index > 0
         # As the leader.
         self._appended = 0, 0
         """Term and index of the last ``DIGEST`` entry that this node has appended."""
@@ -115,6 +116,14 @@ class Digests(Part):
             self._states_agree(self._agree_at)
 
     # This node's digests.
+
+    def configured(self, index: int, membership: Membership) -> None:
+        """Treat the entry that adds this node as a restart: its code may be newer than the entries before."""
+        if not self._has_joined and self._me.node_id in membership.members:
+            self._has_joined = True
+            if index > 1:  # otherwise it is an initial member
+                self._replayed = index
+                self.forget()
 
     def apply(self, payload: bytes) -> None:
         """Take a digest for the ``DIGEST`` entry that was just applied, unless it is a record.
@@ -190,7 +199,7 @@ class Digests(Part):
         self._hashing = None  # it fails only if the state was replaced, or the node stops
 
     def forget(self) -> None:
-        """Drop all digests, because the state was replaced: they describe the old one."""
+        """Drop all digests, for example because the state was replaced. The leader then asks for a new one."""
         self._kept.clear()
         self._entry = 0
         if self._hashing is not None:

@@ -139,6 +139,8 @@ class SnapshotBuilder(Part):
             reason = "the members' states differ"
         elif self._applied.unchecked is not None:
             reason = "it has not checked its state yet"
+        elif self._applied.upgrading:
+            reason = "it is preparing its state for a new version"
         else:
             try:
                 await self._lifecycle.task(self.request()).addTimeout(_SHUTDOWN_SECONDS, self._clock)
