@@ -329,7 +329,8 @@ class ClusterCommandTests(RemoteTestCase):
             for self.node.digest in (structs.replace(restarted, compared=None), None):  # no comparison can happen
                 self.assertEqual(self.run_program("status", "--wait").stderr, "")
             self.node.digest = restarted
-            self.assertIn("waiting for the next comparison", self.run_program("status", "--wait").stderr)
+            notes = self.run_program("status", "--wait").stderr
+            self.assertEqual(notes, "note: waiting for the next comparison of the members' states\n")
         self.assertEqual(steps, [])
 
     def test_status_when_nobody_answers(self) -> None:

@@ -85,7 +85,7 @@ async def _poll(client: ConsensusClient, remote: Remote, out: Output, *, clear: 
 
 
 async def _all_ready(client: ConsensusClient, remote: Remote, out: Output) -> None:
-    """Wait until all members are ready, and restarted and new ones have been compared. Print which ones are not.
+    """Wait until all members are ready, and restarted and new ones have been compared. Print what is missing.
 
     Each member has to report that itself: the others may not have noticed yet that it was restarted.
 
@@ -127,7 +127,7 @@ def _awaited(responses: Sequence[Response]) -> str:
 
 
 def _not_compared(responses: Sequence[Response]) -> str:
-    """Return which restarted or new members the leader has yet to compare; an empty string if there are none."""
+    """Return what to wait for until every member has been compared since its start; else an empty string."""
     statuses = _statuses(responses).values()
     leaders = [status for status in statuses if status.role == "leader"]
     leader = max(leaders, key=lambda status: status.term, default=None)
@@ -136,16 +136,15 @@ def _not_compared(responses: Sequence[Response]) -> str:
     if leader.digest is None or (compared := leader.digest.compared) is None:
         return ""
     members = {member.id for member in leader.members}
-    names = [
-        status.name
-        for status in statuses
-        if status.node_id in members
+    pending = any(
+        status.node_id in members
         and status.digest is not None
         and status.digest.kind == leader.digest.kind
         and status.digest.started_after
         and (compared <= status.digest.started_after or not status.digest.index)
-    ]
-    return f"the next comparison of the states, after the start of {', '.join(sorted(names))}" if names else ""
+        for status in statuses
+    )
+    return "the next comparison of the members' states" if pending else ""
 
 
 def _statuses(responses: Sequence[Response]) -> dict[int, Status]:
