@@ -52,6 +52,10 @@ class InitTests(CliTestCase):
         self.init("db3=10.0.0.3", "--join", "10.0.0.1:7001")
         self.assertEqual({self.config(name).application for name in ("db1", "db2", "db3")}, {"shop.seats:app"})
 
+    def test_local_application_that_is_not_found_gets_a_hint(self) -> None:
+        said = self.init("db1", "--application", "no_such_package.seats:app")
+        self.assertIn("The nodes import no_such_package.seats: install it, or add its directory to PYTHONPATH.", said)
+
     def test_application_needs_a_module_and_a_name(self) -> None:
         self.assertIn("package.module:attribute", self.init("db1", "--application", "seats.py", exit_code=2))
 

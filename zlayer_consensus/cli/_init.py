@@ -13,6 +13,7 @@ import tomllib
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from typing import Any
 
 import attrs
@@ -415,6 +416,8 @@ class Setup:
             lines.append(f"The nodes import {module}: install it in {place}, too.")
         elif module and PathFinder.find_spec(module.partition(".")[0], [os.getcwd()]):
             path = f"PYTHONPATH={shlex.quote(os.getcwd())} "  # twistd does not look in the current directory
+        elif module and not find_spec(module.partition(".")[0]):
+            lines.append(f"The nodes import {module}: install it, or add its directory to PYTHONPATH.")
         if self._compose:
             member = join[0].rpartition(":")[0] if join else nodes[0].name
             tool, config = f"docker compose exec {member} zconsensus", f"{_FILES}/node.toml"
