@@ -58,6 +58,16 @@ class MoveAccountsTests(SynchronousTestCase):
                 new.wait(names["load"](new.node(), io.StringIO(file.getvalue())))
             self.assertEqual(new.read(lambda db: dict(db.execute("SELECT * FROM accounts"))), accounts)
 
+    def test_exported_database_can_be_loaded_into_a_new_cluster(self) -> None:
+        names = runpy.run_path(str(EXAMPLES / "move_accounts.py"))
+        rows, file = [(f"account {n}", n) for n in range(1200)], io.StringIO()
+        with Cluster(names["accounts"], 1) as old:
+            old.propose(names["Load"](rows))
+            old.wait(names["export_database"](old.node(), file))
+        with Cluster(names["accounts"], 1) as new:
+            new.wait(names["load"](new.node(), io.StringIO(file.getvalue())))
+            self.assertEqual(new.read(lambda db: db.execute("SELECT * FROM accounts ORDER BY cents").fetchall()), rows)
+
 
 class ThreeCoresTests(SynchronousTestCase):
     def test_a_leader_is_elected_and_an_entry_is_committed(self) -> None:

@@ -707,8 +707,8 @@ class ReplayDiverged(ConsensusError):
     travels = False
     exit_code = ExitCode.APPLICATION_FAILED
     advice = (
-        "nothing is lost: start the previous release again, and guard the change with context.version. If the code has "
-        'not changed, see "A replay that differs" in the troubleshooting guide'
+        "nothing is lost: start the previous release again. Then give the new one a new version, and guard the change "
+        'with context.version. If the code has not changed, see "A replay that differs" in the troubleshooting guide'
     )
 
     def __init__(self, index: int, own: bytes, recorded: bytes) -> None:

@@ -4,7 +4,7 @@ import json
 from dataclasses import dataclass
 
 from zlayer_consensus import declare_raft_types
-from zlayer_consensus.sqlite import SqliteApplication
+from zlayer_consensus.sqlite import SqliteApplication, query
 
 
 async def export(node, file):
@@ -36,3 +36,18 @@ async def load(node, file):
     """Run at a node of the new cluster. If it fails, run it again: a repeated row does no harm."""
     for line in file:
         await node.propose(Load([(name, cents) for name, cents in json.loads(line)]))
+
+
+async def export_database(node, file):
+    """Run at a node whose state is a database. ``load`` reads this file, too."""
+
+    def write(db):
+        batch = []
+        for row in db.execute("SELECT name, cents FROM accounts"):
+            batch.append(row)
+            if len(batch) == 500:
+                print(json.dumps(batch), file=file)
+                batch.clear()
+        print(json.dumps(batch), file=file)
+
+    await query(node, write, timeout=3600)
