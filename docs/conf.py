@@ -57,13 +57,13 @@ def public_names() -> dict[str, dict[str, Any]]:
     for each in walk_packages(found[PACKAGE].__path__, f"{PACKAGE}."):
         if each.ispkg and "._" not in each.name and each.name not in _INTERNAL:
             found[each.name] = import_module(each.name)
-    return {
-        name: {each: getattr(module, each) for each in getattr(module, "__all__", None) or _defined_in(module)}
-        for name, module in found.items()
-    }
+    return {name: {each: getattr(module, each) for each in _exported(module)} for name, module in found.items()}
 
 
-def _defined_in(module: Any) -> list[str]:
+def _exported(module: Any) -> list[str]:
+    """Return the names in ``__all__``, or else the public ones that the module defines."""
+    if names := getattr(module, "__all__", None):
+        return list(names)
     own = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
     return [name for name in own if not name.startswith("_")]
 
@@ -79,7 +79,7 @@ def places() -> dict[str, list[str]]:
             elif directive != "automodule":
                 found.setdefault(page.stem, []).append(name if name.startswith(PACKAGE) else module + name)
             elif ":members:" in options:
-                found.setdefault(page.stem, []).extend(f"{name}.{each}" for each in import_module(name).__all__)
+                found.setdefault(page.stem, []).extend(f"{name}.{each}" for each in _exported(import_module(name)))
     return found
 
 

@@ -249,7 +249,7 @@ class GuestTests(Case):
         again, changes = self.service(cluster), list[Any]()
         again.node.on_state_change(changes.append)
         await self.ready(again)
-        self.assertEqual([change.command for change in changes], [3])
+        self.assertEqual([type(change) for change in changes], [zc.SnapshotRestored])
 
     async def test_a_stop_leaves_nothing_behind(self) -> None:
         """Not even idle connections, which a process of its own would close by ending."""
