@@ -220,6 +220,8 @@ class PagesTests(SynchronousTestCase):
             ssh root@10.0.0.3 systemctl stop zconsensus
             for n in 1 2 3 4 5 6; do zconsensus put key-$n value; done
             zconsensus put colour blue
+            # After a clean stop, its snapshot would cover the damage.
+            ssh root@10.0.0.2 'sleep 0.5; kill -KILL $(</var/lib/pid)'
             unset ZCONSENSUS_CONFIG
         """
         damage = r"""

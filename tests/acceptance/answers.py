@@ -24,7 +24,7 @@ from ._wire import Answer, NoAnswer
 
 __all__ = ["RAFT", "AtEveryNode", "ExactlyOnce", "TooLarge", "Wiped", "main"]
 
-RAFT = CALM
+RAFT = {**CALM, "digest_interval": 0}  # no comparisons, because one check expects that the log does not grow
 _LIMIT = 1544 << 10
 
 
@@ -238,7 +238,8 @@ class Wiped:
 
     async def _cluster(self, leader: int) -> dict[str, Any]:
         status = await self._scene.watch.status(leader)
-        return {name: status[name] for name in ("role", "term", "members", "joint", "last", "commit_index", "digest")}
+        cluster = {name: status[name] for name in ("role", "term", "members", "joint", "last", "commit_index")}
+        return cluster | {"digest": status["store"]["digest"]}
 
 
 async def run(scene: Scene) -> None:
