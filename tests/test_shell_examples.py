@@ -220,13 +220,13 @@ class PagesTests(SynchronousTestCase):
             ssh root@10.0.0.3 systemctl stop zconsensus
             for n in 1 2 3 4 5 6; do zconsensus put key-$n value; done
             zconsensus put colour blue
-            # After a clean stop, its snapshot would cover the damage.
-            ssh root@10.0.0.2 'sleep 0.5; kill -KILL $(</var/lib/pid)'
             unset ZCONSENSUS_CONFIG
         """
         damage = r"""
             ssh root@10.0.0.2 '
                 cd /var/lib/zconsensus
+                # As after a crash. The snapshot of the clean stop would cover the damage.
+                rm -r snap/$(ls snap | sort -n | tail -1)
                 at=$(zconsensus log dump . | sed -nE "s/^ *@([0-9]+) +batch.*/\1/p" | tail -4 | head -1)
                 printf "\356" | dd of=$(ls wal/*.seg | tail -1) bs=1 seek=$((at + 70)) conv=notrunc status=none
             '

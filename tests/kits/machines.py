@@ -88,7 +88,7 @@ exec ssh "${target%%:*}" "cd $PWD; cp ${*:1:$#-1} ${target#*:}"
     "systemctl": """\
 #!/bin/bash
 if [[ $* =~ stop ]] || [[ $* =~ restart ]]; then
-    kill $(</var/lib/pid) 2>/dev/null
+    kill $(</var/lib/pid)
     while kill -0 $(</var/lib/pid) 2>/dev/null; do sleep 0.05; done
 fi
 if [[ $* =~ start ]] || [[ $* =~ --now ]] && ! { kill -0 $(</var/lib/pid); } 2>/dev/null; then
