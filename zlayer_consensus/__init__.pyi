@@ -82,5 +82,6 @@ from .storage import IStateMachineStore as IStateMachineStore
 from .storage import IStateTimers as IStateTimers
 from .storage import MemLogStore as MemLogStore
 from .storage import MemStateMachine as MemStateMachine
+from .types import Query as Query
 from .types import RaftTypes as RaftTypes
 from .types import declare_raft_types as declare_raft_types

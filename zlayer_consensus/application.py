@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, overload
 
@@ -38,6 +39,14 @@ class Application(Generic[Request, Response, State]):
         change later. By default the state machine's attribute ``application_name``, or else ``app``.
     :param types: the types of commands and results, from :func:`~zlayer_consensus.declare_raft_types`; by default plain
         values.
+    :param query: ``query(state, query)`` returns the result of a :class:`~zlayer_consensus.Query`, and must not change
+        the state. If the state is a class, the function gets the instance, and may return a Deferred, which is
+        cancelled at the caller's timeout.
+    :param check_client: ``check_client(client, command)`` is called with a client's name and its command, at the node
+        that receives it. To keep the command from being proposed, it raises a ``DomainError``, which the client gets
+        as ``CommandRefused``.
+    :param frees_space: ``frees_space(command)`` returns whether a client's command makes the state smaller. Such a
+        command of up to 16 KiB is accepted even while disks are full.
     :param state_type: the initial state's type for conversion, for example ``dict[str, Job]``.
     :param exceptions_are_results: set this only if ``apply`` changes nothing when it raises. An exception is then
         returned to the proposer, and does not stop the node. See :doc:`/embedding`.
@@ -69,6 +78,9 @@ class Application(Generic[Request, Response, State]):
         *,
         name: str | None = None,
         types: RaftTypes[Request, Response] | None = None,
+        query: Callable[[State, Any], object] | None = None,
+        check_client: Callable[[str, Request], None] | None = None,
+        frees_space: Callable[[Request], bool] | None = None,
         state_type: TypeForm[State] | None = None,
         exceptions_are_results: bool = False,
         next_timer: Callable[[State], int | None] | None = None,
@@ -87,6 +99,9 @@ class Application(Generic[Request, Response, State]):
         *,
         name: str | None = None,
         types: RaftTypes[Request, Response] | None = None,
+        query: Callable[[State, Any], object] | None = None,
+        check_client: Callable[[str, Request], None] | None = None,
+        frees_space: Callable[[Request], bool] | None = None,
         version: int = 1,
         command_version: Callable[[Request], int] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
@@ -101,6 +116,9 @@ class Application(Generic[Request, Response, State]):
         *,
         name: str | None = None,
         types: RaftTypes[Request, Response] | None = None,
+        query: Callable[[State, Any], object] | None = None,
+        check_client: Callable[[str, Request], None] | None = None,
+        frees_space: Callable[[Request], bool] | None = None,
         state_type: TypeForm[State] | None = None,
         exceptions_are_results: bool = False,
         next_timer: Callable[[State], int | None] | None = None,
@@ -122,6 +140,11 @@ class Application(Generic[Request, Response, State]):
         for what, function in (("resource", resource), ("main", main), ("while_leader", while_leader)):
             if function is not None and not callable(function):
                 raise TypeError(f"{what} must be a function of the node, not {function!r}")
+        for what, given in (("query", query), ("check_client", check_client), ("frees_space", frees_space)):
+            if given is not None and (not callable(given) or inspect.iscoroutinefunction(given)):
+                raise TypeError(f"{what} must be a function, and not a coroutine function, but is {given!r}")
+        if query is None and types is not None and types.client_queries is not None:
+            raise TypeError("the types have client_queries, so the application needs a query function")
         if IStateMachine.providedBy(state):
             raise TypeError(f"each node needs a state machine of its own: pass the class {type(state).__qualname__}")
         self._make: Callable[[], object]
@@ -144,6 +167,9 @@ class Application(Generic[Request, Response, State]):
         else:
             self._make = state
         self.types: RaftTypes[Request, Response] = types or declare_raft_types()
+        self.query = query
+        self.check_client = check_client
+        self.frees_space = frees_space
         self.name = name
         self.version = version
         self.command_version = command_version
@@ -159,7 +185,7 @@ class Application(Generic[Request, Response, State]):
         return as_state_machine(self._make())
 
     def make_node(self, **arguments: Any) -> ConsensusNode[Request, Response, State]:
-        """Return a node with this application's name, types, version and ``while_leader`` function. It is not started.
+        """Return a node, not yet started, with this application's name, types, version, queries and ``while_leader``.
 
         Running ``main`` and serving ``resource`` is up to the caller.
 
@@ -173,6 +199,7 @@ class Application(Generic[Request, Response, State]):
             types=self.types,
             version=self.version,
             command_version=self.command_version,
+            query=self.query,
             **arguments,
         )
         if self.while_leader is not None:

@@ -28,7 +28,7 @@ from ..network.interfaces import Envelope, INetwork, IRaftService, RpcReply, Rpc
 from ..raft import EntryKind, Member, Membership, NewEntry, RaftCore, Role, name_rule
 from ..status import Status
 from ..storage.interfaces import ILogStore, ISnapshotReader, IStateMachineStore
-from ..types import RaftTypes, Request, Response, State, declare_raft_types
+from ..types import Query, RaftTypes, Request, Response, State, declare_raft_types
 from . import _operations as ops
 from ._admin import membership_of
 from ._background import name_of
@@ -46,6 +46,7 @@ from ._upgrades import Release
 from ._wait import Wait, wait_at_most
 from .commands._leader_work import Leadership, LeaderWork
 from .commands._proposal import Applied, Proposal, check_session
+from .commands._queries import QueryCall
 from .health._loop_lag import LoopProbe
 from .members._run_ids import RunIds
 from .state._applied import AppliedState, load_newest_snapshot
@@ -96,7 +97,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         default the node has its own.
     :param types: the application's types; by default any plain values.
     :param application_name: the ``name`` of an :class:`~zlayer_consensus.Application`.
-    :param version, command_version: as for :class:`~zlayer_consensus.Application`.
+    :param version, command_version, query: as for :class:`~zlayer_consensus.Application`.
     :param check_command: called with each command before this node, as the leader, appends it to the log.
         To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, and nothing else. The caller gets
         the latter as ``CommandRefused``. Unlike ``apply``, the function may depend on local settings. The state that it
@@ -124,6 +125,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         application_name: str | None = None,
         version: int = 1,
         command_version: Callable[[Request], int] | None = None,
+        query: Callable[[State, Any], object] | None = None,
         check_command: Callable[[Request], None] | None = None,
         wall_clock: Callable[[], float] = time.time,
         random: _Random | None = None,
@@ -173,6 +175,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         self._store = state_machine
         self._network = network
         self._encode = self._types.encode_request
+        self._query = query
         self._random = (random if random is not None else Random()).random
         self._forward = config.forward_proposals
         self._parts: Parts | None = None
@@ -543,6 +546,25 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         )
 
     # Reading.
+
+    def query(
+        self, query: Query[T], timeout: float | None = None, *, linearizable: bool = True, forward: bool | None = None
+    ) -> Deferred[T]:
+        """Have the application's ``query`` function answer a query; fires with a copy of its result.
+
+        If the function raises an exception, only this call fails with it. The parameters, the consistency and the
+        other errors are those of :meth:`read_state`.
+
+        :raises ConversionError: if the result does not have the type that the query's class names.
+        :raises TypeError: if the application has no ``query`` function, or this is not a
+            :class:`~zlayer_consensus.Query`.
+        """
+        seconds = timeout or self._node.config.effective_proposal_timeout
+        try:
+            call = QueryCall(self._query, self._types, query, self.clock, seconds)
+        except TypeError as error:
+            return fail(error)
+        return self.read_state(call.read, timeout, linearizable=linearizable, forward=forward).addCallback(call.finish)
 
     def read_state(
         self,

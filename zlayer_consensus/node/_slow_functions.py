@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import os
+from collections.abc import Callable
 from typing import Final
 
 from ._background import name_of
@@ -26,11 +28,12 @@ class SlowFunctions:
         text = f"was blocked for {seconds:.1f} s by {function}, at {entry}"
         self._problems.report(Found(SLOW_FUNCTION, text, function), _SHOWN_SECONDS)
 
-    def read(self, function: object, seconds: float, copying: float) -> None:
+    def read(self, function: Callable[..., object], seconds: float, copying: float) -> None:
         """Report a slow read of the state.
 
         :param copying: the part of ``seconds`` that it took to copy the result.
         """
+        function = inspect.unwrap(function)
         name = name_of(function)
         if code := getattr(function, "__code__", None):  # most are lambdas, whose name says little
             name += f" ({os.path.basename(code.co_filename)}:{code.co_firstlineno})"

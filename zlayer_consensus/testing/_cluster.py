@@ -19,7 +19,7 @@ from ..config import ConsensusConfig
 from ..errors import NodeRemoved
 from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine, InlineExecutor
-from ..types import Request, Response, State
+from ..types import Query, Request, Response, State
 from ._in_place import InPlaceCheck
 from ._inside import Inside
 from ._memory_network import MemoryNetwork
@@ -116,6 +116,10 @@ class Cluster(Generic[Request, Response, State]):
         :param at: the id of the node to ask; by default the :meth:`leader`.
         """
         return self.wait(self.node(at).propose(command))
+
+    def query(self, query: Query[T], *, at: int | None = None, linearizable: bool = True) -> T:
+        """Return the result of a query. Raises the errors of ``ConsensusNode.query``. See :meth:`read`."""
+        return self.wait(self.node(at).query(query, linearizable=linearizable))
 
     def read(self, read: Callable[[State], T], *, at: int | None = None, linearizable: bool = True) -> T:
         """Return ``read(state)``, as ``ConsensusNode.read_state`` does, and raise its errors.

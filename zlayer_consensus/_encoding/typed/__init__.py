@@ -15,11 +15,11 @@ from .. import _cbor
 from .._plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
 from .._shapes import Shape
 from ._compare import compare
-from ._declared import Configure, declared_name, form_of, is_class_type
+from ._declared import Configure, declared_name, form_of, is_class_type, members_of
 from ._forms import ANY, form_of_shape, path_of_problem, shape_of, type_name
 from ._state import StateCodec
 
-__all__ = ["Codec", "Configure", "StateCodec", "codec_for", "is_class_type"]
+__all__ = ["Codec", "Configure", "StateCodec", "codec_for", "is_class_type", "members_of"]
 
 _RAW: Shape = [["raw"]]
 _ITEMS_PER_VALUE = 16

@@ -110,7 +110,7 @@ class _Builder:
         if kind in SCALARS:
             return Union([kind])
         if origin in (typing.Union, types.UnionType):
-            return self._union(_members(kind), path, tagged)
+            return self._union(members_of(kind), path, tagged)
         if origin is typing.Literal:
             return Choice("literal", {_literal_name(each): (each, _member_wire(each)) for each in arguments})
         if origin in _CONCRETE:
@@ -269,10 +269,11 @@ def _bare(kind: Any) -> Any:
     return kind
 
 
-def _members(kind: Any) -> list[Any]:
+def members_of(kind: Any) -> list[Any]:
+    """Return the members of a union, or a list of just that type."""
     if _class_of(_bare(kind)) not in (typing.Union, types.UnionType):
         return [kind]
-    return list(dict.fromkeys(member for each in typing.get_args(_bare(kind)) for member in _members(each)))
+    return list(dict.fromkeys(member for each in typing.get_args(_bare(kind)) for member in members_of(each)))
 
 
 def _variables(kind: Any) -> dict[Any, Any]:
