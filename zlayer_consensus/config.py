@@ -30,7 +30,8 @@ class ConsensusConfig:
     :param enable_prevote: hold a pre-vote before each election, which does not raise the term (dissertation §9.6).
     :param snapshot_policy: ``logs`` (by ``snapshot_logs_since_last`` or ``snapshot_bytes_since_last``,
         whichever comes first) or ``never``.
-    :param snapshot_logs_since_last: take a snapshot after this many entries.
+    :param snapshot_logs_since_last: take a snapshot after this many entries. With 0, the node takes one after 10,000
+        entries, or later if the state is large; see :ref:`snapshot-policy`.
     :param snapshot_bytes_since_last: take a snapshot after this many bytes of log.
     :param max_in_snapshot_log_to_keep: entries that stay in the log although a snapshot covers them, so that slow
         followers need no snapshot.
@@ -69,7 +70,7 @@ class ConsensusConfig:
     heartbeat_interval_ms: Annotated[int, Meta(ge=1, le=3_600_000)] = 200
     enable_prevote: bool = True
     snapshot_policy: Literal["logs", "never"] = "logs"
-    snapshot_logs_since_last: Annotated[int, Meta(ge=1, le=1 << 40)] = 10_000
+    snapshot_logs_since_last: Annotated[int, Meta(ge=0, le=1 << 40)] = 0
     snapshot_bytes_since_last: Annotated[int, Meta(ge=1, le=1 << 50)] = 256 << 20
     max_in_snapshot_log_to_keep: Annotated[int, Meta(ge=0, le=1 << 40)] = 1000
     max_payload_entries: Annotated[int, Meta(ge=1, le=5000)] = 300

@@ -122,23 +122,6 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual((cluster.wait(proposal), cluster.wait(read), cluster.leader()), (2, 2, leader))
         self.assertEqual(cluster.read(jobs, at=1), ["a"])
 
-    def test_slow_snapshot_postpones_the_next_one(self) -> None:
-        cluster = Cluster(release(), 1, config=zc.ConsensusConfig(snapshot_logs_since_last=5))
-        self.addCleanup(cluster.close)
-        machine: Any = cluster.read(lambda db: db)
-        machine._snapshots = thread = HeldExecutor()
-        snapshot = cluster.node().trigger("snapshot")
-        cluster.advance(0.5)
-        thread.release()
-        cluster.wait(snapshot)
-        first = cluster.node().metrics().snapshot
-        for name in "abcdefg":
-            cluster.propose(name)
-        self.assertEqual(cluster.node().metrics().snapshot, first)
-        cluster.advance(15)
-        cluster.propose("h")
-        cluster.wait_until(lambda: cluster.node().metrics().snapshot != first, 1)
-
     def test_leaders_snapshot_is_installed_only_after_the_migration_has_ended(self) -> None:
         cluster = Cluster(release(), config=zc.ConsensusConfig(max_in_snapshot_log_to_keep=0))
         self.addCleanup(cluster.close)

@@ -9,6 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import SnapshotFailed
 from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.node.state import _snapshots
 from zlayer_consensus.status import LogPosition
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 
@@ -116,7 +117,8 @@ class PauseTests(SynchronousTestCase):
         self.cluster.result(snapshot)
 
     def test_expensive_snapshots_get_rarer(self) -> None:
-        lead = self.begin(1, snapshot_logs_since_last=10)
+        self.patch(_snapshots, "_DEFAULT_ENTRIES", 10)
+        lead = self.begin(1)
         lead.machine.seconds = 0.5
         end = self.cluster.clock.seconds() + 35
         while self.cluster.clock.seconds() < end:

@@ -307,7 +307,9 @@ class Applier(Part):
             return self._refused(entry, command, self._refusal(entry, payload, error))
         finally:
             state.applying = False
-            if (seconds := self._clock.seconds() - started) > self._slow.limit:
+            seconds = self._clock.seconds() - started
+            state.seconds += seconds
+            if seconds > self._slow.limit:
                 what = f"entry {entry.index}, a command of type {type(command).__qualname__}"
                 self._slow.applied("apply", seconds, what)
         if self._observers.subscribers:

@@ -40,6 +40,7 @@ class AppliedState:
         "index",
         "machine",
         "replacing",
+        "seconds",
         "sessions",
         "term",
         "time_ms",
@@ -76,6 +77,8 @@ class AppliedState:
         """The digest that the replay has yet to reproduce. Until then, the state is neither read nor saved."""
         self.bytes = 0
         """Total size of the entries applied since the start."""
+        self.seconds = 0.0
+        """Total time that their commands took to apply."""
 
     @property
     def last(self) -> LogId:

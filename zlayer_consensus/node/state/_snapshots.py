@@ -21,7 +21,7 @@ from ...errors import (
     StorageFull,
 )
 from ...raft import RaftCore, SnapshotPoint
-from ...storage import FunctionStateMachine, IStateThreads
+from ...storage import FunctionStateMachine
 from ...storage.interfaces import ISnapshotWriter, IStateMachineStore
 from .._context import NodeContext, Part
 from .._driver import Driver
@@ -32,8 +32,12 @@ from ._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
 from ._pauses import Pauses
 from ._space import Space
 
+_DEFAULT_ENTRIES = 10_000
+"""The least number of entries between two snapshots, unless ``snapshot_logs_since_last`` is set."""
+_LARGE_BYTES = 16 << 20
+"""From this size on, the next snapshot waits until it is worth its cost."""
 _REST_FACTOR = 20
-"""After a snapshot has paused applying, or run in a thread, the entry count triggers none for so many times as long."""
+"""After a snapshot has paused applying, the next one waits so many times as long."""
 _SHUTDOWN_SECONDS = 5.0
 """The snapshot at a shutdown is given up after this time."""
 _CHECK_POLL_SECONDS = 0.1
@@ -66,6 +70,8 @@ class SnapshotBuilder(Part):
         self._space = space
         self._pauses = pauses
         self._rest_until = 0.0
+        self._write_seconds = 0.0
+        """How long the last snapshot took. It is not known after a start, so the first one does not wait."""
         self.count_anew()
         self._task: Deferred[int | None] | None = None
         self._waiters: list[Deferred[None]] = []
@@ -78,21 +84,32 @@ class SnapshotBuilder(Part):
     def count_anew(self) -> None:
         """Count towards the next snapshot from the present applied index on."""
         self._started_at, self._started_at_bytes = self._applied.index, self._applied.bytes
+        self._started_at_seconds = self._applied.seconds
 
     def consider(self) -> None:
         """Start a snapshot if the policy says so."""
-        config, applied = self._config, self._applied
-        if config.snapshot_policy == "never" or not self._may_start:
-            return
-        if applied.upgrading:
-            return
-        # The limit in bytes always holds, because it protects the disk.
-        if applied.bytes - self._started_at_bytes >= self._back_off * self._space.log_due or (
-            applied.index - self._started_at >= self._back_off * config.snapshot_logs_since_last
-            and self._clock.seconds() >= self._rest_until
-        ):
+        if self._config.snapshot_policy != "never" and self._may_start and not self._applied.upgrading and self._due():
             self._back_off *= 2  # until one succeeds; requested snapshots do not count
             self._start()
+
+    def _due(self) -> bool:
+        applied = self._applied
+        entries, log_bytes = applied.index - self._started_at, applied.bytes - self._started_at_bytes
+        if log_bytes >= self._back_off * self._space.log_due:  # this limit always holds, because it protects the disk
+            return True
+        if limit := self._config.snapshot_logs_since_last:
+            return entries >= self._back_off * limit
+        if entries < self._back_off * _DEFAULT_ENTRIES or self._clock.seconds() < self._rest_until:
+            return False
+        newest = self._store.newest()
+        size = 0 if newest is None else newest.size
+        # The share keeps the cost of an entry from growing with the state (dissertation §5.1.2). The time keeps the
+        # replay at a start short if commands are small but slow.
+        return (
+            size < _LARGE_BYTES
+            or log_bytes >= size // 2
+            or applied.seconds - self._started_at_seconds >= self._write_seconds
+        )
 
     @property
     def busy(self) -> bool:
@@ -206,8 +223,7 @@ class SnapshotBuilder(Part):
             writer = self._store.writer(point)
             started = self._clock.seconds()
             await self._drain(writer, chunks)
-            if IStateThreads.providedBy(self._applied.machine):  # a large state would be copied all the time
-                self._rest_until = self._clock.seconds() + _REST_FACTOR * (self._clock.seconds() - started)
+            self._write_seconds = self._clock.seconds() - started
             await self._driver.until_durable(point.last.index)
             if point.last.index <= self._published():
                 await writer.abort()  # a newer one was received from a leader

@@ -1,0 +1,84 @@
+"""When a node takes a snapshot, depending on the size and the cost of the last one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from zlayer_consensus.node.state import _snapshots
+from zlayer_consensus.storage import ApplyContext, MemStateMachine
+
+from ...kits.node_cluster import NodeCluster, Pieces
+
+ENTRIES, LARGE = 20, 100_000
+"""They stand for 10,000 entries and 16 MiB."""
+
+
+class Costly(Pieces):
+    """Takes 0.1 s for a snapshot, and ``apply_seconds`` for a command."""
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__()
+        self._clock = clock
+        self.apply_seconds = 0.0
+        self.snapshots = 0
+
+    def apply(self, command: Any, context: ApplyContext) -> Any:
+        self._clock.rightNow += self.apply_seconds
+        return super().apply(command, context)
+
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
+        self.snapshots += 1
+        return self._slowly(super().snapshot(version))
+
+    def _slowly(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        self._clock.rightNow += 0.1
+        yield from chunks
+
+
+class SnapshotPolicyTests(SynchronousTestCase):
+    def start(self, size: int, **settings: Any) -> None:
+        """Start a node that has just taken a snapshot of about ``size`` bytes."""
+        self.patch(_snapshots, "_DEFAULT_ENTRIES", ENTRIES)
+        self.patch(_snapshots, "_LARGE_BYTES", LARGE)
+        self.cluster = NodeCluster(self, digest_interval=0, **settings)
+        self.machine = Costly(self.cluster.clock)
+        self.cluster.make_machine = lambda: MemStateMachine(self.machine)
+        self.node = self.cluster.begin(1)
+        self.cluster.result(self.node.propose(["set", "a", bytes(size)]))
+        self.cluster.result(self.node.trigger("snapshot"))
+
+    def snapshots_during(self, commands: int, size: int = 0) -> int:
+        """Apply commands with values of ``size`` bytes, and return how many snapshots the node has started."""
+        before = self.machine.snapshots
+        for _ in range(commands):
+            self.cluster.result(self.node.propose(["set", "b", bytes(size)]))
+        return self.machine.snapshots - before
+
+    def test_small_state_is_saved_by_the_number_of_entries(self) -> None:
+        self.start(LARGE - 5000)
+        self.assertEqual([self.snapshots_during(ENTRIES - 1), self.snapshots_during(1)], [0, 1])
+
+    def test_large_state_waits_until_the_log_has_half_its_size(self) -> None:
+        self.start(LARGE)
+        self.assertEqual([self.snapshots_during(45, 1000), self.snapshots_during(6, 1000)], [0, 1])
+
+    def test_large_state_waits_until_commands_have_taken_as_long_as_its_snapshot(self) -> None:
+        self.start(LARGE)
+        self.machine.apply_seconds = 0.002
+        self.assertEqual([self.snapshots_during(count) for count in (49, 11, 35)], [0, 1, 0])
+
+    def test_large_state_also_waits_for_the_number_of_entries(self) -> None:
+        self.start(LARGE)
+        self.assertEqual([self.snapshots_during(ENTRIES - 1, 10_000), self.snapshots_during(1)], [0, 1])
+
+    def test_configured_number_of_entries_holds_for_a_large_state(self) -> None:
+        self.start(LARGE, snapshot_logs_since_last=ENTRIES)
+        self.assertEqual([self.snapshots_during(ENTRIES - 1), self.snapshots_during(1)], [0, 1])
+
+    def test_limit_in_bytes_holds_for_a_large_state(self) -> None:
+        self.start(LARGE, snapshot_bytes_since_last=5000)
+        self.assertEqual(self.snapshots_during(5, 1000), 1)
