@@ -1,0 +1,54 @@
+"""Calls into the private reactor."""
+
+import asyncio
+import threading
+from unittest import TestCase
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python import threadable
+
+from zlayer_consensus._bridge.reactor import private_reactor
+
+
+class CallTests(TestCase):
+    def test_call_returns_the_result_of_a_deferred_from_another_thread(self) -> None:
+        reactor = private_reactor()
+        self.assertNotEqual(
+            reactor.call(lambda: deferLater(reactor, 0.001, threading.get_ident)), threading.get_ident()
+        )
+
+    def test_errors_reach_the_caller(self) -> None:
+        self.assertRaises(ZeroDivisionError, private_reactor().call, lambda: 1 / 0)
+        self.assertRaises(ZeroDivisionError, asyncio.run, private_reactor().acall(lambda: 1 / 0))
+
+    def test_blocking_call_from_the_reactor_is_an_error(self) -> None:
+        reactor = private_reactor()
+        with self.assertRaisesRegex(RuntimeError, "cannot make a blocking call"):
+            reactor.call(lambda: reactor.call(int))
+
+    def test_cancellation_cancels_a_pending_call_and_undoes_a_complete_one(self) -> None:
+        reactor, seen = private_reactor(), list[str]()
+
+        async def main() -> None:
+            pending = asyncio.create_task(reactor.acall(lambda: Deferred[str](lambda _: seen.append("cancelled"))))
+            complete = asyncio.create_task(reactor.acall(lambda: "undone", seen.append))
+            await asyncio.sleep(0)
+            pending.cancel()
+            complete.cancel()
+            await asyncio.wait([pending, complete])
+            await reactor.acall(int)
+
+        asyncio.run(main())
+        self.assertEqual(seen, ["cancelled", "undone"])
+
+    def test_only_the_events_of_its_own_thread_go_to_logging(self) -> None:
+        log = Logger("zlayer_consensus.example")
+        with self.assertLogs("zlayer_consensus", "INFO") as logs:
+            private_reactor().call(lambda: log.warn("{share} % full", share=90))
+            log.warn("from the program's own reactor")
+        self.assertEqual(logs.output, ["WARNING:zlayer_consensus.example:90 % full"])
+
+    def test_its_thread_does_not_become_the_io_thread_of_twisted(self) -> None:
+        self.assertFalse(private_reactor().call(threadable.isInIOThread))

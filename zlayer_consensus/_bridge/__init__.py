@@ -1,0 +1,1 @@
+"""What :mod:`zlayer_consensus.blocking` and :mod:`zlayer_consensus.aio` have in common."""

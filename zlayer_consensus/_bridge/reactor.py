@@ -1,0 +1,258 @@
+"""The private reactor: one for each process, in a thread of its own, and the calls into it from other threads."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import concurrent.futures
+import logging
+import math
+import os
+import socket
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Any, Final, TypeVar, overload
+from weakref import WeakSet
+
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
+from twisted.internet.error import ConnectionDone
+from twisted.internet.pollreactor import PollReactor
+from twisted.logger import LogEvent, formatEvent, globalLogPublisher
+from twisted.python import threadable
+from twisted.python.failure import Failure
+
+from .._clock import install_monotonic_clock
+
+_T = TypeVar("_T")
+_EXIT_SECONDS: Final = 10.0
+"""How long the end of the program waits for the reactor's shutdown triggers."""
+_LEVELS: Final = {"info": logging.INFO, "warn": logging.WARNING, "error": logging.ERROR, "critical": logging.CRITICAL}
+
+
+class PrivateReactor(PollReactor):
+    """A reactor with a monotonic clock, whose thread starts with the first call. Get it from :func:`private_reactor`.
+
+    It uses ``poll``, because an ``epoll`` object would be shared with a forked child. Its thread is a daemon, as are
+    all threads that are started from it. When the program ends, its shutdown triggers run.
+    """
+
+    def __init__(self) -> None:
+        self._transports: WeakSet[object] = WeakSet()
+        """Unlike ``getReaders``, this includes the connections that are paused."""
+        super().__init__()
+        install_monotonic_clock(self)
+        self.after_fork: set[Callable[[], object]] = set()
+        """Called in a forked child, to close descriptors other than sockets. They must do nothing else."""
+        self._process_id = os.getpid()
+        self._loop_thread: threading.Thread | None = None
+        self._start_lock = threading.RLock()
+        self._has_exited = False
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is the reactor of a parent process."""
+        return self._process_id != os.getpid()
+
+    def check_process(self) -> None:
+        """Raise ``RuntimeError`` if this is the reactor of a parent process."""
+        if self.is_inherited:
+            raise RuntimeError(
+                f"this object belongs to process {self._process_id}, and cannot be used after a fork: "
+                "locks, leases, watches and nodes stay with the parent"
+            )
+
+    @overload
+    def call(self, function: Callable[[], Awaitable[_T]], undo: Callable[[_T], object] | None = None) -> _T: ...
+    @overload
+    def call(self, function: Callable[[], _T], undo: Callable[[_T], object] | None = None) -> _T: ...
+
+    def call(self, function: Callable[[], Any], undo: Callable[[Any], object] | None = None) -> Any:
+        """Call a function in the reactor's thread, and block until its result, Deferred or coroutine is complete.
+
+        If the wait is interrupted, as by Ctrl-C, the function is still called, and then cancelled.
+
+        :param undo: called in the reactor's thread with a result that an interrupted caller does not receive.
+        :raises RuntimeError: in the reactor's own thread, in a forked child, or after the end of the program.
+        """
+        if threading.current_thread() is self._loop_thread:
+            raise RuntimeError(
+                "a function that a node or a client runs cannot make a blocking call: it would wait for its own thread"
+            )
+        outcomes: SimpleQueue[Any] = SimpleQueue()  # unlike a Future, it has no lock that Ctrl-C could leave locked
+        call = _Call(function, outcomes.put, undo)
+        self._prepare()
+        try:
+            self.callFromThread(call.start)
+            outcome = outcomes.get()
+        except BaseException:
+            self.post(call.cancel)
+            raise
+        return _result_of(outcome)
+
+    @overload
+    async def acall(self, function: Callable[[], Awaitable[_T]], undo: Callable[[_T], object] | None = None) -> _T: ...
+    @overload
+    async def acall(self, function: Callable[[], _T], undo: Callable[[_T], object] | None = None) -> _T: ...
+
+    async def acall(self, function: Callable[[], Any], undo: Callable[[Any], object] | None = None) -> Any:
+        """Like :meth:`call`, for an asyncio task, which is interrupted by its cancellation."""
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[Any] = loop.create_future()
+
+        def receive(outcome: object) -> None:
+            if not future.cancelled():
+                future.set_result(outcome)
+
+        def send(outcome: object) -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(receive, outcome)
+
+        call = _Call(function, send, undo)
+        self._prepare()
+        try:
+            self.callFromThread(call.start)
+            outcome = await future
+        except BaseException:
+            self.post(call.cancel)
+            raise
+        return _result_of(outcome)
+
+    def post(self, function: Callable[[], object]) -> None:
+        """Have some cleanup done in the reactor's thread, and do not wait. In a forked child, do nothing."""
+        if not self.is_inherited:
+            self.callFromThread(function)
+
+    def addReader(self, reader: Any) -> None:
+        """See ``IReactorFDSet``. Every connection and listener is added as a reader at least once."""
+        self._transports.add(reader)
+        super().addReader(reader)
+
+    def timeout(self) -> float | None:
+        """Round the time until the next timer up. ``PollReactor`` rounds down, and spins for the last millisecond."""
+        seconds = super().timeout()
+        return seconds and (math.ceil(seconds * 1000) + 0.5) / 1000
+
+    def _prepare(self) -> None:
+        """Start the thread if necessary, or refuse a call that would never return."""
+        self.check_process()
+        if self._has_exited:
+            raise RuntimeError("the program is ending, and its clients and nodes have stopped")
+        if self._loop_thread is not None:
+            return
+        monkey = sys.modules.get("gevent.monkey")
+        if monkey is not None and monkey.is_module_patched("threading"):
+            raise RuntimeError(
+                "gevent has replaced threads by greenlets, so a busy greenlet would stop the renewal of locks; "
+                "use real threads, such as gunicorn's sync or gthread workers"
+            )
+        with self._start_lock:
+            if self._loop_thread is None:
+                self._loop_thread = threading.Thread(target=self._run_loop, name="zlayer-consensus", daemon=True)
+                try:
+                    self._loop_thread.start()
+                except RuntimeError:  # the system cannot start another thread now
+                    self._loop_thread = None
+                    raise
+
+    def _run_loop(self) -> None:
+        # Running a reactor declares its thread to be Twisted's I/O thread, but the program may have its own.
+        self.callWhenRunning(setattr, threadable, "ioThread", threadable.ioThread)
+        globalLogPublisher.addObserver(self._forward_event)
+        self.run(installSignalHandlers=False)
+
+    def _forward_event(self, event: LogEvent) -> None:
+        """Pass what is logged in this reactor's thread on to ``logging``."""
+        if threading.current_thread() is not self._loop_thread:
+            return
+        name, level = event.get("log_namespace", ""), _LEVELS.get(event["log_level"].name, logging.DEBUG)
+        if not name.startswith("zlayer_consensus"):  # Twisted reports every connection as information
+            name, level = "zlayer_consensus.twisted", logging.DEBUG if level == logging.INFO else level
+        logger, failure = logging.getLogger(name), event.get("log_failure")
+        if logger.isEnabledFor(level):
+            error = None if failure is None else (failure.type, failure.value, failure.getTracebackObject())
+            logger.log(level, "%s", formatEvent(event), exc_info=error)
+
+    def _exit(self) -> None:
+        """Stop, so that the thread is not in a library or in the log while the interpreter is taken down."""
+        if self._loop_thread is not None and not self.is_inherited:
+            self.callFromThread(self.stop)
+            self._loop_thread.join(_EXIT_SECONDS)
+        self._has_exited = True
+
+    def _close_in_child(self) -> None:
+        """Close this process's copies of the descriptors. That sends nothing while the parent has them open."""
+        self.waker.connectionLost(Failure(ConnectionDone()))
+        for transport in self._transports:
+            handle = getattr(transport, "socket", None)
+            if isinstance(handle, socket.socket):
+                handle.close()
+        for close in list(self.after_fork):
+            close()
+
+
+class _Call:
+    """One call from another thread. Both methods run in the reactor's thread."""
+
+    def __init__(
+        self, function: Callable[[], Any], send: Callable[[Any], object], undo: Callable[[Any], object] | None
+    ) -> None:
+        self._function = function
+        self._send = send
+        self._undo = undo
+        self._running: Deferred[Any] | None = None
+
+    def start(self) -> None:
+        self._running = maybeDeferred(self._function).addBoth(self._ended)
+
+    def _ended(self, outcome: object) -> list[object]:
+        self._send(outcome)
+        return [] if isinstance(outcome, Failure) else [outcome]
+
+    def cancel(self) -> None:
+        if self._running is not None:
+            self._running.cancel()
+            if (undo := self._undo) is not None:
+                _ = self._running.addCallback(lambda results: [undo(each) for each in results])
+
+
+def _result_of(outcome: Any) -> Any:
+    if not isinstance(outcome, Failure):
+        return outcome
+    if outcome.check(CancelledError):  # by another call, as a release ends the wait for a lock
+        raise concurrent.futures.CancelledError
+    outcome.raiseException()
+
+
+_reactors: dict[int, PrivateReactor] = {}
+"""This process's reactor, by process id: a server that is written in C may fork without running Python's hooks."""
+_inherited: list[PrivateReactor] = []
+"""Kept, because the garbage collector would run the ``finally`` clauses of the parent's coroutines."""
+
+
+def private_reactor() -> PrivateReactor:
+    """Return the private reactor of this process. After a fork, that is a new one."""
+    process_id = os.getpid()
+    if process_id not in _reactors:
+        new = PrivateReactor()
+        if _reactors.setdefault(process_id, new) is not new:  # another thread was faster
+            new.waker.connectionLost(Failure(ConnectionDone()))
+    return _reactors[process_id]
+
+
+def _after_fork() -> None:
+    while _reactors:
+        _inherited.append(_reactors.popitem()[1])
+        _inherited[-1]._close_in_child()
+
+
+def _at_exit() -> None:
+    for reactor in list(_reactors.values()):
+        reactor._exit()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+# Registered on import, so that the program's own handlers, which run in reverse order, can still make calls.
+atexit.register(_at_exit)

@@ -1,0 +1,1 @@
+"""The public names. Each is loaded when it is first used."""
