@@ -1,4 +1,4 @@
-"""The virtual environment with the third-party programs. It is separate because they have dependencies of their own."""
+"""The virtual environments of third-party programs, which have dependencies of their own."""
 
 from __future__ import annotations
 
@@ -17,13 +17,18 @@ class Failed(Exception):
     """A program did not behave as it does with etcd. The text says how."""
 
 
-def install() -> None:
-    """Create the environment, unless it has the required versions already."""
-    stamp = ENVIRONMENT / REQUIREMENTS.name
-    if stamp.exists() and stamp.read_bytes() == REQUIREMENTS.read_bytes():
-        return
-    print(f"Installing into {ENVIRONMENT.name} ...", flush=True)
-    subprocess.run([sys.executable, "-m", "venv", "--clear", ENVIRONMENT], check=True)
-    options = ["--quiet", "--disable-pip-version-check", "--no-compile"]
-    subprocess.run([PYTHON, "-m", "pip", "install", *options, "--requirement", REQUIREMENTS], check=True)
-    stamp.write_bytes(REQUIREMENTS.read_bytes())
+def install(name: str = "") -> str:
+    """Create an environment, unless it has the required versions already, and return the path of its Python.
+
+    :param name: a client that needs an environment of its own, for which there is a ``requirements-NAME.txt``.
+    """
+    requirements = REQUIREMENTS.with_stem(f"requirements-{name}") if name else REQUIREMENTS
+    environment = ROOT / f".venv-{name}" if name else ENVIRONMENT
+    python, stamp = str(environment / "bin" / "python"), environment / requirements.name
+    if not stamp.exists() or stamp.read_bytes() != requirements.read_bytes():
+        print(f"Installing into {environment.name} ...", flush=True)
+        subprocess.run([sys.executable, "-m", "venv", "--clear", environment], check=True)
+        options = ["--quiet", "--disable-pip-version-check", "--no-compile"]
+        subprocess.run([python, "-m", "pip", "install", *options, "--requirement", requirements], check=True)
+        stamp.write_bytes(requirements.read_bytes())
+    return python
