@@ -248,7 +248,6 @@ class PagesTests(SynchronousTestCase):
             "examples",
             "embedding",
             "services",
-            "concurrency",
             before=before,
             meanwhile={'curl --json \'{"id": 4': fourth},
         )

@@ -1,6 +1,5 @@
 """The public names. Each is loaded when it is first used."""
 
-from ._asyncio import asyncio_reactor as asyncio_reactor
 from ._clock import install_monotonic_clock as install_monotonic_clock
 from .application import Application as Application
 from .config import ConsensusConfig as ConsensusConfig

@@ -120,9 +120,21 @@ class KeyTests(StoreTestCase):
         for reason, call in calls.items():
             self.assertEqual(self.error(RequestRefused, call).reason, reason)
         self.error(ProposalTooLarge, self.client.put(b"a", bytes(3_000_000)))
-        text: Any = "text"
-        self.error(TypeError, self.client.put(text, b""))
-        self.error(TypeError, self.client.range(text))
+        mutable: Any = bytearray(b"a")
+        self.error(TypeError, self.client.put(mutable, b""))
+        self.error(TypeError, self.client.range(mutable))
+
+    def test_str_is_encoded_in_utf_8(self) -> None:
+        self.result(self.client.put("é/1", "ü"))
+        operations = [Put("é/2", "ß")]
+        txn = Txn([Compare("é/1", Target.VALUE, Comparison.EQUAL, "ü")], operations)
+        operations.clear()
+        self.result(self.client.execute(txn))
+        found = self.result(self.client.range("é/", start="é/1", end="é/3")).kvs
+        self.assertEqual([each[:2] for each in found], [(b"\xc3\xa9/1", b"\xc3\xbc"), (b"\xc3\xa9/2", b"\xc3\x9f")])
+        self.result(self.client.lock("job", value="me").acquire())
+        leader = self.result(self.client.election("job").leader())
+        self.assertEqual(leader and leader.value, b"me")
 
     def test_deletions_need_no_new_session_on_full_disks(self) -> None:
         for key in (b"a", b"b"):

@@ -360,15 +360,13 @@ class CodecTests(SynchronousTestCase):
         ):
             self.assertEqual(decode(encode(command)), command)
 
-    def test_keys_and_values_are_bytes(self) -> None:
-        text: Any = "text"
+    def test_mutable_keys_and_values_are_refused(self) -> None:
         mutable: Any = bytearray(b"k")
         wrong: tuple[Any, ...] = (
-            Put(text, b""),
-            Put(b"k", text),
+            Put(mutable, b""),
             Put(b"k", mutable),
             Delete(mutable),
-            Range(b"k", text),
+            Range(b"k", mutable),
         )
         for command in (*wrong, Txn((), (wrong[0],))):
             self.assertRaises(TypeError, encode, command)

@@ -13,6 +13,8 @@ a node in the same process. Requests and results have the types of :mod:`zlayer_
     the primitives in process.
 ``_client``, ``_json``, ``_stream``
     the primitives over HTTP, and the administration of a cluster.
+``_settings``
+    finds the addresses and credentials in the environment.
 ``_members``
     finds the leader, chooses the member for each request, and retries.
 ``_caller``, ``_responses``

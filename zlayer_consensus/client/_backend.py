@@ -70,6 +70,8 @@ class Backend:
         self.clock = clock
         self.timeout = timeout
         self.closed = Ending()
+        self.check_thread: Callable[[], None] = lambda: None
+        """Raises ``RuntimeError`` if the caller is not in the reactor's thread. A node checks that itself."""
         self.max_watches = self.max_lock_watches = math.inf
         """The limits for ``streams`` and ``lock_streams``, if each of them needs a connection."""
         self.streams: set[object] = set()
@@ -97,6 +99,7 @@ class Backend:
 
     async def execute(self, command: Command, timeout: float | None = None, silence: float | None = None) -> Any:
         """Execute a command once, and return its result."""
+        self.check_thread()
         self.closed.check()
         try:
             validate(command)
@@ -106,6 +109,7 @@ class Backend:
 
     async def read(self, request: Range, stale: bool = False, timeout: float | None = None) -> RangeResult:
         """Read a range."""
+        self.check_thread()
         self.closed.check()
         try:
             validate(request)
@@ -115,6 +119,7 @@ class Backend:
 
     async def open_watch(self, request: Watch) -> OpenWatch:
         """Open a watch at one node."""
+        self.check_thread()
         self.closed.check()
         try:
             validate(request)

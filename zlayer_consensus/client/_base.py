@@ -41,10 +41,10 @@ from ..kv import (
     Watch,
     prefix_end,
 )
+from ..kv._model import to_bytes
 from ._backend import Backend, OpenWatch
 from ._lease import Lease
 from ._lock import Election, Lock
-from ._waiting import in_caller
 from ._watch import WatchStream
 
 _FIRST_KEY: Final = b"\0"
@@ -56,8 +56,10 @@ _SHORTEST_PROGRESS: Final = 0.1
 class KeyValueClient(ABC):
     """The key-value store for Python programs: the base class of :class:`ConsensusClient` and :class:`LocalClient`.
 
-    Keys and values are bytes. A method that returns a Deferred reports its errors through it, within its ``timeout``
-    in seconds. A write is applied at most once; if the client cannot determine whether it was applied, it fails with
+    Keys, values and names are ``bytes``, or ``str``, which is encoded in UTF-8. Results always have ``bytes``.
+
+    A method that returns a Deferred reports its errors through it, within its ``timeout`` in seconds. A write is
+    applied at most once; if the client cannot determine whether it was applied, it fails with
     :exc:`~zlayer_consensus.errors.OutcomeUnknown`. Cancelling a Deferred stops waiting, but a write may still be
     applied. What the store refuses fails with :exc:`~zlayer_consensus.errors.RequestRefused`.
 
@@ -102,6 +104,7 @@ class KeyValueClient(ABC):
         """
 
         async def run() -> None:
+            self._backend.check_thread()
             await self._backend.close()
             await self._disconnect()
 
@@ -110,7 +113,7 @@ class KeyValueClient(ABC):
     # Keys
 
     def get(
-        self, key: bytes, *, revision: int = 0, stale: bool = False, timeout: float | None = None
+        self, key: bytes | str, *, revision: int = 0, stale: bool = False, timeout: float | None = None
     ) -> Deferred[KeyValue | None]:
         """Read a key.
 
@@ -122,18 +125,20 @@ class KeyValueClient(ABC):
         reading = Deferred.fromCoroutine(self._backend.read(Range(key, revision=revision), stale, timeout))
         return reading.addCallback(lambda result: result.kvs[0] if result.kvs else None)
 
-    def put(self, key: bytes, value: bytes, *, lease: int = 0, timeout: float | None = None) -> Deferred[PutResult]:
+    def put(
+        self, key: bytes | str, value: bytes | str, *, lease: int = 0, timeout: float | None = None
+    ) -> Deferred[PutResult]:
         """Set a key.
 
         :param lease: the :attr:`~Lease.id` of a lease with which the key is deleted. With 0, the key has none.
         """
         return self.execute(Put(key, value, lease), timeout=timeout)
 
-    def delete(self, key: bytes, *, timeout: float | None = None) -> Deferred[DeleteResult]:
+    def delete(self, key: bytes | str, *, timeout: float | None = None) -> Deferred[DeleteResult]:
         """Delete a key."""
         return self.execute(Delete(key), timeout=timeout)
 
-    def delete_prefix(self, prefix: bytes, *, timeout: float | None = None) -> Deferred[DeleteResult]:
+    def delete_prefix(self, prefix: bytes | str, *, timeout: float | None = None) -> Deferred[DeleteResult]:
         """Delete all keys that start with a prefix. An empty prefix deletes every key.
 
         Up to 2000 keys are deleted atomically. More are deleted in parts, in the order of the keys, which also needs
@@ -164,10 +169,10 @@ class KeyValueClient(ABC):
 
     def range(
         self,
-        prefix: bytes = b"",
+        prefix: bytes | str = b"",
         *,
-        start: bytes = b"",
-        end: bytes = b"",
+        start: bytes | str = b"",
+        end: bytes | str = b"",
         limit: int = 0,
         revision: int = 0,
         keys_only: bool = False,
@@ -190,14 +195,18 @@ class KeyValueClient(ABC):
         return Deferred.fromCoroutine(run())
 
     async def scan(
-        self, prefix: bytes = b"", *, start: bytes = b"", end: bytes = b"", revision: int = 0, stale: bool = False
+        self,
+        prefix: bytes | str = b"",
+        *,
+        start: bytes | str = b"",
+        end: bytes | str = b"",
+        revision: int = 0,
+        stale: bool = False,
     ) -> AsyncIterator[KeyValue]:
         """Iterate over a range as of one revision, and read it in pages. The parameters are those of :meth:`range`."""
         limit = _FIRST_PAGE
         while True:
-            page = await in_caller(
-                self.range(prefix, start=start, end=end, limit=limit, revision=revision, stale=stale)
-            )
+            page = await self.range(prefix, start=start, end=end, limit=limit, revision=revision, stale=stale)
             for each in page.kvs:
                 yield each
             if not page.more:
@@ -215,7 +224,7 @@ class KeyValueClient(ABC):
         timeout: float | None = None,
     ) -> Deferred[TxnResult]:
         """Atomically execute the operations of ``success`` in order if all comparisons hold, else of ``failure``."""
-        return self.execute(Txn(tuple(compare), tuple(success), tuple(failure)), timeout=timeout)
+        return self.execute(Txn(compare, success, failure), timeout=timeout)
 
     def compact(self, revision: int, *, timeout: float | None = None) -> Deferred[int]:
         """Remove the history before a revision; return the oldest revision that can still be read."""
@@ -248,7 +257,7 @@ class KeyValueClient(ABC):
 
     def watch(
         self,
-        key: bytes,
+        key: bytes | str,
         *,
         prefix: bool = False,
         start_revision: int = 0,
@@ -280,7 +289,7 @@ class KeyValueClient(ABC):
         """
         return Lease(self._backend, ttl)
 
-    def lock(self, name: bytes, *, ttl: int = 10, timeout: float | None = None, value: bytes = b"") -> Lock:
+    def lock(self, name: bytes | str, *, ttl: int = 10, timeout: float | None = None, value: bytes | str = b"") -> Lock:
         """Return a lock. It is not acquired yet.
 
         :param name: the keys directly below ``name + b"/"`` belong to the lock. Other names, also ``name/other``, are
@@ -290,17 +299,18 @@ class KeyValueClient(ABC):
         :param value: the value of this contender's key, which can tell others who it is.
         :raises ValueError: if the name is empty, or ``ttl`` or ``timeout`` is invalid.
         """
-        return Lock(self._backend, name, value, ttl, timeout)
+        return Lock(self._backend, to_bytes(name), to_bytes(value), ttl, timeout)
 
-    def election(self, name: bytes, *, ttl: int = 10) -> Election:
+    def election(self, name: bytes | str, *, ttl: int = 10) -> Election:
         """Return an election, in which to take part or which to observe. The parameters are those of :meth:`lock`."""
-        return Election(self._backend, name, ttl)
+        return Election(self._backend, to_bytes(name), ttl)
 
 
-def _range_of(prefix: bytes, start: bytes = b"", end: bytes = b"") -> Range:
+def _range_of(prefix: bytes | str, start: bytes | str = b"", end: bytes | str = b"") -> Range:
     """Return the keys that have a prefix, and are between two optional bounds."""
+    prefix, start, end = to_bytes(prefix), to_bytes(start), to_bytes(end)
     if not all(isinstance(each, bytes) for each in (prefix, start, end)):
-        raise TypeError("the key must be bytes")
+        raise TypeError("the key must be bytes or str")
     first, bound = max(prefix, start, _FIRST_KEY), prefix_end(prefix)
     if end == TO_THE_END:  # as a bound given here, it is before every key
         return Range(first + b"\0", first + b"\0")

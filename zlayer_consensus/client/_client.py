@@ -25,7 +25,9 @@ from ._json import PATHS, request_of, result_of, watch_request_of
 from ._members import STATUS, Members, Retry
 from ._responses import Response
 from ._sessions import Sessions
+from ._settings import settings_from_environment
 from ._stream import HttpWatch
+from ._waiting import ReactorThread
 
 _JSON: Final = {"Content-Type": "application/json"}
 _V3: Final = {**_JSON, "X-ZLayer-Errors": "native"}
@@ -36,7 +38,8 @@ _LOCK_WATCHES: Final = 64
 class ConsensusClient(KeyValueClient):
     """A :class:`KeyValueClient` that uses a cluster over HTTP, and can also administer it.
 
-    The client finds and follows the leader, and fails over to another member when one fails.
+    The client finds and follows the leader, and fails over to another member when one fails. A call from another
+    thread than the reactor's, or from an asyncio task, fails with ``RuntimeError`` and does nothing.
 
     Errors are those of :doc:`errors`, with the text and attributes that the node gave them. A request that a node
     refuses for another reason fails with :exc:`~zlayer_consensus.errors.RequestRefused`. If no member responds, the
@@ -44,7 +47,8 @@ class ConsensusClient(KeyValueClient):
 
     :param reactor: for connections.
     :param addresses: client addresses of one or more members, as ``host:port`` or as URLs. The client discovers the
-        other members through them.
+        other members through them. Without addresses, it reads the :ref:`environment variables <client-environment>`
+        of ``zconsensus``, also for ``discover``, ``cluster_id``, ``tls`` and ``token`` unless they are given.
     :param discover: whether to use the addresses that the members advertise, too. Turn it off behind a proxy or tunnel.
     :param cluster_id: the cluster's id, as ``zconsensus status`` shows it. By default, the client takes it from the
         first of ``addresses`` that responds. It never changes, and nodes of other clusters refuse the requests.
@@ -61,7 +65,7 @@ class ConsensusClient(KeyValueClient):
     def __init__(
         self,
         reactor: Any,
-        addresses: Iterable[str],
+        addresses: Iterable[str] | None = None,
         *,
         discover: bool = True,
         cluster_id: str = "",
@@ -72,10 +76,15 @@ class ConsensusClient(KeyValueClient):
         max_watches: int = 256,
         agent: IAgent | None = None,
     ) -> None:
+        if addresses is None:
+            found = settings_from_environment()
+            addresses, discover = found.addresses, discover and found.discover
+            cluster_id, tls, token = cluster_id or found.cluster_id, tls or found.tls, token or found.token
         if not re.fullmatch("([0-9a-f]{32})?", cluster_id):
             raise ValueError("a cluster id has 32 hexadecimal digits in lower case")
         super().__init__(IReactorTime(reactor) if clock is None else clock, timeout)
         self._backend.max_watches, self._backend.max_lock_watches = max_watches, _LOCK_WATCHES
+        self._backend.check_thread = ReactorThread(reactor).check
         self._scheme = "http" if tls is None else "https"
         self._caller = Caller(reactor, self.clock, tls, token, cluster_id, agent)
         self._members = Members(self._caller, self.clock, addresses, self._scheme, discover)
@@ -303,6 +312,7 @@ class ConsensusClient(KeyValueClient):
     # Requests
 
     def _seconds(self, timeout: float | None) -> float:
+        self._backend.check_thread()
         return self._backend.seconds(timeout)
 
     async def _read(self, target: str, timeout: float | None) -> Response:

@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from ..errors import ConsensusError, DeadlineExceeded, LeaseLost
 from ..kv import MAX_TTL, MIN_TTL, Grant, KeepAlive, LeaseResult
 from ._backend import SILENCE_TIMEOUT, Backend, pauses
-from ._waiting import Ending, in_caller
+from ._waiting import Ending
 
 _TRUSTED: Final = 0.9
 """The share of the time to live for which the holder relies on a lease. The rest is for clocks of different rates."""
@@ -102,6 +102,7 @@ class Lease:
 
         :return: the number of keys that were deleted; None if that is not known, or if this was called before.
         """
+        self._backend.check_thread()
         self._check_time()
         if self._is_revoked or not self._id:
             self._ended.happen()
@@ -125,16 +126,10 @@ class Lease:
         return self._ended.wait()
 
     async def __aenter__(self) -> Self:
-        is_mine = not self._is_used
-        try:
-            return await in_caller(self.grant())
-        except BaseException:
-            if is_mine:
-                _ = self.revoke()
-            raise
+        return await self.grant()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        await in_caller(self.revoke())
+        await self.revoke()
         if kind is None and self._ended.error is not None:
             raise self._ended.error
 

@@ -17,10 +17,11 @@ from twisted.python.failure import Failure
 
 from ..errors import ConsensusError, DeadlineExceeded, LeaseLost, LockLost, RequestRefused
 from ..kv import Compare, Comparison, KeyValue, Put, Range, RangeResult, Target, Txn, TxnResult, Watch, prefix_end
+from ..kv._model import to_bytes
 from ._backend import Backend
 from ._lease import Lease
 from ._lock_watch import is_deleted
-from ._waiting import Ending, in_caller
+from ._waiting import Ending
 from ._watch import has_event
 
 _T = TypeVar("_T")
@@ -34,7 +35,7 @@ class _Queue:
 
     def __init__(self, backend: Backend, name: bytes, ttl: int) -> None:
         if not isinstance(name, bytes):
-            raise TypeError("the name must be bytes")
+            raise TypeError("the name must be bytes or str")
         if not name:
             raise ValueError("the name must not be empty")
         self.prefix = name + b"/"
@@ -134,6 +135,7 @@ class Lock:
         :raises RequestRefused: with the reason ``not_a_lock``, if a key without a lease is ahead in the queue.
         :raises RuntimeError: if this was called before.
         """
+        self._backend.check_thread()
         if self._is_used:
             return fail(RuntimeError("this Lock was used already; get another one from the client"))
         self._is_used = True
@@ -190,16 +192,10 @@ class Lock:
         return self._ended.wait()
 
     async def __aenter__(self) -> Self:
-        is_mine = not self._is_used
-        try:
-            return await in_caller(self.acquire())
-        except BaseException:
-            if is_mine:  # an asyncio task can be cancelled after the acquisition has succeeded
-                _ = self.release()
-            raise
+        return await self.acquire()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
-        await in_caller(self.release())
+        await self.release()
         if kind is None:
             self._raise_loss()
 
@@ -319,20 +315,20 @@ class Election:
         """Whether this candidate leads; see :attr:`Lock.held`."""
         return self._lock is not None and self._lock.held
 
-    def campaign(self, value: bytes, *, timeout: float | None = None) -> Deferred[Lock]:
+    def campaign(self, value: bytes | str, *, timeout: float | None = None) -> Deferred[Lock]:
         """Wait until this candidate leads. An earlier campaign or leadership of this object ends first.
 
         :param value: what the others see, such as this program's address.
         :param timeout: as for :meth:`KeyValueClient.lock`. The errors are those of :meth:`Lock.acquire`.
         :return: the acquired lock, which has the fencing token, and tells when the leadership is lost.
         """
-        earlier, self._lock = self._lock, Lock(self._backend, self.name, value, self._ttl, timeout)
+        earlier, self._lock = self._lock, Lock(self._backend, self.name, to_bytes(value), self._ttl, timeout)
         lock = self._lock
         if earlier is not None:
             _ = earlier.release()
         return lock.acquire()
 
-    def proclaim(self, value: bytes, *, timeout: float | None = None) -> Deferred[None]:
+    def proclaim(self, value: bytes | str, *, timeout: float | None = None) -> Deferred[None]:
         """Change the leader's value, without another election.
 
         :raises LockLost: if this candidate does not lead.
@@ -362,10 +358,10 @@ class Election:
 
         A state that lasts only briefly may be left out. While the cluster is not available, the iteration waits.
         """
-        result = await in_caller(Deferred.fromCoroutine(self._queue.read(self._first)))
+        result = await self._queue.read(self._first)
         while True:
             yield self._leader_in(result)
-            result = await in_caller(Deferred.fromCoroutine(self._backend.closed.interrupt(self._change_after(result))))
+            result = await self._backend.closed.interrupt(self._change_after(result))
 
     def _leader_in(self, result: RangeResult) -> KeyValue | None:
         return next(iter(self._queue.contenders(result)), None)

@@ -1,13 +1,16 @@
-"""Helpers for waiting: an end that interrupts work, a limit for concurrent work, and Deferreds in asyncio tasks."""
+"""Helpers for waiting: an end that interrupts work, a limit for concurrent work, and the thread that may wait."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from threading import current_thread, get_ident
 from typing import Any, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
+from twisted.internet.interfaces import IReactorFromThreads
 
 from ..errors import ConsensusError
 
@@ -98,25 +101,30 @@ class Slots:
             self._is_waking = False
 
 
-async def in_caller(deferred: Deferred[_T]) -> _T:
-    """Wait for a Deferred in the caller's coroutine, whether Twisted or an asyncio task runs that.
+class ReactorThread:
+    """The thread of a client's reactor, which is known once the reactor has run. A simulated clock has none."""
 
-    This is for ``async with`` and ``async for``, where the caller has no place to write ``asFuture``.
-    """
-    try:
-        task = asyncio.current_task()
-    except RuntimeError:  # no event loop is running
-        task = None
-    if task is None:
-        return await deferred
-    loop = task.get_loop()
-    # The task may only have started a coroutine of Twisted. That continues at once after a bare yield, but a task
-    # continues in the next iteration of the loop.
-    iterated: list[bool] = []
-    loop.call_soon(iterated.append, True)
-    try:
-        await asyncio.sleep(0)
-    except asyncio.CancelledError:
-        deferred.addErrback(lambda _: None).cancel()
-        raise
-    return await (deferred.asFuture(loop) if iterated else deferred)
+    def __init__(self, reactor: object) -> None:
+        self._ident: int | None = None
+        self._is_real = IReactorFromThreads.providedBy(reactor)
+        if self._is_real:
+            IReactorFromThreads(reactor).callFromThread(self._record)
+
+    def check(self) -> None:
+        """Raise ``RuntimeError`` in any other thread, and in an asyncio task, which could not await the result."""
+        if self._is_real and _in_asyncio_task():
+            raise RuntimeError("this client is for Twisted; in an asyncio task, use zlayer_consensus.aio")
+        if self._ident is not None and get_ident() != self._ident:
+            raise RuntimeError(
+                f"the client was called from the thread {current_thread().name}, and not from the reactor's; use "
+                "zlayer_consensus.blocking, or twisted.internet.threads.blockingCallFromThread"
+            )
+
+    def _record(self) -> None:
+        self._ident = get_ident()
+
+
+def _in_asyncio_task() -> bool:
+    with suppress(RuntimeError):  # no event loop is running
+        return asyncio.current_task() is not None
+    return False

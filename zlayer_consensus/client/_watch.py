@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 from ..errors import DomainError, RequestRefused
 from ..kv import Event, Range, Watch
 from ._backend import Backend, OpenWatch, refusal
-from ._waiting import Ending, in_caller
+from ._waiting import Ending
 
 
 class WatchStream:
@@ -61,6 +61,7 @@ class WatchStream:
         """
 
         async def run() -> Self:
+            self._backend.check_thread()
             self._closed.check()
             # A node that lags behind would take an earlier revision for the present.
             first = self._next or (await self._backend.read(Range(self._request.key, count_only=True))).revision + 1
@@ -87,6 +88,7 @@ class WatchStream:
 
     def close(self) -> None:
         """End the watch, and with it an iteration that is in progress. Idempotent."""
+        self._backend.check_thread()
         self._drop_events()
         self._closed.happen()
         self._disconnect()
@@ -95,7 +97,7 @@ class WatchStream:
     async def __aenter__(self) -> Self:
         self._is_entered = True
         try:
-            return await in_caller(self.start())
+            return await self.start()
         except BaseException:
             self.close()
             raise
@@ -109,7 +111,7 @@ class WatchStream:
                 if self._events:
                     yield self._events.popleft()
                 else:
-                    await in_caller(Deferred.fromCoroutine(self._wait()))
+                    await self._wait()
         finally:
             # After a break, nobody may ever close the watch. If it is read again, it resumes.
             if not self._is_entered and self._waiting is None:
@@ -117,6 +119,7 @@ class WatchStream:
 
     async def _wait(self) -> None:
         """Wait until there are events, or the watch is closed."""
+        self._backend.check_thread()
         if self._waiting is not None:
             raise RuntimeError("the watch is being read already")
         while not self._events:

@@ -3,6 +3,8 @@
 A range is given by ``key`` and ``range_end``. An empty ``range_end`` selects only the key, :data:`TO_THE_END` selects
 every key from there on, and anything else is the exclusive upper bound. A reversed range is empty.
 
+In a request, a key or a value can be given as ``str``, which is encoded in UTF-8. Results always have ``bytes``.
+
 The names of the commands, of their fields and of the members of their enums are part of the log format.
 """
 
@@ -10,7 +12,7 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 import attrs
@@ -51,9 +53,26 @@ RECORD_HEAD: Final = struct.Struct("<QQQQ16s")
 share is stored so that a large value need not be hashed again when it is changed or deleted."""
 
 
-def prefix_end(prefix: bytes) -> bytes:
+def to_bytes(text: bytes | str) -> bytes:
+    """Encode a ``str`` in UTF-8. Anything else is returned as it is, and left to :func:`validate`."""
+    return text.encode() if isinstance(text, str) else text
+
+
+def _to_operand(operand: bytes | str | int) -> bytes | int:
+    return operand.encode() if isinstance(operand, str) else operand
+
+
+def _to_comparisons(items: Iterable[Compare]) -> tuple[Compare, ...]:
+    return tuple(items)
+
+
+def _to_operations(items: Iterable[Put | Delete | Range | Txn]) -> tuple[Put | Delete | Range | Txn, ...]:
+    return tuple(items)
+
+
+def prefix_end(prefix: bytes | str) -> bytes:
     """Return the ``range_end`` of all keys that start with ``prefix``."""
-    stem = prefix.rstrip(b"\xff")
+    stem = to_bytes(prefix).rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else TO_THE_END
 
 
@@ -119,8 +138,8 @@ class Put:
     :param ignore_lease: keep the lease. The key must exist.
     """
 
-    key: bytes
-    value: bytes = b""
+    key: bytes = attrs.field(converter=to_bytes)
+    value: bytes = attrs.field(default=b"", converter=to_bytes)
     lease: int = 0
     prev_kv: bool = False
     ignore_value: bool = False
@@ -134,8 +153,8 @@ class Delete:
     :param prev_kv: whether to return the deleted keys with their values.
     """
 
-    key: bytes
-    range_end: bytes = b""
+    key: bytes = attrs.field(converter=to_bytes)
+    range_end: bytes = attrs.field(default=b"", converter=to_bytes)
     prev_kv: bool = False
 
 
@@ -155,8 +174,8 @@ class Range:
         inclusive bounds; 0 for no bound.
     """
 
-    key: bytes
-    range_end: bytes = b""
+    key: bytes = attrs.field(converter=to_bytes)
+    range_end: bytes = attrs.field(default=b"", converter=to_bytes)
     limit: int = 0
     revision: int = 0
     sort: Target | None = None
@@ -178,11 +197,11 @@ class Compare:
     :param operand: bytes for :attr:`Target.VALUE`, compared byte by byte; otherwise an integer.
     """
 
-    key: bytes
+    key: bytes = attrs.field(converter=to_bytes)
     target: Target
     comparison: Comparison
-    operand: bytes | int
-    range_end: bytes = b""
+    operand: bytes | int = attrs.field(converter=_to_operand)
+    range_end: bytes = attrs.field(default=b"", converter=to_bytes)
 
 
 @attrs.frozen
@@ -194,9 +213,9 @@ class Txn:
     :class:`TxnResult`.
     """
 
-    compare: tuple[Compare, ...] = ()
-    success: tuple[Put | Delete | Range | Txn, ...] = ()
-    failure: tuple[Put | Delete | Range | Txn, ...] = ()
+    compare: tuple[Compare, ...] = attrs.field(default=(), converter=_to_comparisons)
+    success: tuple[Put | Delete | Range | Txn, ...] = attrs.field(default=(), converter=_to_operations)
+    failure: tuple[Put | Delete | Range | Txn, ...] = attrs.field(default=(), converter=_to_operations)
 
 
 Operation = Put | Delete | Range | Txn
@@ -394,8 +413,8 @@ class Watch:
         Without it, a watch at a node that is cut off from its cluster just has no more events.
     """
 
-    key: bytes
-    range_end: bytes = b""
+    key: bytes = attrs.field(converter=to_bytes)
+    range_end: bytes = attrs.field(default=b"", converter=to_bytes)
     start_revision: int = 0
     prev_kv: bool = False
     puts: bool = True

@@ -97,7 +97,7 @@ def validate(request: Command | Compare | Watch) -> None:
 def _validate_put(put: Put) -> None:
     _validate_key(put.key)
     if not isinstance(put.value, bytes):
-        raise TypeError("the value must be bytes")
+        raise TypeError("the value must be bytes or str")
     if put.ignore_value and put.value:
         raise DomainError("value_provided", "a put with ignore_value must not have a value")
     if put.lease != 0:
@@ -129,7 +129,7 @@ def _validate_bounds(key: bytes, range_end: bytes) -> None:
 
 def _validate_key(key: bytes, is_bound: bool = False) -> None:
     if not isinstance(key, bytes):
-        raise TypeError("the key must be bytes")
+        raise TypeError("the key must be bytes or str")
     # A bound may have one byte more, because a range continues at the last key with a NUL after it.
     if len(key) > MAX_KEY_BYTES + is_bound:
         details = {"size": len(key), "limit": MAX_KEY_BYTES}

@@ -31,6 +31,7 @@ from zlayer_consensus.cli import program
 from zlayer_consensus.cli._exit import exit_codes
 from zlayer_consensus.cli.cluster import _lease, _member, _remote, _status
 from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus.client._settings import settings_from_environment
 from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
 from zlayer_consensus.kv import Revoke, encode
@@ -542,6 +543,11 @@ class OptionsTests(RemoteTestCase):
         CertificateAuthority(str(self.root)).issue({"node-1": ["127.0.0.1"]}, ["alice"])
         yield from (self.root / "alice" / f"{kind}.pem" for kind in ("authority", "certificate", "key"))
 
+    def test_a_client_reads_the_variables_only_if_it_has_no_addresses(self) -> None:
+        with patch.dict(os.environ, ZCONSENSUS_ENDPOINTS="a:1", ZCONSENSUS_CLUSTER_ID="a" * 32):
+            self.assertEqual(ConsensusClient(Clock(), agent=self.cluster).cluster_id, "a" * 32)
+            self.assertEqual(ConsensusClient(Clock(), ["b:2"], agent=self.cluster).cluster_id, "")
+
     def test_addresses_and_token(self) -> None:
         self.assertEqual(self.remote().addresses, ("127.0.0.1:8001",))
         variables = {"ZCONSENSUS_ENDPOINTS": "a:1, b:2", "ZCONSENSUS_TOKEN": "secret"}
@@ -632,7 +638,13 @@ members = [
         remote = self.remote("--config", folder / "node.toml")
         self.assertEqual(remote.addresses, ("127.0.0.1:8001", "127.0.0.1:8002"))
         self.assertEqual(remote.token(), "t" * 32)
-        self.assertIsNotNone(remote.tls)
+        assert remote.tls is not None
+        with patch.dict(os.environ, ZCONSENSUS_CONFIG=str(folder / "node.toml")):
+            library = settings_from_environment()
+        assert library.tls is not None
+        self.assertEqual(
+            (library.addresses, library.token(), library.tls.files), (remote.addresses, "t" * 32, remote.tls.files)
+        )
         config, alice = ("--config", folder / "node.toml"), self.root / "alice"
         for token_of_the_user in ("own", ""):
             self.assertEqual(

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any, TypeVar
 
@@ -21,7 +20,8 @@ from twisted.python.failure import Failure
 from zope.interface import provider
 
 from ..._clock import install_monotonic_clock
-from ...client import ClientTls, ConsensusClient
+from ...client import ConsensusClient
+from ...client._settings import DEFAULT_ENDPOINT, Settings, find_settings
 from ...errors import (
     ClusterUnreachable,
     ConsensusError,
@@ -36,8 +36,6 @@ from .._options import FILE, common_options
 from .._output import Output
 
 _T = TypeVar("_T")
-_DEFAULT = "127.0.0.1:8001"
-_TOKEN = "ZCONSENSUS_TOKEN"
 _TIMEOUT = 10.0
 _LONG_TIMEOUT = 300.0
 """The timeout for long operations in seconds, which is also the longest that a node accepts."""
@@ -126,23 +124,15 @@ def warnings_shown(out: Output) -> Iterator[None]:
 
 
 @attrs.frozen
-class Remote:
+class Remote(Settings):
     """A cluster, as the options of a command describe it.
 
-    :param addresses: client addresses of members.
-    :param token: returns the present token, or an empty string.
-    :param address_hint: a hint about what may be wrong with the addresses, shown if no member responds.
     :param timeout: the timeout of each request in seconds; None for the defaults.
-    :param discover, cluster_id: see :class:`ConsensusClient`.
+    :param address_hint: a hint about what may be wrong with the addresses, shown if no member responds.
     """
 
-    addresses: tuple[str, ...]
-    tls: ClientTls | None
-    token: Callable[[], str]
     timeout: float | None
     address_hint: str
-    discover: bool = True
-    cluster_id: str = ""
 
     @property
     def long_timeout(self) -> float:
@@ -285,7 +275,7 @@ _OPTIONS = (
         envvar="ZCONSENSUS_ENDPOINTS",
         callback=_endpoints,
         metavar="HOST:PORT,…",
-        help=f"Client addresses of one or more members; by default {_DEFAULT}.",
+        help=f"Client addresses of one or more members; by default {DEFAULT_ENDPOINT}.",
     ),
     click.option(
         "--only-endpoints",
@@ -364,77 +354,16 @@ def completions(ctx: click.Context, action: Callable[[ConsensusClient], Awaitabl
         return []
 
 
-def remote_from(
-    endpoints: str | None,
-    only_endpoints: bool | None,
-    cluster_id: str | None,
-    config: str | None,
-    authority: str | None,
-    crl: str | None,
-    certificate: str | None,
-    key_file: str | None,
-    token_file: str | None,
-    timeout: float | None,
-) -> Remote:
-    """Combine the options into a :class:`Remote`. Explicit options take precedence over the configuration file."""
-    addresses = [each.strip() for each in (endpoints or "").split(",") if each.strip()]
-    address_hint = "And is --endpoints right? It takes their addresses for clients"
-    tls = None
-    has_identity = bool(token_file or certificate) or _TOKEN in os.environ
-    if config is not None:
-        from ...daemon.config._parser import load_config  # slow to import
-
-        node = load_config(config, with_keys=False)
-        if not addresses:
-            known = (node.client_address, *(each.client_address for each in node.members))
-            addresses = [each for each in dict.fromkeys(known) if each]
-            address_hint = (
-                f"Their addresses come from {config}, and may be old: name a current one with --endpoints HOST:PORT"
-            )
-        if node.client_tls is not None:
-            trusted = node.peer_tls or node.client_tls
-            tls = node.client_tls.for_callers(trusted.authority, trusted.crl)
-        # A token takes precedence over a certificate, so the operator's token would override the user's own identity.
-        if not has_identity and node.clients is not None:
-            token_file = node.clients.operators_token() or None
-    if not addresses:
-        addresses = [_DEFAULT]
-        address_hint = "Name their addresses for clients with --endpoints, or a node's configuration file with --config"
-    if authority or crl or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
-        configured = tls.files if tls else ("", "", "", "")
-        own = (certificate or "", key_file or "") if certificate or key_file else configured[1:3]
-        # The configured revocation list belongs to the configured CA, so it is not used with --authority.
-        tls = ClientTls(authority or configured[0], *own, crl=crl or ("" if authority else configured[3]))
-    return Remote(
-        tuple(addresses), tls, _token_reader(token_file), timeout, address_hint, not only_endpoints, cluster_id or ""
-    )
-
-
-def _token_reader(path: str | None) -> Callable[[], str]:
-    """Return a function that reads a token file each time, so that a long command survives the token's rotation."""
-    token = _token(path)
-
-    def read() -> str:
-        nonlocal token
-        if path is not None and os.path.isfile(path):  # a pipe can be read only once
-            with suppress(OSError, click.UsageError):  # the file is being replaced
-                token = _token(path) or token
-        return token
-
-    return read
-
-
-def _token(path: str | None) -> str:
-    """Return the client's token, or an empty string. There is no option for it, since other users can see arguments.
-
-    :param path: a file or a pipe with the token; None to read it from the environment.
-    """
-    if path is None:
-        source, text = _TOKEN, os.environ.get(_TOKEN, "")
+def remote_from(timeout: float | None, **options: Any) -> Remote:
+    """Combine the options into a :class:`Remote`."""
+    if options["endpoints"]:
+        hint = "And is --endpoints right? It takes their addresses for clients"
+    elif config := options["config"]:
+        hint = f"Their addresses come from {config}, and may be old: name a current one with --endpoints HOST:PORT"
     else:
-        with open(path, "rb") as file:
-            source, text = path, file.read(4096).decode("latin-1")
-    words = text.split()[:1]  # the file has two during a token rotation
-    if words and not (words[0].isascii() and words[0].isprintable()):
-        raise click.UsageError(f"{source} has characters that no token can have")
-    return "".join(words)
+        hint = "Name their addresses for clients with --endpoints, or a node's configuration file with --config"
+    try:
+        settings = find_settings(**options)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    return Remote(**attrs.asdict(settings, recurse=False), timeout=timeout, address_hint=hint)

@@ -1,0 +1,118 @@
+"""Finds a cluster's addresses and a client's credentials, for the client library and for ``zconsensus``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import attrs
+
+from ..tls import ClientTls
+
+DEFAULT_ENDPOINT: Final = "127.0.0.1:8001"
+_TOKEN: Final = "ZCONSENSUS_TOKEN"
+
+
+@attrs.frozen
+class Settings:
+    """How to reach a cluster. The fields are parameters of :class:`ConsensusClient`."""
+
+    addresses: tuple[str, ...]
+    tls: ClientTls | None
+    token: Callable[[], str]
+    discover: bool
+    cluster_id: str
+
+
+def settings_from_environment() -> Settings:
+    """Return the settings that ``zconsensus`` uses if it has no options.
+
+    :raises ValueError, ConfigError, OSError: if a variable, or a file that it names, cannot be used.
+    """
+
+    def variable(name: str) -> str | None:
+        return os.environ.get(f"ZCONSENSUS_{name}") or None
+
+    return find_settings(
+        endpoints=variable("ENDPOINTS"),
+        only_endpoints=(variable("ONLY_ENDPOINTS") or "0").lower() not in ("0", "false", "f", "no", "n", "off"),
+        cluster_id=variable("CLUSTER_ID"),
+        config=variable("CONFIG"),
+        authority=variable("AUTHORITY"),
+        crl=variable("CRL"),
+        certificate=variable("CERTIFICATE"),
+        key_file=variable("KEY"),
+        token_file=variable("TOKEN_FILE"),
+    )
+
+
+def find_settings(
+    *,
+    endpoints: str | None,
+    only_endpoints: bool | None,
+    cluster_id: str | None,
+    config: str | None,
+    authority: str | None,
+    crl: str | None,
+    certificate: str | None,
+    key_file: str | None,
+    token_file: str | None,
+) -> Settings:
+    """Combine the options of ``zconsensus``. The others take precedence over the node's configuration file."""
+    addresses = [each.strip() for each in (endpoints or "").split(",") if each.strip()]
+    if endpoints is not None and not addresses:  # the default may be another cluster
+        raise ValueError("the list of endpoints is empty")
+    tls = None
+    has_identity = bool(token_file or certificate) or _TOKEN in os.environ
+    if config is not None:
+        from ..daemon.config._parser import load_config  # slow to import
+
+        node = load_config(config, with_keys=False)
+        if not addresses:
+            known = (node.client_address, *(each.client_address for each in node.members))
+            addresses = [each for each in dict.fromkeys(known) if each]
+        if node.client_tls is not None:
+            trusted = node.peer_tls or node.client_tls
+            tls = node.client_tls.for_callers(trusted.authority, trusted.crl)
+        # A token takes precedence over a certificate, so the operator's token would override the user's own identity.
+        if not has_identity and node.clients is not None:
+            token_file = node.clients.operators_token() or None
+    addresses = addresses or [DEFAULT_ENDPOINT]
+    if authority or crl or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
+        configured = tls.files if tls else ("", "", "", "")
+        own = (certificate or "", key_file or "") if certificate or key_file else configured[1:3]
+        # The configured revocation list belongs to the configured CA, so it is not used with another one.
+        tls = ClientTls(authority or configured[0], *own, crl=crl or ("" if authority else configured[3]))
+    return Settings(tuple(addresses), tls, _token_reader(token_file), not only_endpoints, cluster_id or "")
+
+
+def _token_reader(path: str | None) -> Callable[[], str]:
+    """Return a function that reads a token file each time, so that a client survives the token's rotation."""
+    token = _token(path)
+
+    def read() -> str:
+        nonlocal token
+        if path is not None and os.path.isfile(path):  # a pipe can be read only once
+            with suppress(OSError, ValueError):  # the file is being replaced
+                token = _token(path) or token
+        return token
+
+    return read
+
+
+def _token(path: str | None) -> str:
+    """Return the client's token, or an empty string. There is no option for it, since other users can see arguments.
+
+    :param path: a file or a pipe with the token; None to read it from the environment.
+    """
+    if path is None:
+        source, text = _TOKEN, os.environ.get(_TOKEN, "")
+    else:
+        with open(path, "rb") as file:
+            source, text = path, file.read(4096).decode("latin-1")
+    words = text.split()[:1]  # the file has two during a token rotation
+    if words and not (words[0].isascii() and words[0].isprintable()):
+        raise ValueError(f"{source} has characters that no token can have")
+    return "".join(words)
