@@ -3,16 +3,26 @@
 import json
 import sqlite3
 import sys
+from dataclasses import dataclass
 
 from klein import Klein
 
 import zlayer_consensus as zc
-from zlayer_consensus.sqlite import SqliteApplication, query
+from zlayer_consensus.sqlite import SqliteApplication
+
+
+@dataclass(frozen=True)
+class Select(zc.Query[list]):
+    sql: str
 
 
 def apply(db, statements, context):
     """Run ``[[sql, parameters], ...]`` in one transaction; return the rows of each statement."""
     return [db.execute(sql, parameters).fetchall() for sql, parameters in statements]
+
+
+def select(db, query):
+    return db.execute(query.sql).fetchall()
 
 
 def pages(node):
@@ -25,7 +35,7 @@ def pages(node):
     @app.route("/", methods=["GET"])
     async def read(request):
         sql = request.args[b"sql"][0].decode()
-        return await query(node, lambda db: json.dumps(db.execute(sql).fetchall(), default=bytes.hex))
+        return json.dumps(await node.query(Select(sql)), default=bytes.hex)
 
     @app.handle_errors(KeyError, ValueError, sqlite3.Error)
     def refuse(request, failure):
@@ -35,7 +45,7 @@ def pages(node):
     return app.resource()
 
 
-database = SqliteApplication(apply, name="sql", exceptions_are_results=True, resource=pages)
+database = SqliteApplication(apply, name="sql", query=select, exceptions_are_results=True, resource=pages)
 
 if __name__ == "__main__":
     members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]

@@ -60,12 +60,12 @@ class MoveAccountsTests(SynchronousTestCase):
 
     def test_exported_database_can_be_loaded_into_a_new_cluster(self) -> None:
         names = runpy.run_path(str(EXAMPLES / "move_accounts.py"))
-        rows, file = [(f"account {n}", n) for n in range(1200)], io.StringIO()
+        rows, path = [(f"account {n}", n) for n in range(1200)], self.mktemp()
         with Cluster(names["accounts"], 1) as old:
             old.propose(names["Load"](rows))
-            old.wait(names["export_database"](old.node(), file))
-        with Cluster(names["accounts"], 1) as new:
-            new.wait(names["load"](new.node(), io.StringIO(file.getvalue())))
+            old.query(names["Export"](path))
+        with Cluster(names["accounts"], 1) as new, open(path) as file:
+            new.wait(names["load"](new.node(), file))
             self.assertEqual(new.read(lambda db: db.execute("SELECT * FROM accounts ORDER BY cents").fetchall()), rows)
 
 

@@ -140,7 +140,8 @@ class Application(Generic[Request, Response, State]):
         for what, function in (("resource", resource), ("main", main), ("while_leader", while_leader)):
             if function is not None and not callable(function):
                 raise TypeError(f"{what} must be a function of the node, not {function!r}")
-        for what, given in (("query", query), ("check_client", check_client), ("frees_space", frees_space)):
+        functions: dict[str, object] = {"query": query, "check_client": check_client, "frees_space": frees_space}
+        for what, given in functions.items():
             if given is not None and (not callable(given) or inspect.iscoroutinefunction(given)):
                 raise TypeError(f"{what} must be a function, and not a coroutine function, but is {given!r}")
         if query is None and types is not None and types.client_queries is not None:

@@ -52,7 +52,7 @@ class RaftTypes(Generic[Request, Response]):
         self.client_commands = client_commands
         self.client_queries = queries
         self._configure = configure
-        self._result_codecs: dict[type, Codec] = {}
+        self._result_codecs: dict[object, Codec] = {}
         self.request_codec = request_codec = self._input_codec(request, "request")
         self.response_codec = response_codec = self._output_codec(response, "response")
         self.encode_request: Callable[[Request], bytes] = request_codec.encode
@@ -80,7 +80,7 @@ class RaftTypes(Generic[Request, Response]):
         # The caller may get the result itself, others a decoded copy: the order of keys must be the same.
         return codec_for(kind, what, keep_order=True, max_items=MANY_ITEMS, configure=self._configure)
 
-    def result_codec(self, kind: type) -> Codec:
+    def result_codec(self, kind: object) -> Codec:
         """Return the codec for the results of a query class.
 
         :raises TypeError: if it is not a subclass of :class:`Query`, or its result cannot be converted.

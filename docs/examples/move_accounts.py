@@ -2,9 +2,10 @@
 
 import json
 from dataclasses import dataclass
+from itertools import islice
 
-from zlayer_consensus import declare_raft_types
-from zlayer_consensus.sqlite import SqliteApplication, query
+from zlayer_consensus import Query, declare_raft_types
+from zlayer_consensus.sqlite import SqliteApplication
 
 
 async def export(node, file):
@@ -25,8 +26,22 @@ def apply(db, command, context):
     db.executemany("INSERT OR REPLACE INTO accounts VALUES (?, ?)", command.rows)
 
 
+@dataclass(frozen=True)
+class Export(Query[None]):
+    path: str
+
+
+def export_database(db, query):
+    """Answers ``node.query(Export(path), timeout=3600)``. ``load`` reads this file, too."""
+    rows = db.execute("SELECT name, cents FROM accounts")
+    with open(query.path, "w") as file:
+        while batch := list(islice(rows, 500)):
+            print(json.dumps(batch), file=file)
+
+
 accounts = SqliteApplication(
     apply,
+    query=export_database,
     migrations={1: "CREATE TABLE accounts (name TEXT PRIMARY KEY, cents INTEGER NOT NULL)"},
     types=declare_raft_types(Load),
 )
@@ -36,18 +51,3 @@ async def load(node, file):
     """Run at a node of the new cluster. If it fails, run it again: a repeated row does no harm."""
     for line in file:
         await node.propose(Load([(name, cents) for name, cents in json.loads(line)]))
-
-
-async def export_database(node, file):
-    """Run at a node whose state is a database. ``load`` reads this file, too."""
-
-    def write(db):
-        batch = []
-        for row in db.execute("SELECT name, cents FROM accounts"):
-            batch.append(row)
-            if len(batch) == 500:
-                print(json.dumps(batch), file=file)
-                batch.clear()
-        print(json.dumps(batch), file=file)
-
-    await query(node, write, timeout=3600)

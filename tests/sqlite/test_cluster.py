@@ -6,6 +6,7 @@ import os
 import sqlite3
 import threading
 from collections.abc import Callable
+from dataclasses import dataclass
 from random import Random
 from typing import Any
 
@@ -15,7 +16,7 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 import zlayer_consensus as zc
-from zlayer_consensus.sqlite import Database, SqliteApplication, query
+from zlayer_consensus.sqlite import Database, SqliteApplication
 from zlayer_consensus.testing import Cluster, MemoryNetwork
 from zlayer_consensus.testing.simulation import simulate
 
@@ -31,7 +32,12 @@ def add(db: Database, name: Any, context: zc.ApplyContext) -> int:
     return db.version
 
 
-def jobs(db: Database) -> list[str]:
+@dataclass(frozen=True)
+class Jobs(zc.Query[list[str]]):
+    pass
+
+
+def jobs(db: Database, query: Jobs | None = None) -> list[str]:
     return [row[0] for row in db.execute("SELECT * FROM jobs ORDER BY rowid")]
 
 
@@ -67,12 +73,12 @@ class ClusterTests(SynchronousTestCase):
         return threads
 
     def test_commands_reads_and_timers_work_on_every_member(self) -> None:
-        cluster = self.start(release())
+        cluster = self.start(release(query=jobs))
         changes: list[Any] = []
         cluster.node(2).on_state_change(changes.append)
         self.assertEqual(cluster.propose("a", at=1), 1)
         self.assertEqual(self.assertRaises(zc.DomainError, cluster.propose, "a", at=3).reason, "constraint")
-        self.assertEqual(cluster.wait(query(cluster.node(2), jobs)), ["a"])
+        self.assertEqual(cluster.query(Jobs(), at=2), ["a"])
         cluster.skip(30)
         self.assertEqual(cluster.read(jobs, at=2), [])
         self.assertEqual([change.result for change in changes], [1, None, 1])
@@ -235,15 +241,15 @@ class ThreadTests(TestCase):
             names.append(threading.current_thread().name)
             db.executescript(f"{TABLE}; {RENAME}")
 
-        def slow(db: Database) -> list[str]:
+        def slow(db: Database, query: Jobs) -> list[str]:
             started.set()
             go_on.wait(60)
             return jobs(db)
 
-        application: Any = SqliteApplication(add, migrations={2: migrate})
+        application: Any = SqliteApplication(add, migrations={2: migrate}, query=slow)
         node = await self.start(directory, application)
         await node.propose("a", timeout=60)
-        reading = query(node, slow)
+        reading = node.query(Jobs(), 60)
         await self.until(started.is_set)
         await node.propose("b", timeout=60)
         await node.trigger("snapshot")
@@ -254,14 +260,21 @@ class ThreadTests(TestCase):
         node = await self.start(directory, application)
         self.assertEqual((await node.read_state(jobs, 60), names), (["a", "b"], ["sqlite changes"]))
 
-    async def test_shutdown_interrupts_a_query(self) -> None:
-        node, started = await self.start(self.mktemp(), release()), threading.Event()
+    async def test_timeout_and_shutdown_interrupt_a_query(self) -> None:
+        events: list[str] = []
 
-        def endless(db: Database) -> None:
-            started.set()
-            db.execute("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
+        def endless(db: Database, query: Jobs) -> None:
+            events.append("started")
+            try:
+                db.execute("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
+            finally:
+                events.append("ended")
 
-        reading: Deferred[Any] = self.assertFailure(query(node, endless, 600), zc.NodeStopped)
-        await self.until(started.is_set)
+        node = await self.start(self.mktemp(), release(query=endless))
+        await self.assertFailure(node.query(Jobs(), 0.05, linearizable=False), zc.DeadlineExceeded)
+        await self.until(lambda: "ended" in events)
+        events.clear()
+        reading: Deferred[Any] = self.assertFailure(node.query(Jobs(), 600), zc.NodeStopped)
+        await self.until(lambda: events)
         await node.shutdown()
         await reading

@@ -13,7 +13,7 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred, execute
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus import ApplyContext, DeadlineExceeded, DomainError, Overloaded, StorageFull
+from zlayer_consensus import ApplyContext, DomainError, Overloaded, StorageFull
 from zlayer_consensus.sqlite import Database, SqliteApplication, _machine
 from zlayer_consensus.testing import StateMachineContract
 from zlayer_consensus.testing.contracts._state_machine import restore_snapshot
@@ -191,7 +191,7 @@ class ReadTests(Base):
     def test_reads_cannot_write(self) -> None:
         for sql in ("DROP TABLE child", "PRAGMA query_only = OFF", "BEGIN", "SAVEPOINT s", "VACUUM INTO 'copy'"):
             self.assertRaises(sqlite3.DatabaseError, self.machine.execute, sql)
-            self.failureResultOf(self.machine.start_query(lambda db, sql=sql: db.execute(sql), 60), sqlite3.Error)
+            self.failureResultOf(self.machine.start_query(lambda db, sql=sql: db.execute(sql)), sqlite3.Error)
 
     def test_unread_rows_do_not_make_later_reads_stale(self) -> None:
         self.apply("INSERT INTO t (id) VALUES (1), (2), (3)")
@@ -203,7 +203,7 @@ class ReadTests(Base):
         expected = self.successResultOf(self.machine.state_digest())
         other, threads = self.machine, HeldExecutor()
         self.machine = self.make(threads)
-        read, digest = self.machine.start_query(rows, 60), self.machine.state_digest()
+        read, digest = self.machine.start_query(rows), self.machine.state_digest()
         snapshot = self.machine.snapshot(1)
         self.assertIsInstance(next(snapshot), Deferred)
         self.apply("INSERT INTO t VALUES (1, 1)")
@@ -212,11 +212,13 @@ class ReadTests(Base):
         self.assertEqual((self.successResultOf(read), self.successResultOf(digest), rows(other)), ([], expected, []))
         self.assertEqual(len(self.files()), 1)
 
-    def test_query_is_interrupted_by_its_timeout(self) -> None:
-        self.failureResultOf(self.machine.start_query(lambda db: db.execute(ENDLESS), 0.01), DeadlineExceeded)
-
-    def test_query_runs_no_statement_after_its_timeout(self) -> None:
-        self.failureResultOf(self.machine.start_query(rows, 0), DeadlineExceeded)
+    def test_cancelled_query_runs_no_further_statement(self) -> None:
+        threads, found = HeldExecutor(), []
+        query = self.make(threads).start_query(lambda db: found.append(db.execute("SELECT 1")))
+        query.cancel()
+        threads.release()
+        self.failureResultOf(query, CancelledError)
+        self.assertEqual(found, [])
 
     def test_log_cannot_start_over_while_a_thread_copies_it(self) -> None:
         """SQLite before 3.51.3 could lose transactions then (J-115)."""
@@ -228,31 +230,24 @@ class ReadTests(Base):
                 busy.append(writer.run("PRAGMA wal_checkpoint(RESTART)")[0][0])
 
         self.apply("INSERT INTO t VALUES (1, 1)")
-        self.successResultOf(self.machine.start_query(lambda db: db.raw.set_trace_callback(start_over), 60))
+        self.successResultOf(self.machine.start_query(lambda db: db.raw.set_trace_callback(start_over)))
         self.assertEqual(busy, [1])
-
-    def test_cancelled_query_is_interrupted(self) -> None:
-        threads = HeldExecutor()
-        query = self.make(threads).start_query(lambda db: db.execute(ENDLESS), 1e9)
-        query.cancel()
-        threads.release()
-        self.failureResultOf(query, CancelledError)
 
     def test_number_of_queries_is_limited(self) -> None:
         self.machine._queries = [HeldExecutor(), HeldExecutor()]
         for _ in range(64):
-            _ = self.machine.start_query(bool, 60)
-        self.assertRaises(Overloaded, self.machine.start_query, bool, 60)
+            _ = self.machine.start_query(bool)
+        self.assertRaises(Overloaded, self.machine.start_query, bool)
 
     def test_overlapping_queries_are_refused_while_the_log_is_too_long(self) -> None:
         self.patch(_machine, "_MAX_LOG_PAGES", 10)
         self.machine._queries = [HeldExecutor(), HeldExecutor()]
-        _ = self.machine.start_query(bool, 60), self.machine.start_query(bool, 60)
+        _ = self.machine.start_query(bool), self.machine.start_query(bool)
         self.apply("INSERT INTO t VALUES (1, zeroblob(100000))")
         self.machine._queries[0].release()
-        self.assertRaises(Overloaded, self.machine.start_query, bool, 60)
+        self.assertRaises(Overloaded, self.machine.start_query, bool)
         self.machine._queries[1].release()
-        self.successResultOf(self.machine.start_query(bool, 60))
+        self.successResultOf(self.machine.start_query(bool))
 
 
 class SnapshotTests(Base):
@@ -277,7 +272,7 @@ class SnapshotTests(Base):
         self.apply("INSERT INTO t VALUES (1, 1)")
         threads = HeldExecutor()
         self.machine._queries = [threads]
-        query = self.machine.start_query(rows, 60)
+        query = self.machine.start_query(rows)
         self.successResultOf(restore_snapshot(self.machine, empty))
         threads.release()
         self.assertEqual((self.successResultOf(query), rows(self.machine), len(self.files())), ([(1, 1)], [], 1))
@@ -338,7 +333,7 @@ class MigrationTests(Base):
         self.machine = self.make(v2="INSERT INTO t VALUES (1, 1)", v3="INSERT INTO child VALUES (7)")
         failure = self.failureResultOf(self.upgrade(3), sqlite3.IntegrityError)
         self.assertEqual(failure.getErrorMessage(), "row 1 of child refers to a row that is missing in t")
-        self.assertEqual(self.successResultOf(self.machine.start_query(lambda db: (db.version, rows(db)), 60)), (1, []))
+        self.assertEqual(self.successResultOf(self.machine.start_query(lambda db: (db.version, rows(db)))), (1, []))
 
     def test_reads_see_the_old_tables_until_the_migration_is_reported_as_done(self) -> None:
         threads = HeldExecutor()

@@ -1,6 +1,6 @@
 """An application's state in SQLite."""
 
-from ._application import SqliteApplication, query
+from ._application import SqliteApplication
 from ._database import Database, Rows
 
-__all__ = ["Database", "Rows", "SqliteApplication", "query"]
+__all__ = ["Database", "Rows", "SqliteApplication"]

@@ -1,4 +1,4 @@
-"""The public entry points: the application, and queries in a thread."""
+"""The application whose state is a database."""
 
 from __future__ import annotations
 
@@ -6,9 +6,7 @@ import inspect
 import sqlite3
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
-
-from twisted.internet.defer import Deferred
+from typing import Any
 
 from ..application import Application
 from ..storage import ApplyContext
@@ -16,11 +14,6 @@ from ..types import RaftTypes, Request, Response
 from ._connections import Migration
 from ._database import Database
 from ._machine import Definition, SqliteMachine, TimedSqliteMachine
-
-if TYPE_CHECKING:
-    from ..node import ConsensusNode
-
-T = TypeVar("T")
 
 
 class SqliteApplication(Application[Request, Response, Database]):
@@ -34,6 +27,10 @@ class SqliteApplication(Application[Request, Response, Database]):
     :param migrations: by version of the application, what creates or changes the tables for it: SQL statements that
         are separated by semicolons, or a function ``migrate(db, context)``. A version need not have one.
     :param types: the types of commands and results; by default plain values.
+    :param query: ``query(db, query)`` returns the result of a :class:`~zlayer_consensus.Query`. It runs in a thread,
+        while commands go on. All its statements see the same state, and cannot write. They are interrupted when the
+        caller cancels or times out. Four queries run at a time. A query fails with ``Overloaded`` if 64 are running or
+        waiting, or if overlapping ones have let SQLite's log grow to 1 GiB.
     :param version: the version of the application; by default that of the last migration, or 1.
     :param next_timer: ``next_timer(db)`` returns the cluster time in ms at which ``on_timer`` is to be called, or None.
     :param on_timer: ``on_timer(db, context)`` executes the timers that are due, in one transaction.
@@ -51,6 +48,7 @@ class SqliteApplication(Application[Request, Response, Database]):
         *,
         migrations: Mapping[int, Migration] | None = None,
         types: RaftTypes[Request, Response] | None = None,
+        query: Callable[[Database, Any], object] | None = None,
         version: int | None = None,
         next_timer: Callable[[Database], int | None] | None = None,
         on_timer: Callable[[Database, ApplyContext], object] | None = None,
@@ -60,6 +58,9 @@ class SqliteApplication(Application[Request, Response, Database]):
         if sqlite3.sqlite_version_info < (3, 35):
             raise RuntimeError(f"SQLite 3.35 or later is needed, and this Python has {sqlite3.sqlite_version}")
         _check_function("apply", apply, "db", "command", "context")
+        if query is not None:
+            _check_function("query", query, "db", "query")
+            options["query"] = _in_thread(query)
         if next_timer is not None or on_timer is not None:
             _check_function("next_timer", next_timer, "db")
             _check_function("on_timer", on_timer, "db", "context")
@@ -79,6 +80,10 @@ class SqliteApplication(Application[Request, Response, Database]):
             raise ValueError(f"migration {last} would never run, because version is {self.version}")
 
 
+def _in_thread(function: Callable[[Database, Any], object]) -> Callable[[SqliteMachine, Any], object]:
+    return lambda machine, query: machine.start_query(lambda db: function(db, query))
+
+
 def _check_function(name: str, function: Any, *parameters: str) -> None:
     """Refuse a function that would fail only when it is first called, and then stop every node."""
     wanted = f"{name} must be a function of ({', '.join(parameters)})"
@@ -88,31 +93,3 @@ def _check_function(name: str, function: Any, *parameters: str) -> None:
         inspect.signature(function).bind(*parameters)
     except TypeError as error:
         raise TypeError(f"{wanted}: {error}") from None
-
-
-def query(
-    node: ConsensusNode[Any, Any, Database],
-    read: Callable[[Database], T],
-    timeout: float = 60.0,
-    *,
-    linearizable: bool = True,
-) -> Deferred[T]:
-    """Call ``read(db)`` in a thread, while commands go on; fires with its result, or fails with its exception.
-
-    All statements of ``read`` see the same state, and cannot write. Rows are fetched as they are needed, so ``read``
-    has to use them before it returns. Four queries run at a time. Cancelling the Deferred interrupts the query.
-
-    :param node: a node that runs an :class:`SqliteApplication`.
-    :param timeout: seconds after which the statements are interrupted, from the moment at which the state is taken.
-    :param linearizable: as for :meth:`~zlayer_consensus.node.ConsensusNode.read_state`, whose errors apply, too.
-    :raises DeadlineExceeded: if the query was interrupted by ``timeout``.
-    :raises Overloaded: if 64 queries are running or waiting, or overlapping ones have let SQLite's log grow to 1 GiB.
-    :raises TypeError: if the node runs another kind of application.
-    """
-
-    def start(state: Database) -> list[Deferred[T]]:
-        if not isinstance(state, SqliteMachine):
-            raise TypeError("query needs a node that runs an SqliteApplication")
-        return [state.start_query(read, timeout)]  # in a list, because a Deferred cannot be the result of another
-
-    return node.read_state(start, linearizable=linearizable).addCallback(lambda started: started[0])

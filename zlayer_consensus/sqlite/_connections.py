@@ -6,10 +6,8 @@ import sqlite3
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from math import inf
 from pathlib import Path
 from secrets import token_hex
-from time import monotonic
 from typing import Any, TypeAlias
 from weakref import WeakSet
 
@@ -26,7 +24,7 @@ _CHECKPOINT_PAGES = 1000
 _CHECKPOINT_PASSES = 4
 _CACHE_KIB = 16 << 10
 _STEPS_PER_CHECK = 100_000
-"""How many instructions SQLite executes between two checks of the deadline."""
+"""How many instructions SQLite executes between two checks for an interruption."""
 _MARK = f" -- {token_hex(8)}"
 """Ends our own statements. ``sqlite3`` caches statements by their text, and does not authorize a cached one again."""
 _STATEMENT_ERRORS = {
@@ -53,8 +51,7 @@ class _Connection(Database):
 
     def __init__(self, path: str, *settings: str) -> None:
         self.path = path
-        self.deadline = inf
-        """The monotonic time from which statements are interrupted. Any thread may set it."""
+        self._interrupted = False
         self._trusted = False
         self._explanation = ""
         self.raw = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
@@ -66,15 +63,15 @@ class _Connection(Database):
             self.raw.close()
             raise
         self.raw.set_authorizer(self._authorize)  # only once: setting it discards all prepared statements
-        self.raw.set_progress_handler(self.is_late, _STEPS_PER_CHECK)
+        self.raw.set_progress_handler(self.is_interrupted, _STEPS_PER_CHECK)
 
-    def is_late(self) -> bool:
-        """Return whether the deadline has passed."""
-        return monotonic() >= self.deadline
+    def is_interrupted(self) -> bool:
+        """Return whether :meth:`interrupt` was called."""
+        return self._interrupted
 
     def interrupt(self) -> None:
-        """Make the running statement and all later ones fail."""
-        self.deadline = -inf
+        """Make the running statement and all later ones fail. Any thread may call this."""
+        self._interrupted = True
 
     def read_version(self) -> None:
         """Update ``version`` from the database."""
@@ -90,7 +87,7 @@ class _Connection(Database):
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
         """See :meth:`Database.execute`."""
-        if self.is_late():  # SQLite checks that only during long statements
+        if self.is_interrupted():  # SQLite checks that only during long statements
             raise sqlite3.OperationalError("interrupted")
         self._explanation, handled = "", sys.exception()
         try:

@@ -71,7 +71,7 @@ def copy_pages(path: str, reader: Reader) -> None:
         raise StorageFull("a copy", reader.path, f"it needs {needed} bytes, and {free} are free")
 
     def check(*_: int) -> None:
-        if reader.is_late():
+        if reader.is_interrupted():
             raise sqlite3.OperationalError("interrupted")
 
     with closing(sqlite3.connect(path)) as copy:

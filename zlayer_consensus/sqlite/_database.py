@@ -51,7 +51,7 @@ class Database:
     version: int = 0
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
-        """Run one statement. All its rows are fetched at once, except in a :func:`query`."""
+        """Run one statement. All its rows are fetched at once, except in a query."""
         raise NotImplementedError
 
     def executemany(self, sql: str, parameters: Iterable[Parameters]) -> None:

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mappin
 from contextlib import closing
 from functools import partial
 from itertools import count
-from time import monotonic
 from typing import Any, NamedTuple, TypeVar
 
 from twisted.internet.defer import Deferred
@@ -17,7 +16,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from ..errors import DeadlineExceeded, NodeStopped, Overloaded
+from ..errors import NodeStopped, Overloaded
 from ..storage import (
     ApplyContext,
     IExecutor,
@@ -129,21 +128,19 @@ class SqliteMachine(Database):
         """See :meth:`Database.execute`."""
         return self._reader.execute(sql, parameters)
 
-    def start_query(self, read: Callable[[Database], T], timeout: float) -> Deferred[T]:
-        """Call ``read`` in a thread, with the current state; see :func:`query`."""
+    def start_query(self, read: Callable[[Database], T]) -> Deferred[T]:
+        """Call ``read`` in a thread, with the current state. Cancelling the Deferred interrupts it."""
         running = list(self._jobs.values())
         queries = sum(map(running.count, self._queries))
         if queries >= _MAX_QUERIES or (queries and self._log_pages > _MAX_LOG_PAGES):
             raise Overloaded("queries", queries)
-        deadline = monotonic() + timeout
 
         def run(reader: Reader) -> T:
-            reader.deadline = min(reader.deadline, deadline)
             try:
                 return read(reader)
             except sqlite3.OperationalError as error:
-                if reader.is_late():
-                    raise (NodeStopped(None) if self._closed else DeadlineExceeded("query", timeout)) from error
+                if self._closed:
+                    raise NodeStopped(None) from error
                 raise
 
         return self._start_job(min(self._queries, key=running.count), run)
