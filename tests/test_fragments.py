@@ -16,7 +16,7 @@ from unittest.mock import create_autospec, mock_open
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus import ConsensusNode
+from zlayer_consensus import ConsensusNode, Query
 from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.node import Wait
 from zlayer_consensus.raft import RaftCore
@@ -133,6 +133,7 @@ KNOWN = {
     "read_counter": read_counter,
     "count_up": count_up,
     "open": mock_open(),
+    "Query": Query,
 }
 """Names that fragments use and do not define; ``others`` are the arguments that a call of a node leaves out."""
 
