@@ -55,7 +55,7 @@ def public_names() -> dict[str, dict[str, Any]]:
     """Return every public package with its public names, and what they stand for. Errors are in a module."""
     found = {PACKAGE: import_module(PACKAGE), f"{PACKAGE}.errors": import_module(f"{PACKAGE}.errors")}
     for each in walk_packages(found[PACKAGE].__path__, f"{PACKAGE}."):
-        if each.ispkg and "._" not in each.name and each.name not in _INTERNAL:
+        if each.ispkg and "._" not in each.name and not each.name.startswith(_INTERNAL):
             found[each.name] = import_module(each.name)
     return {name: {each: getattr(module, each) for each in _exported(module)} for name, module in found.items()}
 

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from hashlib import sha256
-from typing import Any
+from typing import Any, get_args
 from unittest import mock
 from zlib import crc32
 
@@ -39,7 +39,7 @@ from tests.kits.fake_node import FakeNode
 from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
-from zlayer_consensus import errors, etcd, kv
+from zlayer_consensus import errors, kv
 from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
@@ -55,6 +55,8 @@ from zlayer_consensus.errors import (
     StorageCorrupt,
     WrongIdentity,
 )
+from zlayer_consensus.etcd import json as etcd_json
+from zlayer_consensus.etcd import requests
 from zlayer_consensus.kv import (
     Command,
     Compact,
@@ -304,16 +306,15 @@ _ETCD_BODIES = [
 
 def _etcd_body(data: bytes) -> None:
     """Each parser accepts a body or refuses it, and the store can encode whatever it accepts as a command."""
-    for name in etcd.__all__:
-        if name.startswith("parse_"):
-            with suppress(errors.RequestRefused, errors.DomainError):
-                parsed = getattr(etcd, name)(data)
-                first = parsed[0] if isinstance(parsed, list) else parsed
-                request = first[0] if isinstance(first, tuple) else first
-                if isinstance(request, kv.Watch):
-                    kv.validate(request)
-                elif isinstance(request, kv.Command):
-                    assert kv.decode(kv.encode(request)) == request
+    for kind in (requests.RangeRequest, *get_args(requests.CommandRequest)):
+        with suppress(errors.RequestRefused, errors.DomainError):
+            command = etcd_json.decode(kind, data).translate()
+            assert kv.decode(kv.encode(command)) == command
+    with suppress(errors.RequestRefused):
+        etcd_json.decode(requests.AuthenticateRequest, data)
+    with suppress(errors.RequestRefused, errors.DomainError):
+        for watch in etcd_json.decode_watches(data).values():
+            kv.validate(watch)
 
 
 def _client_requests() -> list[bytes]:

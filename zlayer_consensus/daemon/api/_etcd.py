@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
@@ -13,12 +13,11 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ... import etcd
 from ...admission import Kind, RefusalLog, Turns
 from ...errors import ConsensusError, DomainError, Overloaded
-from ...kv import Changes, Command, KeyValue, KeyValueService, Range, RangeResult, Right, Watcher
+from ...etcd import json, requests, responses
+from ...kv import Changes, KeyValue, KeyValueService, PutResult, Range, RangeResult, Right, TxnResult, Watch, Watcher
 from ...node import Applied, ConsensusNode
-from ...raft import Member
 from ...web import Head, HttpResponse, Response
 from ._access import Gate, Policy, Principal
 from ._errors import ErrorResponses
@@ -26,7 +25,7 @@ from ._http import MAX_JSON_BYTES, ApiError, read_options, to_json, wants_native
 from ._routes import ADMINISTER, HEALTH, STATUS, direct, v3
 from ._streams import JSON_HEADERS, STALL_TIMEOUT, Stream
 
-_VERSIONS: Final = to_json({"etcdserver": etcd.SERVER_VERSION, "etcdcluster": etcd.CLUSTER_VERSION})
+_VERSIONS: Final = to_json({"etcdserver": responses.SERVER_VERSION, "etcdcluster": responses.CLUSTER_VERSION})
 _TINY: Final = 1 << 10
 """Longest body of a request that needs no token, or no slot."""
 _MAX_WATCHES: Final = 20_000
@@ -41,7 +40,6 @@ class EtcdApi:
     """Serves ``/v3`` for one node.
 
     :param turns: the event loop's time budget for clients.
-    :param secure: the listeners that use TLS, of ``peer`` and ``client``.
     """
 
     def __init__(
@@ -52,7 +50,7 @@ class EtcdApi:
         errors: ErrorResponses,
         clock: IReactorTime,
         turns: Turns,
-        secure: Collection[str],
+        responder: responses.Responder,
     ) -> None:
         self._node = node
         self._store = store
@@ -60,20 +58,8 @@ class EtcdApi:
         self._errors = errors
         self._clock = clock
         self._turns = turns
-        self._secure = secure
+        self._responder = responder
         self._aborts = RefusalLog(_log, clock.seconds)
-
-    def _encoder(self, head: Head, *, stale: bool = False) -> etcd.Encoder:
-        """Return the encoder for a response at this moment.
-
-        :param stale: whether the response shows this node's own state. It then has the term of that state. Patroni
-            distrusts a node whose term is lower than one it has seen. A lagging node learns the new term before it
-            gets the entries, so with its current term it would pass off old data as new.
-        """
-        node = self._node
-        return etcd.Encoder(
-            node.cluster_id, node.node_id, node.applied_term if stale else node.term, wants_native(head)
-        )
 
     def _stream(self, head: Head, principal: Principal, timeout: float | None = STALL_TIMEOUT) -> Stream:
         on_start = partial(self._gate.follow_stream, head, principal)
@@ -89,76 +75,88 @@ class EtcdApi:
 
     @v3("kv/put", evolve(_TXN, right=Right.WRITE, some_keys=True, label="put"))
     def _put(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, etcd.parse_put(body), etcd.Encoder.operation)
+        return self._execute(head, principal, body, requests.PutRequest, responses.of_put)
 
     @v3("kv/deleterange", Policy(Right.WRITE, Kind.DATA, "delete", MAX_JSON_BYTES, some_keys=True))
     def _delete(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, etcd.parse_delete(body), etcd.Encoder.operation)
+        return self._execute(head, principal, body, requests.DeleteRangeRequest, responses.of_delete)
 
     @v3("kv/txn", _TXN)
     def _txn(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, etcd.parse_txn(body), etcd.Encoder.operation)
+        return self._execute(head, principal, body, requests.TxnRequest, responses.of_txn)
 
     @v3("kv/compaction", ADMINISTER)
     def _compact(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, etcd.parse_compaction(body), etcd.Encoder.compaction)
+        return self._execute(head, principal, body, requests.CompactionRequest, responses.header_only)
 
     @v3("kv/history", ADMINISTER)
     def _resize_history(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, etcd.parse_history(body), etcd.Encoder.history)
+        return self._execute(head, principal, body, requests.HistoryRequest, responses.of_history)
 
     @v3("lease/grant", _LEASE)
     def _grant(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, etcd.parse_grant(body), etcd.Encoder.grant)
+        return self._execute(head, principal, body, requests.LeaseGrantRequest, responses.of_lease)
 
     @v3("lease/keepalive", _LEASE)
     def _keep_alive(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, etcd.parse_keep_alive(body), etcd.Encoder.keep_alive)
+        return self._execute(
+            head, principal, body, requests.LeaseKeepAliveRequest, responses.of_lease, json.encode_line
+        )
 
     @v3("lease/revoke kv/lease/revoke", _LEASE)
     def _revoke(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, etcd.parse_revoke(body), etcd.Encoder.revoke)
+        return self._execute(head, principal, body, requests.LeaseRevokeRequest, responses.header_only)
 
     @v3("lease/timetolive kv/lease/timetolive", _LEASE)
     def _time_to_live(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, etcd.parse_time_to_live(body), etcd.Encoder.time_to_live)
+        return self._execute(head, principal, body, requests.LeaseTimeToLiveRequest, responses.of_time_to_live)
 
     def _execute(
-        self, head: Head, principal: Principal, command: Command, encode: Callable[[etcd.Encoder, Any], bytes]
+        self,
+        head: Head,
+        principal: Principal,
+        body: bytes,
+        kind: type[requests.CommandRequest],
+        response_of: Callable[[responses.Header, Any], Mapping[str, object]],
+        encode: Callable[[Mapping[str, object]], bytes] = json.encode,
     ) -> Deferred[HttpResponse]:
-        """Serve a request that is one command.
-
-        :param encode: the method of the encoder for its result.
-        """
+        """Serve a request that is one command."""
 
         def respond(applied: Applied[Any]) -> HttpResponse:
-            return HttpResponse(200, JSON_HEADERS, encode(self._encoder(head), applied.result))
+            response = response_of(self._responder.header(applied.result.revision), applied.result)
+            if wants_native(head):
+                _extend(response, applied.result)
+            return HttpResponse(200, JSON_HEADERS, encode(response))
 
-        executing = self._store.execute(principal.client, command, **write_options(head))
+        executing = self._store.execute(principal.client, json.decode(kind, body).translate(), **write_options(head))
         return executing.addCallbacks(respond, principal.log_forbidden)
 
     @v3("kv/range", Policy(None, Kind.DATA, "range", MAX_JSON_BYTES))
     def range(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         """Serve ``kv/range``. Only a large response is sent in chunks."""
-        (request, stale), options = etcd.parse_range(body), read_options(head)
+        message, options = json.decode(requests.RangeRequest, body), read_options(head)
+        request, stale = message.translate(), message.serializable
         if request == Range(request.key) and not stale:
             return self._get(head, principal, request.key, options)
         stream = self._stream(head, principal)
-        stale_encoder: etcd.Encoder | None = None
+        stale_header: responses.Header | None = None
+
+        def encode(part: RangeResult, *, is_last: bool) -> bytes:
+            header: responses.Header = {**(stale_header or self._responder.header()), "revision": part.revision}
+            response = responses.of_range(header, part)
+            return json.encode_part(response, "kvs", is_first=not stream.started, is_last=is_last)
 
         def on_part(part: RangeResult) -> Awaitable[None]:
-            encoder = stale_encoder or self._encoder(head)
-            return stream.write(encoder.range_part(part, is_first=not stream.started))
+            return stream.write(encode(part, is_last=False))
 
         def read(_caught_up: None = None) -> Deferred[Applied[RangeResult]]:
-            nonlocal stale_encoder
+            nonlocal stale_header
             if stale:  # before the read, so that the term is not newer than the data
-                stale_encoder = self._encoder(head, stale=True)
+                stale_header = self._responder.header(stale=True)
             return self._store.range(principal.client, request, stale=stale, on_part=on_part, **options)
 
         def finish(applied: Applied[RangeResult]) -> bytes:
-            encoder = stale_encoder or self._encoder(head)
-            return encoder.range_end(applied.result) if stream.started else encoder.operation(applied.result)
+            return encode(applied.result, is_last=True)
 
         reading = self._store.catch_up(options.get("timeout")).addCallback(read) if stale else read()
         return stream.respond(reading.addCallbacks(finish, principal.log_forbidden))
@@ -167,24 +165,25 @@ class EtcdApi:
         def respond(found: tuple[KeyValue | None, int, int]) -> Response:
             kv, revision, _ = found
             result = RangeResult(revision, () if kv is None else (kv,))
-            return HttpResponse(200, JSON_HEADERS, self._encoder(head).operation(result))
+            return _response(responses.of_range(self._responder.header(revision), result))
 
         return self._store.get(principal.client, key, **options).addCallbacks(respond, principal.log_forbidden)
 
     @v3("lease/leases kv/lease/leases", _LEASE)
     def leases(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         """Serve ``lease/leases``."""
-        etcd.parse_empty(body)
+        json.decode(requests.EmptyRequest, body)
         options, stream = read_options(head), self._stream(head, principal)
 
         async def write() -> bytes:
             revision, ids = await self._store.leases(**options)
-            for part, is_last in self._encoder(head).leases(revision, ids):
-                if is_last:
-                    break
-                await stream.write(part)
+            parts = responses.of_leases(self._responder.header(revision), ids)
+            part = next(parts)
+            for following in parts:
+                await stream.write(json.encode_part(part, "leases", is_first=not stream.started, is_last=False))
                 await self._turns.wait(principal.client.name)
-            return part
+                part = following
+            return json.encode_part(part, "leases", is_first=not stream.started, is_last=True)
 
         return stream.respond(Deferred.fromCoroutine(write()))
 
@@ -193,20 +192,20 @@ class EtcdApi:
     @v3("watch", Policy(Right.READ, Kind.WATCH, "watch", MAX_JSON_BYTES, some_keys=True))
     def watch(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         """Serve ``watch``, until the client disconnects or a watch fails."""
-        requests, timeout = etcd.parse_watch(body), read_options(head).get("timeout")
+        watches, timeout = json.decode_watches(body), read_options(head).get("timeout")
         stream = self._stream(head, principal, timeout=None)
-        watching = Deferred.fromCoroutine(self._watch(head, principal, requests, timeout, stream))
+        watching = Deferred.fromCoroutine(self._watch(head, principal, watches, timeout, stream))
         return stream.respond(watching.addErrback(principal.log_forbidden))
 
     async def _watch(
-        self, head: Head, principal: Principal, requests: list[etcd.WatchRequest], timeout: float | None, stream: Stream
+        self, head: Head, principal: Principal, watches: dict[int, Watch], timeout: float | None, stream: Stream
     ) -> bytes:
         """Write the messages of some watches, and return the last one. Either all watches are opened, or none."""
-        encoder = partial(self._encoder, head, stale=True)
+        responder = self._responder
         with ExitStack() as cleanup:
             watchers: dict[int, Watcher] = {}
-            first_messages: list[bytes] = []
-            for request, watch_id in requests:
+            first_messages: list[responses.WatchResponse] = []
+            for watch_id, request in watches.items():
                 if first_messages and self._store.watches >= _MAX_WATCHES:
                     raise Overloaded("watches", _MAX_WATCHES)
                 try:
@@ -214,14 +213,14 @@ class EtcdApi:
                 except DomainError as error:
                     if error.reason != "invalid_range" or wants_native(head):
                         raise
-                    first_messages.append(encoder().watch_of_nothing(await self._revision(timeout)))
+                    first_messages.append(await responder.watch_refused(responses.EMPTY_RANGE))
                 else:
                     cleanup.callback(watcher.close)
-                    first_messages.append(encoder().watch_created(watcher.revision, watch_id))
+                    first_messages.append(responder.watch_created(watch_id, watcher))
             while first_messages:
-                await stream.write(first_messages.pop(0))
+                await stream.write(json.encode_line(first_messages.pop(0)))
             lock = DeferredLock()
-            tasks = [Deferred.fromCoroutine(_follow(*each, stream, lock, encoder)) for each in watchers.items()]
+            tasks = [Deferred.fromCoroutine(_follow(*each, stream, lock, responder)) for each in watchers.items()]
             for task in tasks:
                 cleanup.callback(task.cancel)
             try:
@@ -232,15 +231,12 @@ class EtcdApi:
                     return b'{"error":%b}\n' % self._errors.response(error, head).body.strip()
         return b""
 
-    def _revision(self, timeout: float | None) -> Deferred[int]:
-        return self._node.read_state(lambda machine: machine.revision, timeout, linearizable=False)
-
     # The cluster
 
     @direct("GET HEAD", "/version", evolve(HEALTH, body=_TINY))  # Patroni sends "{}"
     def version(self, _head: Head, _principal: Principal, _body: bytes) -> Deferred[HttpResponse]:
         """Serve ``GET /version``."""
-        return _json(_VERSIONS)
+        return succeed(HttpResponse(200, JSON_HEADERS, _VERSIONS))
 
     @v3("cluster/member/list", evolve(HEALTH, body=_TINY))
     def members(self, head: Head, _principal: Principal, body: bytes) -> Deferred[HttpResponse]:
@@ -249,62 +245,31 @@ class EtcdApi:
         Patroni asks for the list before it authenticates. So an unknown client gets the URLs for clients, and nothing
         else.
         """
-        etcd.parse_empty(body)
-        members = [member for _, member in sorted(self._node.membership.members.items())]
-        if not members:
+        json.decode(requests.EmptyRequest, body)
+        response = self._responder.members()
+        if not response["members"]:
             raise ApiError(503, "not_ready", self._node.metrics().not_ready, {b"retry-after": b"1"})
         if self._gate.identify(head) is None:
-            urls = [self._urls("client", each.client_address) for each in members if each.client_address]
-            return _json(to_json({"header": {}, "members": [{"clientURLs": each} for each in urls]}))
-        return _json(self._encoder(head).message({"members": [self._member(each) for each in members]}))
-
-    def _member(self, member: Member) -> dict[str, object]:
-        return {
-            "ID": member.node_id,
-            "name": member.name,
-            "peerURLs": self._urls("peer", member.peer_address),
-            "clientURLs": self._urls("client", member.client_address),
-            "isLearner": member.node_id in self._node.learner_ids,
-        }
-
-    def _urls(self, listener: str, address: str) -> list[str]:
-        return [f"{'https' if listener in self._secure else 'http'}://{address}"] if address else []
+            urls = [member["clientURLs"] for member in response["members"]]
+            response = {"header": {}, "members": [{"clientURLs": each} for each in urls if each]}
+        return succeed(_response(response))
 
     @v3("maintenance/status", evolve(STATUS, body=_TINY))
     def status(self, head: Head, _principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         """Serve ``maintenance/status``."""
-        etcd.parse_empty(body)
-
-        def read(machine: Any) -> HttpResponse:
-            metrics = self._node.metrics()
-            fields = {
-                "version": etcd.SERVER_VERSION,
-                "dbSize": max(1, machine.memory_bytes),  # clients expect the field, also of an empty store
-                "leader": metrics.leader_id,
-                "raftIndex": metrics.commit_index,
-                "raftTerm": metrics.term,
-                "raftAppliedIndex": metrics.last_applied,
-                "errors": [] if metrics.leader_id else ["etcdserver: no leader"],
-                "dbSizeInUse": max(1, machine.memory_bytes),
-                "isLearner": metrics.node_id in self._node.learner_ids,
-            }
-            return HttpResponse(200, JSON_HEADERS, self._encoder(head).message(fields, machine.revision))
-
-        return self._node.read_state(read, read_options(head).get("timeout"), linearizable=False)
+        json.decode(requests.EmptyRequest, body)
+        return self._responder.status(read_options(head).get("timeout")).addCallback(_response)
 
     @v3("auth/authenticate", Policy(None, Kind.PUBLIC, "other", _TINY, public=True))
     def authenticate(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        """Serve ``auth/authenticate``.
-
-        The password is the client's token, and is returned as it is. So it works at every node, and after restarts.
-        """
-        name, password = etcd.parse_authenticate(body)
-        self._gate.check_password(principal, name, password)
-        return _json(self._encoder(head).message({"token": password.strip()}))
+        """Serve ``auth/authenticate``."""
+        request = json.decode(requests.AuthenticateRequest, body)
+        self._gate.check_password(principal, request.name, request.password)
+        return succeed(_response(self._responder.authenticated(request.password)))
 
 
 async def _follow(
-    watch_id: int, watcher: Watcher, stream: Stream, lock: DeferredLock, encoder: Callable[[], etcd.Encoder]
+    watch_id: int, watcher: Watcher, stream: Stream, lock: DeferredLock, responder: responses.Responder
 ) -> None:
     """Write the messages of one watch, until it is compacted.
 
@@ -312,7 +277,7 @@ async def _follow(
     """
 
     def send(changes: Changes) -> Awaitable[None]:
-        return stream.write(encoder().watch_changes(changes, watch_id))
+        return stream.write(json.encode_line(responder.watch_changes(watch_id, changes)))
 
     try:
         await watcher.forward(send, lock)
@@ -320,7 +285,7 @@ async def _follow(
         if error.reason != "compacted":
             raise
         async with lock:
-            await stream.write(encoder().watch_compacted(error.details["oldest"], watch_id))
+            await stream.write(json.encode_line(responder.watch_canceled(watch_id, error.details["oldest"])))
 
 
 def _first_error(failure: Failure) -> Failure:
@@ -328,5 +293,16 @@ def _first_error(failure: Failure) -> Failure:
     return failure.value.subFailure
 
 
-def _json(body: bytes) -> Deferred[HttpResponse]:
-    return succeed(HttpResponse(200, JSON_HEADERS, body))
+def _response(response: Mapping[str, object]) -> HttpResponse:
+    return HttpResponse(200, JSON_HEADERS, json.encode(response))
+
+
+def _extend(response: Any, result: object) -> None:
+    """Add the fields that etcd does not have."""
+    if isinstance(result, PutResult):
+        response.update(create_revision=result.create_revision, version=result.version)
+    elif isinstance(result, TxnResult):
+        for operation, each in zip(response["responses"], result.results, strict=True):
+            _extend(next(iter(operation.values())), each)
+    else:
+        response["deleted"] = getattr(result, "deleted", 0)

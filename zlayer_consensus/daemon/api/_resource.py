@@ -12,6 +12,7 @@ from twisted.web.resource import IResource, Resource
 
 from ...admission import Kind, Turns
 from ...config import ConsensusConfig
+from ...etcd.responses import Responder
 from ...kv import KeyValueMachine, KeyValueService, Right
 from ...node import ConsensusNode
 from ...web import Head, LimitedSite, Response, Route
@@ -77,7 +78,8 @@ def client_resource(
     if isinstance(machine, KeyValueMachine):
         store = store or KeyValueService(node, turns)
         router.add(KeyValueApi(store))
-        router.add(EtcdApi(node, store, gate, errors, clock, turns, components.certificates.keys()))
+        responder = Responder(node, components.certificates.keys())
+        router.add(EtcdApi(node, store, gate, errors, clock, turns, responder))
     else:
         for api in (KeyValueApi, EtcdApi):
             router.refuse(api, "this node does not run the key-value store")
