@@ -42,9 +42,6 @@ from ._validation import validate
 from ._watches import Watcher, Watches
 
 _DEFAULT_TIMEOUT: Final = 5.0
-_MAX_FREEING_BYTES: Final = 16 << 10
-"""The largest command that is accepted with full disks; every single deletion is smaller. A large transaction could
-overflow the reserve of the log, which stops the node."""
 
 
 class KeyValueService:
@@ -130,7 +127,7 @@ class KeyValueService:
                 sequence=sequence,
                 timeout=seconds,
                 forward=forward,
-                frees_space=len(data) <= _MAX_FREEING_BYTES and frees_space(command),
+                frees_space=frees_space(command),
             )
 
         if session and client is not ANYBODY:

@@ -59,6 +59,9 @@ T = TypeVar("T")
 
 _CHECK_BYTES = 16 << 10
 """The size of the entry that proves that writes work: more than a jumbo frame."""
+_MAX_FREEING_BYTES = 16 << 10
+"""The largest command that is accepted with full disks. A large one could overflow the log's reserve, which stops the
+node."""
 
 
 class _Random(Protocol):
@@ -410,8 +413,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :param timeout: seconds, a day at most; by default ``proposal_timeout``.
         :param forward: whether a follower sends the command to the leader; by default ``forward_proposals``.
         :param frees_space: whether the command makes the state smaller. While the disks of a majority are full, all
-            other commands fail with ``OutOfSpace``. Such a command must be small, because it is written to the log's
-            reserve, and a node stops if that overflows.
+            other commands fail with ``OutOfSpace``. So does one that is encoded in more than 16 KiB.
         :raises DomainError: if ``apply`` raised it. The command was applied, and this is its result.
         :raises NotLeader: this call has done nothing. The same is true for ``Overloaded``, ``OutOfSpace``,
             ``ProposalTooLarge``, ``TransferInProgress``, ``ConversionError``, ``SessionSequenceReused`` and
@@ -435,6 +437,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             payload = self._encode(request)
             self._node.release.check_command(request, parts.core.settled_membership)
             parts.command_check.check(request, session, sequence)
+            frees_space = frees_space and len(payload) <= _MAX_FREEING_BYTES
             entry = NewEntry(payload, EntryKind.COMMAND, session, sequence, frees_space)
             proposal = parts.proposals.submit(entry, timeout)
             if not (self._forward if forward is None else forward):
