@@ -131,31 +131,10 @@ class KeyValueService:
             )
 
         if session and client is not ANYBODY:
-            applied = self._check_session(client, session, timeout, forward).addCallback(propose)
+            applied = check_session(self._node, client, session, timeout or self._timeout, forward).addCallback(propose)
         else:
             applied = propose(timeout)
         return applied.addCallback(_decoded, client)
-
-    def _check_session(
-        self, client: Client, session: int, timeout: float | None, forward: bool | None
-    ) -> Deferred[float | None]:
-        """Check that a session belongs to a client; fires with what is left of the timeout."""
-        started, waited = self._clock.seconds(), False
-
-        def check(owner: str | None) -> float | None:
-            if owner != client.name:
-                raise SessionExpired(session)
-            if not waited:
-                return timeout
-            seconds = timeout or self._timeout
-            left = started + seconds - self._clock.seconds()
-            if left <= 0:
-                raise DeadlineExceeded("the check of the session", seconds)
-            return left
-
-        checking = self._node.session_owner(session, timeout=timeout, forward=forward)
-        waited = not checking.called
-        return checking.addCallback(check)
 
     # Reads
 
@@ -268,6 +247,28 @@ class KeyValueService:
             )
 
         return self.catch_up(timeout).addCallback(start)
+
+
+def check_session(
+    node: ConsensusNode, client: Client, session: int, timeout: float, forward: bool | None = None
+) -> Deferred[float]:
+    """Check that a session belongs to a client; fires with what is left of the timeout.
+
+    :raises SessionExpired: if it does not.
+    """
+    started, waited = node.clock.seconds(), False
+
+    def check(owner: str | None) -> float:
+        if owner != client.name:
+            raise SessionExpired(session)
+        left = started + timeout - node.clock.seconds() if waited else timeout
+        if left <= 0:
+            raise DeadlineExceeded("the check of the session", timeout)
+        return left
+
+    checking = node.session_owner(session, timeout=timeout, forward=forward)
+    waited = not checking.called
+    return checking.addCallback(check)
 
 
 def _need(client: Client, right: Right, part: Range | Compare | Delete | Put | Watch) -> None:

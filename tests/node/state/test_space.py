@@ -170,6 +170,7 @@ class FullDiskTests(SynchronousTestCase):
         c.run(30.0, 0.05)
         leader = c.leader()
         self.assertIsInstance(c.error(leader.propose(["set", "x", ""])), OutOfSpace)
+        self.assertIsInstance(c.error(leader.propose(["delete", "k" * (16 << 10)], frees_space=True)), OutOfSpace)
         self.assertIsInstance(c.error(leader.register_session()), OutOfSpace)
         self.assertGreater(sum(node.metrics().full for node in c.nodes.values()), 1)
         for node in c.nodes.values():
