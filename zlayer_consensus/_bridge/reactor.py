@@ -14,13 +14,13 @@ import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, TypeVar, cast, overload
 from weakref import WeakSet
 
 from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.internet.error import ConnectionDone
 from twisted.internet.pollreactor import PollReactor
-from twisted.logger import LogEvent, formatEvent, globalLogPublisher
+from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogPublisher
 from twisted.python import threadable
 from twisted.python.failure import Failure
 
@@ -160,7 +160,7 @@ class PrivateReactor(PollReactor):
     def _run_loop(self) -> None:
         # Running a reactor declares its thread to be Twisted's I/O thread, but the program may have its own.
         self.callWhenRunning(setattr, threadable, "ioThread", threadable.ioThread)
-        globalLogPublisher.addObserver(self._forward_event)
+        globalLogPublisher.addObserver(cast(ILogObserver, self._forward_event))
         self.run(installSignalHandlers=False)
 
     def _forward_event(self, event: LogEvent) -> None:

@@ -1,1 +1,7 @@
 """The public names. Each is loaded when it is first used."""
+
+from ._client import Client as Client
+from ._client import Election as Election
+from ._client import Lease as Lease
+from ._client import Lock as Lock
+from ._client import WatchStream as WatchStream

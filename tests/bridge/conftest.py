@@ -1,0 +1,21 @@
+from collections.abc import Iterator
+
+import pytest
+
+from tests.kits.served_node import served
+from zlayer_consensus import blocking, kv
+
+
+@pytest.fixture(scope="package")
+def address() -> Iterator[str]:
+    """The client address of a key-value store."""
+    with served(kv.APPLICATION) as address:
+        yield address
+
+
+@pytest.fixture
+def client(address: str) -> Iterator[blocking.Client]:
+    """A client of the store, which is empty."""
+    with blocking.Client([address], timeout=60) as client:
+        client.delete_prefix("")
+        yield client

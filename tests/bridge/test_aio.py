@@ -1,0 +1,121 @@
+"""The client for asyncio, with a real node. mypy checks the types that are asserted here."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import assert_type
+
+import pytest
+
+from zlayer_consensus import aio, blocking, kv
+from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus.errors import LockLost
+
+
+def in_event_loop(test: Callable[[aio.Client], Awaitable[None]]) -> Callable[[str, blocking.Client], None]:
+    """Run a test with a client of an empty store."""
+
+    def run(address: str, client: blocking.Client) -> None:
+        async def main() -> None:
+            async with asyncio.timeout(60), aio.Client([address]) as client:
+                await test(client)
+
+        asyncio.run(main())
+
+    return run
+
+
+def block_until(function: Callable[[], object]) -> None:
+    """Keep the event loop from running until a condition holds, so that a result is on its way to a task."""
+    while not private_reactor().call(function):
+        pass
+
+
+@in_event_loop
+async def test_keys_leases_and_elections_work(client: aio.Client) -> None:
+    async with client.lease() as lease:
+        await asyncio.gather(*(client.put(f"k{number}", "", lease=lease.id) for number in range(3)))
+        assert [each.key async for each in client.scan()] == [b"k0", b"k1", b"k2"]
+    assert assert_type(await client.get("k0"), kv.KeyValue | None) is None
+    assert not assert_type(await client.execute(kv.Range("k1")), kv.RangeResult).kvs
+    election = client.election("leader")
+    lock = await election.campaign("me")
+    leader = await anext(election.observe())
+    assert leader is not None and (leader.value, leader.create_revision) == (b"me", lock.token)
+
+
+@in_event_loop
+async def test_argument_that_is_changed_after_the_call_is_not_written(client: aio.Client) -> None:
+    operations = [kv.Put("before", "")]
+    writing = asyncio.create_task(client.txn(success=operations))
+    operations.append(kv.Put("after", ""))
+    await writing
+    assert [each.key async for each in client.scan()] == [b"before"]
+
+
+@in_event_loop
+async def test_cancelled_read_of_a_watch_loses_no_event(client: aio.Client) -> None:
+    async with client.watch("key") as watch:
+        revision = (await client.put("key", "value")).revision
+        reading = asyncio.create_task(watch.read())
+        await asyncio.sleep(0)
+        block_until(lambda: watch._target.revision == revision)
+        reading.cancel()
+        await asyncio.wait([reading])
+        assert reading.cancelled() and watch.revision == revision - 1
+        assert (await anext(watch)).kv.value == b"value"
+
+
+@in_event_loop
+async def test_cancellation_leaves_no_lock_behind(client: aio.Client) -> None:
+    async def hold(lock: aio.Lock) -> None:
+        async with lock:
+            await asyncio.Event().wait()
+
+    async with client.watch("lock/", prefix=True) as watch:
+        just_acquired = client.lock("lock", ttl=600)
+        task = asyncio.create_task(hold(just_acquired))
+        await asyncio.sleep(0)
+        block_until(lambda: just_acquired.held)
+        task.cancel()
+        await anext(watch), await anext(watch)
+        holder = asyncio.create_task(hold(client.lock("lock", ttl=600)))
+        await anext(watch)
+        waiter = asyncio.create_task(hold(client.lock("lock", ttl=600)))
+        await anext(watch)
+        for each in (waiter, holder):
+            each.cancel()
+            await anext(watch)
+    assert not (await client.range()).kvs
+
+
+@in_event_loop
+async def test_run_cancels_its_work_when_the_lock_is_lost(client: aio.Client) -> None:
+    async def work(lock: aio.Lock) -> None:
+        await client.delete(lock.key)
+        await asyncio.Event().wait()
+
+    with pytest.raises(LockLost, match="deleted"):
+        await client.lock("lock").run(work)
+    lock = await client.lock("lock").acquire()
+    assert assert_type(await lock.run(lambda lock: asyncio.sleep(0, lock.held)), bool)
+    with pytest.raises(LockLost, match="no longer held"):
+        await lock.run(work)
+
+
+@in_event_loop
+async def test_cancelled_run_keeps_the_lock_until_its_work_has_ended(client: aio.Client) -> None:
+    started, seen = asyncio.Event(), []
+
+    async def work(lock: aio.Lock) -> None:
+        try:
+            started.set()
+            await asyncio.Event().wait()
+        finally:
+            seen.append((await client.txn([lock.guard])).succeeded)
+
+    running = asyncio.create_task(client.lock("lock").run(work))
+    await started.wait()
+    running.cancel()
+    await asyncio.wait([running])
+    assert running.cancelled() and seen == [True]
+    assert not (await client.range()).kvs

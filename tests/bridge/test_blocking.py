@@ -1,0 +1,117 @@
+"""The blocking client, with a real node. mypy checks the types that are asserted here."""
+
+import threading
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from typing import assert_type
+
+import pytest
+
+from zlayer_consensus import blocking, kv
+from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus.errors import ClientClosed, DeadlineExceeded, LeaseLost, LockLost, RequestRefused
+
+
+def test_keys_are_written_read_and_scanned(client: blocking.Client) -> None:
+    keys = [b"k%03d" % number for number in range(70)]
+    assert assert_type(client.txn(success=[kv.Put(key, "é") for key in keys]), kv.TxnResult).succeeded
+    found = assert_type(client.get("k000"), kv.KeyValue | None)
+    assert found is not None and found.value == "é".encode()
+    assert [assert_type(each.key, bytes) for each in client.scan("k")] == keys
+    assert assert_type(client.execute(kv.Delete("k000")), kv.DeleteResult).deleted == 1
+    with pytest.raises(TypeError):
+        client.put("key", 5)  # type: ignore[arg-type]
+
+
+def test_wrong_arguments_are_refused_by_the_constructor() -> None:
+    with pytest.raises(TypeError, match="not one string"):
+        blocking.Client("127.0.0.1:1")
+
+
+def test_threads_share_a_client_and_a_lock_excludes_them(client: blocking.Client) -> None:
+    def count(_: int) -> None:
+        with client.lock("counter") as lock:
+            found = client.get("count")
+            assert client.txn([lock.guard], [kv.Put("count", (found.value if found else b"") + b"x")]).succeeded
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(count, range(12)))
+    assert [each.value for each in client.scan()] == [b"x" * 12]
+
+
+def test_block_of_a_lost_lock_or_lease_ends_with_an_error(client: blocking.Client) -> None:
+    with pytest.raises(LockLost), client.lock("lock") as lock:
+        assert assert_type(lock.held, bool)
+        client.delete(lock.key)
+        assert isinstance(lock.when_ended(), LockLost)
+        assert not lock.held
+    with pytest.raises(LeaseLost), client.lease() as lease:
+        lease.abandon()
+        assert not lease.alive
+
+
+def test_held_reads_the_clock_while_the_reactor_is_stuck(client: blocking.Client) -> None:
+    reactor, stuck, resume = private_reactor(), threading.Event(), threading.Event()
+    lock, seconds = client.lock("lock", ttl=60).acquire(), reactor.seconds
+
+    def stick() -> None:
+        stuck.set()
+        resume.wait()
+
+    reactor.post(stick)
+    stuck.wait()
+    try:
+        assert lock.held
+        reactor.seconds = lambda: seconds() + 60
+        assert not lock.held
+    finally:
+        reactor.seconds = seconds
+        resume.set()
+
+
+def test_closing_the_client_does_not_release_a_lock_in_use(address: str, client: blocking.Client) -> None:
+    with blocking.Client([address]) as holder:
+        lock = holder.lock("lock", ttl=60).acquire()
+    assert not lock.held
+    with pytest.raises(DeadlineExceeded):
+        client.lock("lock", timeout=0).acquire()
+    with pytest.raises(ClientClosed):
+        holder.get("key")
+
+
+def test_release_from_another_thread_ends_the_wait_for_a_lock(client: blocking.Client) -> None:
+    with client.lock("lock"), client.watch("lock/", prefix=True) as watch, ThreadPoolExecutor(1) as pool:
+        waiter = client.lock("lock")
+        waiting = pool.submit(waiter.acquire)
+        next(watch)
+        waiter.release()
+        assert isinstance(waiting.exception(), CancelledError)
+
+
+def test_watch_delivers_each_event_once_and_ends_when_another_thread_closes_it(client: blocking.Client) -> None:
+    with client.watch("", prefix=True) as watch, ThreadPoolExecutor(1) as pool:
+        revision = client.txn(success=[kv.Put("a", ""), kv.Put("b", ""), kv.Put("c", "")]).revision
+        assert (next(watch).kv.key, watch.revision) == (b"a", revision - 1)
+        assert ([each.kv.key for each in watch.read()], watch.revision) == ([b"b", b"c"], revision)
+        rest = pool.submit(list, watch)
+        watch.close()
+        assert rest.result() == []
+
+
+def test_watch_is_closed_when_nothing_refers_to_it(address: str, client: blocking.Client) -> None:
+    revision = client.put("key", "").revision
+    with blocking.Client([address], max_watches=1) as limited:
+        for _ in range(3):
+            for _event in limited.watch("key", start_revision=revision):
+                break
+        with limited.watch("key"), pytest.raises(RequestRefused, match="has 1 watches"):
+            limited.watch("key").start()
+
+
+def test_election_is_observed(client: blocking.Client) -> None:
+    election = client.election("leader")
+    leaders = (each and each.value for each in client.election("leader").observe())
+    assert next(leaders) is None
+    assert assert_type(election.campaign("me"), blocking.Lock).held and election.is_leader
+    assert next(leaders) == b"me"
+    election.resign()
+    assert next(leaders) is None

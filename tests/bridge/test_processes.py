@@ -1,0 +1,112 @@
+"""Programs with a blocking client fork, are interrupted, and end."""
+
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from textwrap import dedent
+
+import pytest
+
+from tests import ROOT
+from zlayer_consensus import blocking
+
+pytestmark = pytest.mark.slow
+
+PREAMBLE = """
+import atexit, gc, os, signal, sys, threading
+from zlayer_consensus import blocking
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background inherits SIG_IGN
+client = blocking.Client([sys.argv[1]], timeout=60)
+"""
+
+
+@contextmanager
+def started(program: str, address: str) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-W", "ignore:This process", "-c", PREAMBLE + dedent(program), address]
+    with subprocess.Popen(command, cwd=ROOT, text=True, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def output_of(program: str, address: str) -> list[str]:
+    """Run a program, which must end by itself and without complaints, and return the lines that it prints."""
+    with started(program, address) as process:
+        printed, errors = process.communicate(timeout=120)
+    assert (process.returncode, errors) == (0, "")
+    return printed.splitlines()
+
+
+def test_forked_child_uses_the_client_and_leaves_the_rest_to_the_parent(address: str, client: blocking.Client) -> None:
+    program = """
+        def sockets():
+            links = [f"/dev/fd/{each}" for each in os.listdir("/dev/fd")]
+            return sum(os.path.exists(each) and stat.S_ISSOCK(os.stat(each).st_mode) for each in links[3:])
+
+        import stat
+        with client.lock("lock", ttl=600) as lock, client.watch("by/", prefix=True) as watch:
+            client.put("first", "")
+            print(sockets() > 0, flush=True)
+            if not os.fork():
+                print(sockets())
+                for use in (lambda: lock.held, lock.release, lock.lease.revoke, watch.read):
+                    try:
+                        use()
+                    except RuntimeError as error:
+                        print("stay with the parent" in str(error))
+                client.put("by/child", "")
+                client.close()
+                gc.collect()
+                sys.exit(0)
+            print(os.wait()[1])
+            client.put("by/parent", "")
+            print(next(watch).kv.key, next(watch).kv.key, client.txn([lock.guard]).succeeded)
+    """
+    assert output_of(program, address) == ["True", "0", *["True"] * 4, "0", "b'by/child' b'by/parent' True"]
+
+
+def test_program_ends_without_close_and_its_lock_is_left_to_expire(address: str, client: blocking.Client) -> None:
+    program = """
+        def wait():
+            with client.lock("lock", ttl=600):
+                pass
+
+        print(threading.active_count())
+        atexit.register(client.put, "at exit", "")
+        client.lock("lock", ttl=600).acquire()
+        watch = client.watch("lock/", prefix=True).start()
+        threading.Thread(target=wait, daemon=True).start()
+        next(watch)
+        threading.Thread(target=watch.read, daemon=True).start()
+        loaded = ("twisted.internet.reactor", "zlayer_consensus.node", "zlayer_consensus.raft")
+        print([name for name in loaded if name in sys.modules])
+    """
+    assert output_of(program, address) == ["1", "[]"]
+    assert [each.key[:5] for each in client.scan()] == [b"at ex", b"lock/", b"lock/"]
+
+
+def test_ctrl_c_ends_a_wait_and_a_block_and_leaves_no_key(address: str, client: blocking.Client) -> None:
+    program = """
+        with client, client.lock("outer", ttl=600), client.lock("inner", ttl=600):
+            pass
+    """
+    with client.lock("inner") as lock, client.watch("inner/", prefix=True) as watch, started(program, address) as other:
+        next(watch)
+        other.send_signal(signal.SIGINT)
+        assert other.communicate(timeout=60)[1].endswith("KeyboardInterrupt\n")
+        assert [each.key for each in client.scan()] == [lock.key]
+
+
+def test_gevent_is_refused(address: str) -> None:
+    program = """
+        import types
+        sys.modules["gevent.monkey"] = types.SimpleNamespace(is_module_patched=lambda name: name == "threading")
+        try:
+            client.get("key")
+        except RuntimeError as error:
+            print(str(error).split(",")[0])
+    """
+    assert output_of(program, address) == ["gevent has replaced threads by greenlets"]

@@ -1,0 +1,46 @@
+"""The interfaces without Twisted have the names and parameters of the one with it."""
+
+import inspect
+from typing import Any
+
+import pytest
+
+from zlayer_consensus import aio, blocking, client
+
+ADMINISTRATION = {
+    *("add_member", "promote_member", "move_member", "replace_member", "remove_member", "members"),
+    *("at", "backup", "check_writes", "cluster", "snapshot", "status", "transfer"),
+}
+CLASSES: dict[str, tuple[type, set[str]]] = {
+    "Client": (client.ConsensusClient, ADMINISTRATION),
+    "WatchStream": (client.WatchStream, set()),
+    "Lease": (client.Lease, set()),
+    "Lock": (client.Lock, set()),
+    "Election": (client.Election, set()),
+}
+"""For each class its original, and what it leaves out."""
+
+
+def parameters(function: Any, without: tuple[str, ...] = ()) -> list[tuple[object, ...]]:
+    found = inspect.signature(function).parameters.values()
+    return [(each.name, each.kind, each.default) for each in found if each.name not in without]
+
+
+@pytest.mark.parametrize("module", [blocking, aio])
+@pytest.mark.parametrize("name", CLASSES)
+def test_class_has_the_methods_and_parameters_of_its_original(module: Any, name: str) -> None:
+    ours, (original, left_out) = getattr(module, name), CLASSES[name]
+    if ours is blocking.Lock:
+        left_out = {"run"}  # a thread cannot be cancelled
+    names = {each for each in dir(original) if not each.startswith("_")}
+    assert names - set(dir(ours)) == left_out
+    for each in names - left_out:
+        if inspect.isfunction(getattr(original, each)):
+            assert parameters(getattr(ours, each)) == parameters(getattr(original, each)), each
+
+
+@pytest.mark.parametrize("module", [blocking, aio])
+@pytest.mark.parametrize("name", [name for name in CLASSES if name.endswith("Client")])
+def test_client_takes_the_arguments_of_its_original(module: Any, name: str) -> None:
+    original, _ = CLASSES[name]
+    assert parameters(getattr(module, name)) == parameters(original, without=("reactor", "clock", "agent"))

@@ -1,0 +1,126 @@
+"""Methods that pass their calls on to a Twisted object, and keep its signatures, types and docstrings."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from copy import deepcopy
+from functools import partial, wraps
+from typing import Any, Concatenate, Generic, Never, ParamSpec, Self, TypeVar
+
+from .reactor import PrivateReactor
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+_Target = TypeVar("_Target")
+_Proxy = TypeVar("_Proxy")
+
+
+class Proxy(Generic[_Target]):
+    """Stands for a Twisted object on the private reactor."""
+
+    def __init__(self, reactor: PrivateReactor, target: _Target) -> None:
+        self._reactor = reactor
+        self._target = target
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self
+
+
+class Attribute(Generic[_T]):
+    """An attribute or property of the target. It is read in the caller's thread, and so never waits for the reactor."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, proxy: Any, owner: type | None = None) -> _T:
+        value: Any = self
+        if proxy is not None:
+            proxy._reactor.check_process()
+            value = getattr(proxy._target, self._name)
+        return value  # type: ignore[no-any-return]
+
+    def __set__(self, proxy: Any, value: Never) -> None:
+        raise AttributeError(f"{self._name} is read-only")
+
+
+def bind(method: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> Callable[[], _T]:
+    """Return a call with copies of its arguments: the caller may change them before the reactor gets to it."""
+    return partial(method, *deepcopy(args), **deepcopy(kwargs))
+
+
+def blocking_method(original: Callable[Concatenate[Any, _P], Awaitable[_T]]) -> Callable[Concatenate[Any, _P], _T]:
+    """Return a method for a :class:`Proxy`, which calls that of its target and blocks until the result is there."""
+
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return self._reactor.call(bind(getattr(self._target, original.__name__), *args, **kwargs))
+
+    return _like(original, method)
+
+
+def async_method(
+    original: Callable[Concatenate[Any, _P], Awaitable[_T]],
+) -> Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]]:
+    """Like :func:`blocking_method`, for asyncio. The arguments are copied at the call, not when it is awaited."""
+
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return self._reactor.acall(bind(getattr(self._target, original.__name__), *args, **kwargs))
+
+    return _like(original, method)
+
+
+def blocking_iterator(
+    original: Callable[Concatenate[Any, _P], AsyncIterator[_T]], batch: int = 1
+) -> Callable[Concatenate[Any, _P], Iterator[_T]]:
+    """Like :func:`blocking_method`, for an asynchronous generator.
+
+    :param batch: how many items to wait for with each call into the reactor.
+    """
+
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Iterator[_T]:
+        reactor, source = self._reactor, getattr(self._target, original.__name__)(*args, **kwargs)
+        while items := reactor.call(lambda: _take(source, batch)):
+            yield from items
+
+    return _like(original, method)
+
+
+def async_iterator(
+    original: Callable[Concatenate[Any, _P], AsyncIterator[_T]], batch: int = 1
+) -> Callable[Concatenate[Any, _P], AsyncIterator[_T]]:
+    """Like :func:`blocking_iterator`, for asyncio."""
+
+    async def method(self: Any, /, *args: Any, **kwargs: Any) -> AsyncIterator[_T]:
+        reactor, source = self._reactor, getattr(self._target, original.__name__)(*args, **kwargs)
+        while items := await reactor.acall(lambda: _take(source, batch)):
+            for item in items:
+                yield item
+
+    return _like(original, method)
+
+
+def factory_method(
+    original: Callable[Concatenate[Any, _P], _Target], proxy: Callable[[PrivateReactor, _Target], _Proxy]
+) -> Callable[Concatenate[Any, _P], _Proxy]:
+    """Return a method that puts a proxy around a new object. The original may only construct it: it runs at once."""
+
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> _Proxy:
+        return proxy(self._reactor, getattr(self._target, original.__name__)(*args, **kwargs))
+
+    return _like(original, method)
+
+
+async def _take(source: AsyncIterator[Any], count: int) -> list[Any]:
+    items = []
+    async for item in source:
+        items.append(item)
+        if len(items) == count:
+            break
+    return items
+
+
+def _like(original: Callable[..., object], method: Any) -> Callable[..., Any]:
+    """Give a method the name, docstring and parameters of another, for ``help`` and for mocks."""
+    wraps(original, assigned=("__name__", "__doc__"))(method)
+    method.__signature__ = inspect.signature(original).replace(return_annotation=inspect.Signature.empty)
+    return method  # type: ignore[no-any-return]

@@ -1,0 +1,171 @@
+"""The clients for programs with ordinary, blocking calls."""
+
+from __future__ import annotations
+
+from typing import Any, Self, overload
+
+from .. import client, kv
+from .._bridge.client import SCAN_BATCH, BaseClient, BaseElection, BaseLease, BaseLock, BaseWatchStream
+from .._bridge.methods import bind, blocking_iterator, blocking_method, factory_method
+from ..client import ConsensusClient
+from ..errors import ConsensusError
+
+
+class WatchStream(BaseWatchStream):
+    """A :class:`~zlayer_consensus.client.WatchStream` for ``with`` and ``for``.
+
+    A read that is interrupted loses no event. A watch that nothing refers to any more is closed.
+    """
+
+    def start(self) -> Self:
+        """Start the watch; see :meth:`zlayer_consensus.client.WatchStream.start`."""
+        self._reactor.call(self._start)
+        return self
+
+    def read(self) -> tuple[kv.Event, ...]:
+        """Wait for the next events: all those of one or more revisions. After :meth:`close`, there are none."""
+        if self._must_fetch():
+            self._reactor.call(self._fetch)
+        return self._take()
+
+    def close(self) -> None:
+        """End the watch, and with it an iteration in another thread. Idempotent."""
+        self._reactor.call(self._close)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> kv.Event:
+        if self._must_fetch():
+            self._reactor.call(self._fetch)
+        if events := self._take(1):
+            return events[0]
+        raise StopIteration
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *_error: object) -> None:
+        if not self._reactor.is_inherited:
+            self.close()
+
+
+class Lease(BaseLease):
+    """A :class:`~zlayer_consensus.client.Lease` for ``with``. It is renewed in the background."""
+
+    revoke = blocking_method(client.Lease.revoke)
+
+    def grant(self, *, timeout: float | None = None) -> Self:
+        """Create the lease, and start to renew it; see :meth:`zlayer_consensus.client.Lease.grant`."""
+        self._reactor.call(lambda: self._target.grant(timeout=timeout), undo=client.Lease.revoke)
+        return self
+
+    def abandon(self, reason: str = "it was abandoned") -> None:
+        """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live."""
+        self._reactor.call(lambda: self._target.abandon(reason))
+
+    def when_ended(self) -> ConsensusError | None:
+        """Wait until the lease ends. Return a :exc:`~zlayer_consensus.errors.LeaseLost`, or None if it was revoked."""
+        return self._reactor.call(self._target.when_ended)
+
+    def __enter__(self) -> Self:
+        return self.grant()
+
+    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        if kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
+            self._reactor.call(lambda: self._target.__aexit__(kind))
+
+
+class Lock(BaseLock):
+    """A :class:`~zlayer_consensus.client.Lock` for ``with``.
+
+    The block is not interrupted if the lock is lost, but it then ends with :exc:`~zlayer_consensus.errors.LockLost`.
+    """
+
+    release = blocking_method(client.Lock.release)
+
+    @property
+    def lease(self) -> Lease:
+        """The lease of this acquisition. Keys that are attached to it are deleted when the lock is released."""
+        return Lease(self._reactor, self._target.lease)
+
+    def acquire(self) -> Self:
+        """Wait for the lock; see :meth:`zlayer_consensus.client.Lock.acquire`."""
+        self._reactor.call(self._target.acquire, undo=client.Lock.release)
+        return self
+
+    def when_ended(self) -> ConsensusError | None:
+        """Wait until the lock ends. Return a :exc:`~zlayer_consensus.errors.LockLost`, or None if it was released."""
+        return self._reactor.call(self._target.when_ended)
+
+    def __enter__(self) -> Self:
+        return self.acquire()
+
+    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        if kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
+            self._reactor.call(lambda: self._target.__aexit__(kind))
+
+
+class Election(BaseElection):
+    """An :class:`~zlayer_consensus.client.Election` whose methods block."""
+
+    proclaim = blocking_method(client.Election.proclaim)
+    resign = blocking_method(client.Election.resign)
+    leader = blocking_method(client.Election.leader)
+    observe = blocking_iterator(client.Election.observe)
+
+    def campaign(self, value: bytes | str, *, timeout: float | None = None) -> Lock:
+        """Wait until this candidate leads; see :meth:`zlayer_consensus.client.Election.campaign`."""
+        campaign = bind(self._target.campaign, value, timeout=timeout)
+        return Lock(self._reactor, self._reactor.call(campaign, undo=client.Lock.release))
+
+
+class Client(BaseClient):
+    """A client of the key-value store whose methods block. Threads can share it.
+
+    The parameters are those of :class:`~zlayer_consensus.client.ConsensusClient`, and the methods those of
+    :class:`~zlayer_consensus.client.KeyValueClient`. It connects at the first call. ``with`` closes it.
+    """
+
+    get = blocking_method(ConsensusClient.get)
+    put = blocking_method(ConsensusClient.put)
+    delete = blocking_method(ConsensusClient.delete)
+    delete_prefix = blocking_method(ConsensusClient.delete_prefix)
+    range = blocking_method(ConsensusClient.range)
+    scan = blocking_iterator(ConsensusClient.scan, SCAN_BATCH)
+    txn = blocking_method(ConsensusClient.txn)
+    compact = blocking_method(ConsensusClient.compact)
+    leases = blocking_method(ConsensusClient.leases)
+    close = blocking_method(ConsensusClient.close)
+    watch = factory_method(ConsensusClient.watch, WatchStream)
+    lease = factory_method(ConsensusClient.lease, Lease)
+    lock = factory_method(ConsensusClient.lock, Lock)
+    election = factory_method(ConsensusClient.election, Election)
+
+    @overload
+    def execute(self, command: kv.Put, *, timeout: float | None = None) -> kv.PutResult: ...
+    @overload
+    def execute(self, command: kv.Delete | kv.Revoke, *, timeout: float | None = None) -> kv.DeleteResult: ...
+    @overload
+    def execute(self, command: kv.Range, *, timeout: float | None = None) -> kv.RangeResult: ...
+    @overload
+    def execute(self, command: kv.Txn, *, timeout: float | None = None) -> kv.TxnResult: ...
+    @overload
+    def execute(self, command: kv.Compact, *, timeout: float | None = None) -> kv.CompactResult: ...
+    @overload
+    def execute(self, command: kv.ResizeHistory, *, timeout: float | None = None) -> kv.HistoryResult: ...
+    @overload
+    def execute(
+        self, command: kv.Grant | kv.KeepAlive | kv.TimeToLive, *, timeout: float | None = None
+    ) -> kv.LeaseResult: ...
+
+    def execute(self, command: kv.Command, *, timeout: float | None = None) -> Any:
+        """Execute any request of :mod:`zlayer_consensus.kv`, with all its options, and return its result."""
+        execute: Any = self._target.execute
+        return self._reactor.call(bind(execute, command, timeout=timeout))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
