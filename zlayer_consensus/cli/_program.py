@@ -24,6 +24,7 @@ _COMMANDS: Final = {
     "range": ("cluster._keys", "Print all keys that begin with a prefix, and their values."),
     "txn": ("cluster._keys", "Run several operations atomically, depending on conditions."),
     "watch": ("cluster._keys", "Print the changes of keys as they happen."),
+    "history": ("cluster._keys", "Show or set how many past changes the store keeps."),
     "lease": ("cluster._lease", "Grant, renew, show and revoke leases."),
     "lock": ("cluster._lock", "Run a command while holding a lock."),
     "backup": ("_backup", "Save a running cluster, or the data of a stopped node, in a file."),

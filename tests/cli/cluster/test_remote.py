@@ -131,6 +131,12 @@ class KeyCommandTests(RemoteTestCase):
         self.run_program("txn", "--then", "put a", exit_code=2)
         self.run_program("txn", exit_code=2)
 
+    def test_history_is_resized_and_shown(self) -> None:
+        self.assertIn("at most 32,768 changes and 256 MiB", self.run_program("history", "--mib", 256).stdout)
+        self.run_program("history", "--changes", 100_000)
+        [shown] = self.run_json("history")
+        self.assertEqual((shown["changes"], shown["size"]), (100_000, 256 << 20))
+
     def test_keys_are_completed(self) -> None:
         for key in ("colour", "color", "shape"):
             self.run_program("put", key, "")

@@ -10,13 +10,29 @@ import stat
 import sys
 from typing import Any, Final
 
+import attrs
 import click
 from click.shell_completion import CompletionItem
 from twisted.internet.task import LoopingCall
 
 from ...client import ConsensusClient
 from ...errors import ExitCode, RequestRefused
-from ...kv import Compare, Comparison, Delete, DeleteResult, Event, KeyValue, Put, PutResult, Range, RangeResult, Target
+from ...kv import (
+    MAX_HISTORY_BYTES,
+    MAX_HISTORY_CHANGES,
+    Compare,
+    Comparison,
+    Delete,
+    DeleteResult,
+    Event,
+    KeyValue,
+    Put,
+    PutResult,
+    Range,
+    RangeResult,
+    ResizeHistory,
+    Target,
+)
 from .._exit import CommandFailed
 from .._files import standard_input, standard_output
 from .._options import YES
@@ -146,7 +162,7 @@ def del_command(
 ) -> None:
     """Delete each KEY.
 
-    A prefix with more than 2,000 keys is deleted in several steps, not atomically.
+    A prefix with more than 10,000 keys is deleted in several steps, not atomically.
 
     Exit codes: 0 deleted, 1 some did not exist, 14 the cluster does not respond or refuses.
     """
@@ -296,6 +312,20 @@ def _reader_has_left() -> bool:
     if not stat.S_ISFIFO(os.fstat(pipe).st_mode) or fcntl.fcntl(pipe, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY:
         return False
     return bool(select.select([pipe], [], [], 0)[0])  # an error counts as readable
+
+
+@click.command("history")
+@click.option("--changes", type=click.IntRange(1024, MAX_HISTORY_CHANGES), help="Keep at most this many changes.")
+@click.option("--mib", type=click.IntRange(1, MAX_HISTORY_BYTES >> 20), help="Keep at most this many MiB.")
+@cluster_command
+def history_command(remote: Remote, out: Output, changes: int | None, mib: int | None) -> None:
+    """Show how many past changes the store keeps for watches and for reads at a past revision, or set that.
+
+    The limits apply to all members, and the history takes that much memory on each.
+    """
+    kept = remote.ask(lambda client: client.execute(ResizeHistory(changes or 0, (mib or 0) << 20)))
+    limits = f"at most {kept.changes:,} changes and {kept.size >> 20:,} MiB"
+    out.put("history", attrs.asdict(kept), f"{limits}; now the revisions {kept.compacted} to {kept.revision}")
 
 
 # Transactions
