@@ -40,6 +40,7 @@ from zlayer_consensus.kv import (
     Target,
     Txn,
     TxnResult,
+    _machine,
 )
 
 
@@ -71,6 +72,7 @@ class KeyTests(StoreTestCase):
         self.assertEqual((self.keys(), self.keys(b"\xff")), (keys, keys[-2:]))
 
     def test_many_keys(self) -> None:
+        self.patch(_machine, "MAX_DELETED_KEYS", 2000)
         keys = self.fill(2100)
         self.result(self.client.put(b"l", b""))
         self.assertEqual(self.keys(b"k"), keys)

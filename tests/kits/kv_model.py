@@ -51,6 +51,8 @@ class Model:
 
     def __init__(self) -> None:
         self.revision = self.compacted = 1
+        self.has_moved_on = False
+        """Whether the history has reached ``compacted`` by itself, and not by a compaction."""
         self.states: dict[int, State] = {1: {}}
         self.events: list[kv.Event] = []
         self.leases: dict[int, tuple[int, int]] = {}
@@ -107,6 +109,8 @@ class Model:
                 succeeded = all(_holds(self.states[self.revision], each) for each in command.compare)
                 results = tuple(map(self._execute, command.success if succeeded else command.failure))
                 return kv.TxnResult(self._so_far(), succeeded, results)
+            case kv.Compact() if self.has_moved_on and command.revision < self.compacted:
+                return kv.CompactResult(self.revision, self.compacted)
             case kv.Compact():
                 self._at(command.revision)
                 self.compacted = command.revision

@@ -55,7 +55,8 @@ class ModelTests(SynchronousTestCase):
                 replica.timer()
             self.assertEqual((replica.machine.revision, replica.machine.leases), (model.revision, len(model.leases)))
         self.assertEqual(replicas[0].machine.state_digest(), replicas[1].machine.state_digest())
-        model.compacted = replicas[0].machine.compacted_revision
+        history = replicas[0].machine.store.history
+        model.compacted, model.has_moved_on = history.compacted, history.compacted == history.dropped
         return expected
 
 

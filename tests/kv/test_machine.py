@@ -11,6 +11,7 @@ from zope.interface.verify import verifyObject
 from zlayer_consensus._encoding import _cbor
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import (
+    MAX_DELETED_KEYS,
     MAX_KEY_BYTES,
     MAX_RANGE_KEYS,
     MAX_RESULT_BYTES,
@@ -231,6 +232,22 @@ class TxnTests(MachineTestCase):
         self.assertEqual(self.refused(Txn((), (Put(b"b", b"2"), Delete(b"a"), everything))), "too_many_keys")
         self.assertEqual((self.value(b"a"), self.value(b"b")), (b"1", None))
         self.assertEqual(self.apply(Put(b"c", b"")), PutResult(self.machine.revision, self.machine.revision, 1))
+
+    def test_deletion_alone_may_delete_more_keys(self) -> None:
+        for number in range(MAX_DELETED_KEYS + 1):
+            self.apply(Put(b"%05d" % number, b""))
+        self.assertEqual(self.refused(Delete(b"0", TO_THE_END)), "too_many_keys")
+        most = Delete(b"00001", TO_THE_END)
+        self.assertEqual(self.refused(Txn((), (most, Range(b"0")))), "too_many_keys")
+        self.apply(Txn((), (most,)))
+        self.assertEqual(len(self.machine), 1)
+
+    def test_deletion_alone_may_not_delete_more_of_the_longest_keys(self) -> None:
+        for number in range(MAX_VISITED_KEYS + 1):
+            self.apply(Put((b"%05d" % number).ljust(MAX_KEY_BYTES), b""))
+        self.assertEqual(self.refused(Delete(b"0", TO_THE_END)), "too_many_keys")
+        self.apply(Delete(b"00001", TO_THE_END))
+        self.assertEqual(len(self.machine), 1)
 
     def test_refused_during_a_snapshot(self) -> None:
         """What is rolled back does not show in a snapshot that is under way."""

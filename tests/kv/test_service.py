@@ -65,6 +65,11 @@ class RightsTests(ServiceTestCase):
         allowed = Txn((), (Put(b"w/k"), Delete(b"a/", b"a0", prev_kv=True), Range(b"r/", b"r0")))
         self.assertEqual(self.execute(Compact(self.execute(allowed, ALICE).revision), ADMIN).compacted, 2)
 
+    def test_client_that_may_write_all_keys_may_compact_but_not_resize_the_history(self) -> None:
+        writer = Client("kubernetes", {Right.WRITE: (b"",)})
+        self.assertEqual(self.execute(Compact(self.execute(Put(b"k")).revision), writer).compacted, 2)
+        self.assertEqual(self.execute(kv.ResizeHistory(2000), writer), "forbidden")
+
     def test_client_without_rights_appends_nothing(self) -> None:
         for command in (Txn(), kv.TimeToLive(1)):
             self.assertEqual(self.execute(command, kv.Client("monitor", {})), "forbidden", command)
@@ -148,6 +153,28 @@ class ReadTests(ServiceTestCase):
         command = draw.command(leases=False)
         if not isinstance(command, Compact):
             self.assertEqual(self.execute(command), model.apply(command))
+
+    def test_page_ends_by_size_only_with_a_limit_and_in_the_order_of_the_keys(self) -> None:
+        self.fill()
+        self.patch(_reads, "_PAGE_BYTES", 150)
+
+        def read(paged: bool = True, **options: Any) -> tuple[list[bytes], bool, int]:
+            parts = list[kv.RangeResult]()
+            reading = self.service.range(ANYBODY, Range(b"", TO_THE_END, **options), on_part=parts.append, paged=paged)
+            last = self.result(reading).result
+            return sorted(each.key for part in (*parts, last) for each in part.kvs), last.more, last.count
+
+        self.assertEqual(read(limit=100), (KEYS[:4], True, len(KEYS)))
+        for whole in (read(), read(limit=100, descending=True), read(paged=False, limit=100)):
+            self.assertEqual(whole, (KEYS, False, len(KEYS)))
+
+    def test_compaction_succeeds_where_the_history_has_moved_on_by_itself(self) -> None:
+        self.start(history_changes=2)
+        for _ in range(6):
+            self.execute(Put(b"k"))
+        self.assertEqual(self.execute(Compact(3)), kv.CompactResult(7, 5))
+        self.assertEqual(self.execute(Compact(7)).compacted, 7)
+        self.assertEqual(self.execute(Compact(3)), "compacted")
 
     def test_reader_sets_the_pace(self) -> None:
         """If the revision is compacted meanwhile, the read fails instead of mixing revisions."""

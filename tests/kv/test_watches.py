@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, DeferredLock
 from twisted.python.failure import Failure
 
 from tests.kits.kv_model import Model, Requests, ServiceTestCase
@@ -215,6 +215,36 @@ class WatchTests(ServiceTestCase):
         for reading in (waiting, unread.read(), self.service.watch(ANYBODY, Watch(b"k"))):
             self.assertRaises(NodeStopped, self.cluster.wait, reading)
         self.assertEqual((self.service.watches, self.cluster.clock.getDelayedCalls()), (0, []))
+
+    def test_progress_is_known_only_while_nothing_is_left_to_report(self) -> None:
+        self.start()
+        watcher, ahead = self.watch(Watch(b"k")), self.watch(Watch(b"k", start_revision=4))
+        reading, _ = watcher.read(), ahead.read().addErrback(lambda _: None)
+        self.cluster.advance(0)
+        self.execute(Put(b"other"))
+        self.assertEqual((watcher.progress, ahead.progress), (2, None))
+        self.execute(Put(b"k"))
+        self.assertEqual(self.revisions(reading), [3])
+        self.cluster.advance(0)
+        self.assertEqual((watcher.progress, ahead.progress), (3, 3))
+        self.execute(Put(b"k"))
+        self.execute(Put(b"other"))
+        self.assertIsNone(watcher.progress)
+        self.assertEqual((self.revisions(watcher.read()), watcher.progress), ([4], 5))
+
+    def test_no_other_watch_comes_between_the_fragments_of_a_revision(self) -> None:
+        self.patch(_watches, "_FRAGMENT_BYTES", 1)
+        self.start()
+        self.execute(Txn((), (Put(b"a"), Put(b"b"), Put(b"c"))))
+        lock, sent = DeferredLock(), list[Changes]()
+
+        async def send(changes: Changes) -> None:
+            sent.append(changes)
+
+        for _ in range(2):
+            _ = self.watch(Watch(b"a", b"z", start_revision=2)).forward(send, lock).addErrback(lambda _: None)
+        self.cluster.advance(0.1)
+        self.assertEqual([each.fragment for each in sent], [True, True, False] * 2)
 
     def test_ended_at_every_point(self) -> None:
         self.start()

@@ -141,7 +141,7 @@ class KeyValueClient(ABC):
     def delete_prefix(self, prefix: bytes | str, *, timeout: float | None = None) -> Deferred[DeleteResult]:
         """Delete all keys that start with a prefix. An empty prefix deletes every key.
 
-        Up to 2000 keys are deleted atomically. More are deleted in parts, in the order of the keys, which also needs
+        Up to 10,000 keys are deleted atomically. More are deleted in parts, in the order of the keys, which also needs
         the right to read them. The timeout then applies to each part, and after an error some parts may be deleted.
 
         :return: the number of all deleted keys, and the revision after the last part.

@@ -9,6 +9,7 @@ from ._machine import APPLICATION as APPLICATION
 from ._machine import TYPES as TYPES
 from ._machine import KeyValueMachine as KeyValueMachine
 from ._machine import Page as Page
+from ._model import MAX_DELETED_KEYS as MAX_DELETED_KEYS
 from ._model import MAX_HISTORY_BYTES as MAX_HISTORY_BYTES
 from ._model import MAX_HISTORY_CHANGES as MAX_HISTORY_CHANGES
 from ._model import MAX_KEY_BYTES as MAX_KEY_BYTES

@@ -29,6 +29,8 @@ from ._commands import (
 )
 from ._leases import Lease
 from ._model import (
+    MAX_DELETED_KEYS,
+    MAX_KEY_BYTES,
     MAX_LEASE_KEYS,
     MAX_LEASES,
     MAX_RESULT_BYTES,
@@ -131,6 +133,7 @@ class KeyValueMachine:
         """The name of the present command's client; empty if it may use every lease."""
         self._visited = self._read_bytes = 0
         """What the present command has used of its budgets, besides the keys that it has changed."""
+        self._max_visited = MAX_VISITED_KEYS
 
     @property
     def store(self) -> Store:
@@ -291,13 +294,15 @@ class KeyValueMachine:
     # --- commands
 
     def _execute(self, command: Command | AsClient, context: ApplyContext) -> list[Any]:
-        self._client, self._visited, self._read_bytes = "", 0, 0
+        self._client, self._visited, self._read_bytes, self._max_visited = "", 0, 0, MAX_VISITED_KEYS
         if isinstance(command, AsClient):
             self._client, command = command.name, command.command
-        if isinstance(command, Put | Delete | Range):
-            return self._operation(command)
-        if isinstance(command, Txn):
-            return self._operation(self._choose(command))
+        if isinstance(command, Put | Delete | Range | Txn):
+            operation = self._choose(command) if isinstance(command, Txn) else command
+            match operation:
+                case Delete() | _Branch(operations=[Delete()]):
+                    self._max_visited = MAX_DELETED_KEYS
+            return self._operation(operation)
         if isinstance(command, Compact):
             self._store.compact(command.revision)
             return [COMPACT, self._store.revision, self._store.compacted]
@@ -390,14 +395,14 @@ class KeyValueMachine:
         if not part.range_end:
             record = store.get(part.key, revision)
             return [] if record is None else [(part.key, record)]
-        room = MAX_VISITED_KEYS - self._visited - store.pending
+        room = self._max_visited - self._visited - store.pending
         found = list(islice(store.walk(*bounds(part.key, part.range_end), revision), max(0, room + 1)))
-        if len(found) > room:
+        if len(found) > room or sum(len(key) for key, _ in found) > MAX_VISITED_KEYS * MAX_KEY_BYTES:
             message = (
-                f"one command visits at most {MAX_VISITED_KEYS} keys, and each range after the first counts as "
-                f"{_KEYS_PER_RANGE} more; delete or read in parts"
+                f"this command may visit at most {self._max_visited} keys, or fewer long ones; delete or read "
+                "smaller ranges, or delete a prefix of any size with zconsensus del --prefix"
             )
-            raise DomainError("too_many_keys", message, {"limit": MAX_VISITED_KEYS})
+            raise DomainError("too_many_keys", message, {"limit": self._max_visited})
         self._visited += len(found) + _KEYS_PER_RANGE
         return [(key, record) for key, record in found if record is not None]
 

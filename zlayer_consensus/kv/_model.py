@@ -28,6 +28,9 @@ MAX_TXN_DEPTH: Final = 16
 MAX_VISITED_KEYS: Final = 2000
 """Maximum number of keys that one command deletes, reads or compares in ranges. More would block the reactor. Each
 range after the first counts as 10 keys, besides those that it contains."""
+MAX_DELETED_KEYS: Final = 10_000
+"""Takes the place of :data:`MAX_VISITED_KEYS` for a deletion that is the only operation of its command. The keys must
+not be longer together than 2,000 of the longest."""
 MAX_RESULT_BYTES: Final = 1 << 20
 """Maximum size of the keys and values that one command reads, and of one page. A first pair that is larger is still
 read. The revisions of a key count as 48 bytes."""
@@ -148,7 +151,9 @@ class Put:
 
 @attrs.frozen
 class Delete:
-    """Delete a key, or a range of at most :data:`MAX_VISITED_KEYS` keys. The result is a :class:`DeleteResult`.
+    """Delete a key, or a range of at most :data:`MAX_DELETED_KEYS` keys. The result is a :class:`DeleteResult`.
+
+    Beside other operations of a transaction, the range counts towards :data:`MAX_VISITED_KEYS`.
 
     :param prev_kv: whether to return the deleted keys with their values.
     """
@@ -225,7 +230,8 @@ Operation = Put | Delete | Range | Txn
 class Compact:
     """Delete the history before a revision, which frees the space of overwritten and deleted values.
 
-    Later reads and watches at an earlier revision are refused. The result is a :class:`CompactResult`.
+    Later reads and watches at an earlier revision are refused. The result is a :class:`CompactResult`. If the history
+    has passed the revision by itself, the command succeeds and changes nothing.
     """
 
     revision: int

@@ -207,9 +207,11 @@ class Store:
 
         A watch can still start at that revision.
 
-        :raises DomainError: with the reason ``future_revision``, or ``compacted`` if the revision was already
-            compacted.
+        :raises DomainError: with the reason ``future_revision``, or ``compacted`` if an earlier compaction has covered
+            the revision, and the history has not moved on since.
         """
+        if revision < self.compacted == self.history.dropped:
+            return  # A program that was written for etcd cannot know that the history has moved on by itself.
         self._check_revision(revision)
         if revision == self.compacted > self.history.dropped > 0:
             raise DomainError("compacted", f"revision {revision} was compacted already", {"oldest": revision})

@@ -77,8 +77,11 @@ class _Index:
     def pop_matching(self, keys: list[bytes]) -> Iterator[Watcher]:
         """Remove the watches whose range has one of the keys, which are in order, and iterate over them."""
         prefixes = dict.fromkeys(keys)
-        for length in self._lengths:
-            prefixes.update(dict.fromkeys(key[:length] for key in keys))
+        if len(keys) * len(self._lengths) > len(self._filed):  # after a large deletion, it is less work to try all
+            prefixes = dict.fromkeys(self._filed)
+        else:
+            for length in self._lengths:
+                prefixes.update(dict.fromkeys(key[:length] for key in keys))
         for prefix in prefixes:
             for start, end in list(self._filed.get(prefix, ())):
                 position = bisect_left(keys, start)
@@ -122,7 +125,7 @@ class Watches:
         """How many events were reported since the start."""
         self.compacted = 0
         """How many watches have ended because the history no longer covered them."""
-        self._seen = 0
+        self.seen = 0
         """The revision up to which the changes were compared with the idle watches."""
         self._unsubscribe: Callable[[], None] = lambda: None
         _ = reader.node.when_stopped().addCallback(lambda _: self._wake_all())
@@ -130,7 +133,7 @@ class Watches:
     def open(self, machine: KeyValueMachine, request: Watch, caller: str) -> Watcher:
         """Start a watch. Call this within ``read_state``."""
         if not self.count:  # without watches, the node need not report its changes
-            self._seen = machine.revision
+            self.seen = machine.revision
             self._unsubscribe = self.reader.node.on_state_change(self._changed)
         self.count += 1
         self.by_caller[caller] += 1
@@ -145,19 +148,19 @@ class Watches:
 
     def _changed(self, change: Change[Any, Any]) -> None:
         store: Store = self.reader.node.machine.store
-        first = self._seen + 1
+        first = self.seen + 1
         if isinstance(change, SnapshotRestored) or store.history.dropped >= first:
             self._wake_all()
         elif store.revision >= first:
             self._wake(list(self.idle.pop_matching(sorted(store.history.keys_since(first)))))
-        self._seen = store.revision
+        self.seen = store.revision
 
     def _wake_all(self) -> None:
         self._wake(self.idle.pop_all())
 
     def _wake(self, watchers: list[Watcher]) -> None:
         for watcher in watchers:
-            watcher.continue_at(self._seen + 1)
+            watcher.continue_at(self.seen + 1)
         # Only now, because a reader's callback may close another of these watches.
         _notify(watchers[:_WOKEN_PER_STEP])
         for first in range(_WOKEN_PER_STEP, len(watchers), _WOKEN_PER_STEP):
@@ -192,6 +195,15 @@ class Watcher:
         self._reading: Deferred[Changes] | None = None
         self._is_closed = False
 
+    @property
+    def progress(self) -> int | None:
+        """The node's revision, if the watch has reported all its events up to that one and none beyond; else None.
+
+        It is the same for all watches of a node. With :meth:`forward`, ask only while holding its lock.
+        """
+        seen = self._watches.seen
+        return seen if self._position is None and self._start <= seen + 1 and not self._is_closed else None
+
     def read(self) -> Deferred[Changes]:
         """Wait for the next events, or until progress is to be reported. Call it again only after it has fired.
 
@@ -210,7 +222,8 @@ class Watcher:
         """Pass each result of :meth:`read` to a function, and wait for that, until there is an error.
 
         :param lock: is held from before the events are taken until ``send`` is done. Watches that share a connection
-            share the lock, so that they take turns, and hold no events in memory while they wait.
+            share the lock, so that they take turns, and hold no events in memory while they wait. It is held across
+            the fragments of a revision, because etcd's client for Go drops any message that comes between them.
         """
         return self._start_reading(send, lock)
 
@@ -257,16 +270,18 @@ class Watcher:
                     if request.require_leader:
                         await reader.node.ensure_linearizable()
                 async with lock:
-                    await reader.turn(self._caller)
                     changes = await self._next_slice()
                     if not (changes.events or is_due):
                         continue
-                    self._watches.events += len(changes.events)
                     if send is None:
                         return changes
-                    sending = send(changes)
-                    del changes  # the client may be slow
-                    await sending
+                    while True:
+                        sending = send(changes)
+                        del changes  # the client may be slow
+                        await sending
+                        if not self._offset:
+                            break
+                        changes = await self._next_slice()
                 due, is_due = reader.clock.seconds() + request.progress_seconds, False
         except BaseException:
             self._release()
@@ -283,8 +298,10 @@ class Watcher:
             await woken
 
     async def _next_slice(self) -> Changes:
+        await self._reader.turn(self._caller)
         # Unlike read_state, this waits without a limit while a snapshot replaces the state.
         revision, changes = await self._reader.node.wait_until(lambda machine: self._scan(machine.store))
+        self._watches.events += len(changes)
         return Changes(revision, tuple(map(self._event, changes)), bool(self._offset))
 
     def _event(self, change: KeyChange) -> Event:

@@ -85,7 +85,7 @@ class EtcdApi:
     def _txn(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.TxnRequest, responses.of_txn)
 
-    @v3("kv/compaction", ADMINISTER)
+    @v3("kv/compaction", evolve(ADMINISTER, right=None))
     def _compact(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.CompactionRequest, responses.header_only)
 
