@@ -1,4 +1,4 @@
-"""The tests, in the same rooms as the package. Kits that several rooms share are in ``tests/kits``."""
+"""The tests, arranged like the package. Helpers that several test modules share are in ``tests/kits``."""
 
 import resource
 from pathlib import Path
