@@ -87,7 +87,7 @@ class RaftCore:
     ) -> None:
         self._s = s = State(node_id, config, start, random, now, levels, schema, initial_state)
         levels.check(self.committed_membership.levels)
-        s.read_context = int(random() * (1 << 40))
+        s.reads.context = int(random() * (1 << 40))
         # A sole voter need not wait for a leader.
         wait = 0.0 if s.membership.all_voters == {node_id} else s.random_timeout()
         s.election_deadline = now + wait
@@ -112,17 +112,17 @@ class RaftCore:
         s = self._s
         if s.stopped:
             return None
-        due = min(s.inbox.deadline, s.ask_again_at)
+        due = min(s.inbox.deadline, s.campaign.ask_again_at)
         leader = s.leader
         if leader is not None:
             due = min(due, leader.heartbeat_due, leader.commit_notice_due)
-            due = min(due, leader.commit_streak.ends_at, leader.round_streak.ends_at)
+            due = min(due, leader.commit_burst.ends_at, leader.round_burst.ends_at)
             if leader.transfer is not None:
                 due = min(due, leader.transfer.deadline)
         elif _election.awaits_leader(s):
             due = min(due, s.election_deadline)
         if s.leaving is not None:
-            due = min(due, s.leaving[2])
+            due = min(due, s.leaving.deadline)
         return due if due < math.inf else None
 
     @property
@@ -310,7 +310,7 @@ class RaftCore:
         if s.leader is not None:
             _leader.tick_leader(s, s.leader)
             return
-        if s.now >= s.ask_again_at:
+        if s.now >= s.campaign.ask_again_at:
             _election.ask_again(s)
         if s.now < s.election_deadline or not _election.awaits_leader(s):
             return
@@ -439,7 +439,7 @@ class RaftCore:
         """Record that a peer has forwarded proposals. For one heartbeat interval, it is sent entries without delay."""
         leader = self._s.leader
         if leader is not None and (progress := leader.peers.get(peer)) is not None:
-            progress.last_client = now
+            progress.served_client(now)
 
     def reported_commit(self, peer: int, term: int, index: int, now: float) -> Effects:
         """Handle a peer's reply to forwarded proposals, which says that the entries up to ``index`` are committed.
@@ -457,7 +457,9 @@ class RaftCore:
         :param arrived: the index that the append follows or at which the snapshot ends, and how many bytes of it the
             peer has confirmed. Bytes that it has confirmed before do not count. None: the peer waits for its disk.
         """
-        _leader.on_progress(self._s, peer, arrived, now)
+        leader = self._s.leader
+        if leader is not None and (progress := leader.peers.get(peer)) is not None:
+            progress.bytes_arrived(now, arrived)
 
     def commit_wait(self, now: float) -> float:
         """Return for how many seconds entries have waited at this leader without a commit; 0 at other members."""
@@ -614,7 +616,7 @@ class RaftCore:
             _follower.release_held(s)
             s.become_follower(s.term, None)
             if s.leaving is not None:
-                s.out.refused += tuple([Refused(token, NodeStopped()) for token in s.leaving[0]])
+                s.out.refused += tuple([Refused(token, NodeStopped()) for token in s.leaving.tokens])
                 s.leaving = None
 
         effects = self._step(now, run)

@@ -30,10 +30,10 @@ def campaign(s: State, *, transfer: bool = False) -> None:
     if not may_campaign(s):
         return
     s.become_follower(s.term, None)
-    s.campaign += 1
+    s.campaign.number += 1
     if s.config.enable_prevote and not transfer and s.membership.all_voters != {s.node_id}:
         s.role = Role.PRE_CANDIDATE
-        s.granted.add(s.node_id)
+        s.campaign.granted.add(s.node_id)
         _ask(s, s.membership.all_voters)
         _count(s)
     else:
@@ -45,13 +45,13 @@ def _become_candidate(s: State, transfer: bool) -> None:
     s.become_follower(s.term, None)
     s.set_term(s.term + 1, s.node_id)
     s.role = Role.CANDIDATE
-    s.campaign += 1
-    s.transferred = transfer
-    number, term = s.campaign, s.term
+    s.campaign.number += 1
+    s.campaign.transfer = transfer
+    number, term = s.campaign.number, s.term
 
     def persisted() -> None:
-        if s.role is Role.CANDIDATE and (s.campaign, s.term) == (number, term):
-            s.granted.add(s.node_id)
+        if s.role is Role.CANDIDATE and (s.campaign.number, s.term) == (number, term):
+            s.campaign.granted.add(s.node_id)
             _ask(s, s.membership.all_voters)
             _count(s)
 
@@ -61,24 +61,24 @@ def _become_candidate(s: State, transfer: bool) -> None:
 def _ask(s: State, voters: frozenset[int] | set[int]) -> None:
     pre_vote = s.role is Role.PRE_CANDIDATE
     term = s.term + 1 if pre_vote else s.term
-    message = VoteRequest(term, s.log.last, s.campaign, pre_vote, s.transferred and not pre_vote)
+    message = VoteRequest(term, s.log.last, s.campaign.number, pre_vote, s.campaign.transfer and not pre_vote)
     for voter in sorted(voters - {s.node_id}):
         s.send(voter, message)
 
 
 def ask_again(s: State) -> None:
     """Repeat the vote requests that were lost, or refused during a failover."""
-    voters, s.unasked, s.ask_again_at = s.unasked, set(), math.inf
+    voters, s.campaign.unasked, s.campaign.ask_again_at = s.campaign.unasked, set(), math.inf
     _ask(s, voters & s.membership.all_voters)
 
 
 def _count(s: State) -> None:
-    if has_quorum(s.membership, s.granted):
+    if has_quorum(s.membership, s.campaign.granted):
         if s.role is Role.PRE_CANDIDATE:
             _become_candidate(s, transfer=False)
         else:
             become_leader(s)
-    elif is_lost(s.membership, s.refused):
+    elif is_lost(s.membership, s.campaign.refused):
         s.become_follower(s.term, None)
 
 
@@ -126,13 +126,13 @@ def on_vote_reply(s: State, peer: int, request: VoteRequest, reply: VoteReply) -
     """Count a vote, if it belongs to the running campaign (J-03, J-07)."""
     running = s.role is (Role.PRE_CANDIDATE if request.pre_vote else Role.CANDIDATE)
     echoed = (reply.campaign, reply.pre_vote) == (request.campaign, request.pre_vote)
-    if not running or not echoed or request.campaign != s.campaign:
+    if not running or not echoed or request.campaign != s.campaign.number:
         return
     if not request.pre_vote and reply.term != s.term:
         return  # a reply to this election must carry its term
     if request.pre_vote and not reply.granted and repeat_pre_vote(s, peer):
         return
-    (s.granted if reply.granted else s.refused).add(peer)
+    (s.campaign.granted if reply.granted else s.campaign.refused).add(peer)
     _count(s)
     if not reply.granted:
         on_vote_refused(s)
@@ -140,10 +140,9 @@ def on_vote_reply(s: State, peer: int, request: VoteRequest, reply: VoteReply) -
 
 def on_vote_lost(s: State, peer: int, request: VoteRequest) -> None:
     """Handle a vote request without a reply: repeat it a little later, while the campaign lasts."""
-    running = s.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and request.campaign == s.campaign
+    running = s.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and request.campaign == s.campaign.number
     if running and request.pre_vote == (s.role is Role.PRE_CANDIDATE):
-        s.unasked.add(peer)
-        s.ask_again_at = min(s.ask_again_at, s.now + s.config.heartbeat_interval)
+        s.campaign.ask_again(peer, s.now + s.config.heartbeat_interval)
 
 
 def on_timeout_now(s: State, token: Token, sender: int, message: TimeoutNowRequest) -> None:

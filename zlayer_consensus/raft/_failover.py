@@ -41,7 +41,7 @@ def on_vote_refused(s: State) -> None:
     failover = s.failover
     if failover is None or s.now >= failover.deadline or s.role is not Role.CANDIDATE:
         return
-    if is_lost(s.membership, s.refused | {failover.leader_id}):
+    if is_lost(s.membership, s.campaign.refused | {failover.leader_id}):
         s.failover = Failover(s.term, failover.leader_id, failover.deadline)
         _schedule_pre_vote(s, failover, 2)  # if a rival has won, its first message arrives before that
 
@@ -60,7 +60,7 @@ def on_pre_vote_request(s: State, sender: int, message: VoteRequest, grantable: 
     if _running(s) is None:
         return grantable
     # A sender that has refused this member's pre-vote, or has not received it, is not about to grant it.
-    crossed = s.role is Role.PRE_CANDIDATE and sender not in s.refused | s.unasked
+    crossed = s.role is Role.PRE_CANDIDATE and sender not in s.campaign.refused | s.campaign.unasked
     if not grantable:
         if message.last < s.log.last and not crossed and s.role is not Role.CANDIDATE:
             s.election_deadline = s.now  # the sender may be unable to win
@@ -78,8 +78,7 @@ def repeat_pre_vote(s: State, peer: int) -> bool:
     if failover is None or (count := failover.repeats[peer]) >= _REPEATS:
         return False
     failover.repeats[peer] += 1
-    s.unasked.add(peer)
-    s.ask_again_at = min(s.ask_again_at, s.now + _step(s) * 2**count)
+    s.campaign.ask_again(peer, s.now + _step(s) * 2**count)
     return True
 
 

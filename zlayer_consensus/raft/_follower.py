@@ -86,14 +86,14 @@ def on_append(s: State, token: Token, sender: int, message: AppendRequest) -> No
         inbox.stream, inbox.next_seq = stream, 0
     early = stream == inbox.stream and message.seq > inbox.next_seq
     if early and message.seq not in inbox.held and len(inbox.held) < 2 * s.config.effective_inflight_appends:
-        inbox.held[message.seq] = (token, sender, message)
+        inbox.held[message.seq] = (token, message)
         inbox.deadline = min(inbox.deadline, s.now + s.config.heartbeat_interval)
         return
     _take(s, token, message)
     if stream == inbox.stream:
         inbox.next_seq = max(inbox.next_seq, message.seq + 1)
         while inbox.next_seq in inbox.held:
-            token, _, message = inbox.held.pop(inbox.next_seq)
+            token, message = inbox.held.pop(inbox.next_seq)
             inbox.next_seq += 1
             _take(s, token, message)
         if not inbox.held:
@@ -105,7 +105,7 @@ def release_held(s: State) -> None:
     inbox = s.inbox
     held, inbox.held, inbox.deadline = inbox.held, {}, math.inf
     for seq in sorted(held):
-        token, _, message = held[seq]
+        token, message = held[seq]
         inbox.next_seq = max(inbox.next_seq, seq + 1)
         _take(s, token, message)
 

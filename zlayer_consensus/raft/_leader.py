@@ -10,7 +10,7 @@ from ._changes import check_committed_membership
 from ._effects import LogRead, PeerAlarm, SendSnapshot
 from ._elapsed import advance_time
 from ._messages import AppendReply, AppendRequest, HeartbeatReply, HeartbeatRequest
-from ._progress import NO_LIMIT, LeaderState, Progress, ProgressState
+from ._progress import LeaderState, Progress, ProgressState
 from ._quorum import agreed_index, has_quorum
 from ._replication import (
     append_local,
@@ -25,7 +25,7 @@ from ._replication import (
     sync_peers,
 )
 from ._state import State
-from ._thrifty_replication import Streak
+from ._thrifty_replication import Burst
 from ._types import Entry, EntryKind, LogId, NewEntry, Role
 
 _BOOTSTRAP = LogId(0, 1)
@@ -45,9 +45,8 @@ def become_leader(s: State) -> None:
         confirmed_at=s.now,
         committed_at=s.now,
     )
-    s.unasked.clear()
-    s.ask_again_at = math.inf
-    s.transferred = s.distrusted = False
+    s.campaign.end()
+    s.distrusted = False
     s.unsettled = True  # the configuration may be joint, and the last leader did not finish it
     s.settle_transfer()
     sync_peers(s)
@@ -61,7 +60,7 @@ def tick_leader(s: State, leader: LeaderState) -> None:
     advance_time(s, leader)
     if leader.transfer is not None:
         _changes.tick_transfer(s, leader, leader.transfer)
-    _end_streaks(s, leader)
+    _end_bursts(s, leader)
     if s.now >= leader.commit_notice_due:
         leader.commit_notice_due = math.inf
         for peer, p in leader.peers.items():
@@ -106,25 +105,12 @@ def _cannot_replicate(s: State, leader: LeaderState, since: float) -> bool:
     return has_quorum(s.membership, live_peers(s, leader) - busy - full)
 
 
-def on_progress(s: State, peer: int, arrived: tuple[int, int] | None, now: float) -> None:
-    """Record that a part of an append or of a snapshot has arrived; see :meth:`RaftCore.progressed`."""
-    p = s.leader.peers.get(peer) if s.leader else None
-    if p is None:
-        return
-    if arrived is not None:
-        behind_others = p.state is ProgressState.REPLICATE and arrived[0] > p.match_index
-        if behind_others or (arrived[0] == p.arrived[0] and arrived[1] <= p.arrived[1]):
-            return
-        p.arrived = arrived
-    p.progressed_at = now
-
-
-def _end_streaks(s: State, leader: LeaderState) -> None:
+def _end_bursts(s: State, leader: LeaderState) -> None:
     """Resume sending to the spared peers if the clients are idle or the majority no longer replies quickly."""
-    if s.now >= leader.commit_streak.ends_at:
+    if s.now >= leader.commit_burst.ends_at:
         stop_sparing(s, leader)
-    if s.now >= leader.round_streak.ends_at:
-        leader.round_streak = Streak()
+    if s.now >= leader.round_burst.ends_at:
+        leader.round_burst = Burst()
         if leader.open_reads:
             send_round(s, leader)
             _reads.assign(s, leader)
@@ -140,21 +126,14 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
     p = leader.peers.get(peer) if leader else None
     if leader is None or p is None or request.term != s.term:
         return
-    p.heartbeats = max(0, p.heartbeats - 1)
+    was_full = p.full
+    p.heartbeat_answered(s.now, request, reply)
     if reply.term != s.term:
         return
-    p.heard(s.now)
-    p.levels, p.schema_id = reply.levels, reply.schema_id
-    if reply.writing or reply.full:
-        p.progressed_at = s.now
-    if reply.full is not p.full:
-        p.full = reply.full
+    if p.full is not was_full:
         check_space(s, leader)
     if reply.round == request.round:
-        p.round_acked = max(p.round_acked, reply.round)
-        _check_log_regression(s, leader, peer, p, reply)
-    if reply.commit < min(request.commit, p.match_index):
-        p.owes_append = True
+        _check_log_regression(s, peer, p, reply)
     if p.owes_round:
         send_heartbeat(s, leader, peer, p)
     replicate(s, peer, p)
@@ -162,7 +141,7 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
         _reads.confirm(s, leader)
 
 
-def _check_log_regression(s: State, leader: LeaderState, peer: int, p: Progress, reply: HeartbeatReply) -> None:
+def _check_log_regression(s: State, peer: int, p: Progress, reply: HeartbeatReply) -> None:
     """Check whether the peer's durable log lacks entries that it acknowledged before this heartbeat was sent."""
     if reply.round > p.match_round and reply.last_index < p.match_index and not p.alarmed:
         _distrust(s, peer, p, reply.last_index)
@@ -171,10 +150,8 @@ def _check_log_regression(s: State, leader: LeaderState, peer: int, p: Progress,
 def on_heartbeat_lost(s: State, peer: int, request: HeartbeatRequest) -> None:
     """Handle a heartbeat without a reply: another may be sent."""
     p = s.leader.peers.get(peer) if s.leader else None
-    if s.leader is not None and p is not None and request.term == s.term:
-        p.heartbeats = max(0, p.heartbeats - 1)
-        p.owes_round = False
-        p.missed, p.levels = True, None
+    if p is not None and request.term == s.term:
+        p.heartbeat_lost()
 
 
 def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendReply) -> None:
@@ -183,28 +160,30 @@ def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendRe
     p = leader.peers.get(peer) if leader else None
     if leader is None or p is None or request.term != s.term or reply.term != s.term:
         return
-    p.heard(s.now)
+    p.replied(s.now)
     current = request.stream == p.stream and reply.seq == request.seq
     if current:
-        _settle(p, request.seq)
+        p.append_answered(request.seq)
     if reply.success and reply.match > request.prev.index + len(request.entries):
         # The peer acknowledges entries that it was never sent, so its replies cannot be trusted.
         _distrust(s, peer, p, reply.last_index)
     elif reply.full:
-        p.full = True  # until a heartbeat says otherwise
+        p.disk_full()
         check_space(s, leader)
         if current and p.state is not ProgressState.SNAPSHOT:
-            p.start_over(request.prev.index + 1)  # it has all entries before these
+            p.become_probe(request.prev.index + 1)  # it has all entries before these
     elif reply.success:
-        _matched(s, leader, peer, p, reply.match, current)
+        p.matched(s.now, reply.match, leader.round)
+        if current and p.state is ProgressState.PROBE:
+            p.become_replicate()
+        if reply.match > s.commit_index:
+            advance_commit(s)
     elif current and p.state is not ProgressState.SNAPSHOT:
         upper = min(reply.conflict.index, request.prev.index - 1)
-        if upper < s.log.purged.index:
-            p.start_over(upper + 1)  # purged entries cannot be compared, so the peer needs a snapshot
-        else:
-            p.start_over(s.log.conflict_hint(upper, reply.conflict.term).index + 1)
-        # The peer lacks entries that it acknowledged. Wait for the next heartbeat reply, which shows its log (H-29).
-        p.paused = request.prev.index <= p.match_index
+        # Purged entries cannot be compared, so a peer that is further back needs a snapshot.
+        common = upper if upper < s.log.purged.index else s.log.conflict_hint(upper, reply.conflict.term).index
+        # If the peer lacks entries that it acknowledged, wait for the next heartbeat reply, which shows its log (H-29).
+        p.become_probe(common + 1, paused=request.prev.index <= p.match_index)
     if s.leader is leader:  # otherwise the entry just committed has removed this member, and it has stepped down
         replicate(s, peer, p)
         if leader.transfer is not None:
@@ -214,32 +193,8 @@ def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendRe
 def _distrust(s: State, peer: int, p: Progress, last_index: int) -> None:
     """Stop counting a peer towards majorities, and raise an alarm."""
     if not p.alarmed:
-        p.alarmed = True
         s.out.alarms += (PeerAlarm(peer, p.match_index, last_index),)
-    p.match_index = 0
-    p.start_over(min(last_index, s.log.last.index) + 1)
-
-
-def _settle(p: Progress, seq: int) -> None:
-    """Remove an append from those in flight. Replies may arrive out of order."""
-    for at, (sent, size) in enumerate(p.inflight):
-        if sent == seq:
-            del p.inflight[at]
-            p.inflight_bytes -= size
-            return
-
-
-def _matched(s: State, leader: LeaderState, peer: int, p: Progress, match: int, current: bool) -> None:
-    if match > p.match_index:
-        p.match_index = match
-        p.match_round = leader.round
-        p.progressed_at, p.batch_bytes = s.now, min(2 * p.batch_bytes, NO_LIMIT)
-        p.next_index = max(p.next_index, match + 1)
-    if current and p.state is ProgressState.PROBE:
-        p.state = ProgressState.REPLICATE
-        p.next_index = p.match_index + 1
-    if match > s.commit_index:
-        advance_commit(s)
+    p.distrust(min(last_index, s.log.last.index))
 
 
 def on_append_lost(s: State, peer: int, request: AppendRequest) -> None:
@@ -248,11 +203,7 @@ def on_append_lost(s: State, peer: int, request: AppendRequest) -> None:
     if p is None or request.term != s.term or request.stream != p.stream:
         return
     if p.state is not ProgressState.SNAPSHOT:
-        # A probe is repeated at the same position, since a new leader does not know the match index yet.
-        p.start_over(p.next_index if p.state is ProgressState.PROBE else p.match_index + 1)
-        p.paused = p.missed = True
-        if size := sum(len(entry.raw) for entry in request.entries):
-            p.batch_bytes = max(1, size // 2)
+        p.append_lost(sum(len(entry.raw) for entry in request.entries))
 
 
 def on_log_read(s: State, request: LogRead, entries: Sequence[Entry] | None) -> None:
@@ -260,7 +211,7 @@ def on_log_read(s: State, request: LogRead, entries: Sequence[Entry] | None) -> 
     p = s.leader.peers.get(request.peer) if s.leader else None
     if p is None or (request.term, request.stream) != (s.term, p.stream) or not p.reading:
         return
-    p.reading = False
+    p.read_ended()
     prev = s.log.id_at(request.first - 1)
     if entries and prev is not None and p.next_index == request.first and not p.paused:
         last = request.first + len(entries) - 1
@@ -269,7 +220,7 @@ def on_log_read(s: State, request: LogRead, entries: Sequence[Entry] | None) -> 
         send_append(s, request.peer, p, prev, entries)
     elif entries is None and prev is not None:
         # The store has purged more than this view of the log knows; a snapshot covers those entries.
-        p.next_index = min(p.next_index, s.log.purged.index)
+        p.entries_purged(s.log.purged.index)
     replicate(s, request.peer, p)
 
 
@@ -282,17 +233,14 @@ def on_snapshot_sent(s: State, request: SendSnapshot, last: LogId | None) -> Non
     if p.state is not ProgressState.SNAPSHOT:
         return
     if last is None:
-        p.start_over(p.next_index)  # the log may have the missing entries after all
-        p.paused = True
+        p.become_probe(p.next_index, paused=True)  # the log may have the missing entries after all
         return
-    p.start_over(p.match_index + 1)
     if last.index > s.commit_index or s.log.term_at(last.index) not in (None, last.term):
         raise s.broken(f"node {request.peer} installed a snapshot at {last} that is not in the log")
-    p.heard(s.now)
-    _matched(s, leader, request.peer, p, last.index, current=False)
-    p.next_index = p.match_index + 1
-    if s.leader is leader:
-        replicate(s, request.peer, p)
+    p.replied(s.now)
+    p.matched(s.now, last.index, leader.round)
+    p.become_probe(p.match_index + 1)
+    replicate(s, request.peer, p)
 
 
 def advance_commit(s: State) -> None:
@@ -309,7 +257,7 @@ def advance_commit(s: State) -> None:
     leader.committed_at = s.now
     leader.commit_notice_due = s.now + s.config.heartbeat_interval / 4  # the next append most likely comes first
     if index == s.log.last.index:
-        leader.commit_streak.extend(s.now, [peer for peer, reached in match.items() if reached < index])
+        leader.commit_burst.extend(s.now, [peer for peer, reached in match.items() if reached < index])
     if not leader.ready and index >= leader.first_index:
         leader.ready = True
         _reads.open_waiting(s, leader)

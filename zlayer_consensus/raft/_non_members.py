@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from ..errors import InvalidMessage
 from ._messages import AppendRequest, HeartbeatRequest, Request
-from ._state import State
+from ._state import NonMemberClaim, State
 from ._types import Role
 
 MAX_TERM_JUMP = 1 << 32
@@ -73,16 +73,17 @@ def note_leader(s: State, leader_id: int) -> None:
     If a non-member claimed this term and a member turns out to lead it, remove the non-member's entries: the real
     leader's can have the same positions. Keep entries from before the claim, which the real leader may have counted.
     """
-    term, claimant, kept, elapsed_ms = s.non_member_claim
-    if (term, claimant) == (s.term, leader_id):
+    claim = s.non_member_claim
+    if (claim.term, claim.node_id) == (s.term, leader_id):
         return
     if not is_member(s, leader_id):
-        s.non_member_claim = s.term, leader_id, s.log.last.index if s.log.last.term == s.term else 0, s.elapsed_ms
-    elif term == s.term and claimant:
-        first = s.log.first_of(term)
-        if first is not None and kept < s.log.last.index:
-            s.truncate(max(first - 1, kept))
-            s.elapsed_ms = elapsed_ms
+        last_index = s.log.last.index if s.log.last.term == s.term else 0
+        s.non_member_claim = NonMemberClaim(s.term, leader_id, last_index, s.elapsed_ms)
+    elif claim.term == s.term and claim.node_id:
+        first = s.log.first_of(claim.term)
+        if first is not None and claim.last_index < s.log.last.index:
+            s.truncate(max(first - 1, claim.last_index))
+            s.elapsed_ms = claim.elapsed_ms
         s.verified = s.commit_index
         s.drop_inbox()
-        s.non_member_claim = 0, 0, 0, 0
+        s.non_member_claim = NonMemberClaim()

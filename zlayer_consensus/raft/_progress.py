@@ -12,7 +12,8 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from ._effects import Token
-from ._thrifty_replication import Streak
+from ._messages import HeartbeatReply, HeartbeatRequest
+from ._thrifty_replication import Burst
 from ._types import FeatureLevels, LogId
 
 NO_LIMIT = 1 << 30
@@ -28,7 +29,12 @@ class ProgressState(enum.Enum):
 
 @dataclass(slots=True)
 class Progress:
-    """One peer as its leader sees it. Invariant: 0 <= match_index < next_index; ``match_index`` only grows (H-23)."""
+    """One peer as its leader sees it. The other modules read the fields, and change them only through the methods.
+
+    ``match_index`` never falls (H-23), except in :meth:`distrust`. ``next_index`` is above it, except after
+    :meth:`entries_purged`, when the peer is about to get a snapshot. The appends in flight belong to the current
+    ``stream``, and each change of state other than from probing to replicating starts a new one.
+    """
 
     next_index: int
     last_ack: float
@@ -76,14 +82,13 @@ class Progress:
     full: bool = False
     """Whether the peer's disk is full, so that it gets entries only if no majority has space (S-10)."""
 
-    def heard(self, now: float) -> None:
-        """Record that the peer answered in this term."""
-        self.last_ack = now
-        self.missed = False
-        self.paused = False
+    # -- states
 
-    def start_over(self, next_index: int) -> None:
-        """Probe from ``next_index`` on, in a new stream. Replies to earlier appends no longer count as progress."""
+    def become_probe(self, next_index: int, *, paused: bool = False) -> None:
+        """Probe from ``next_index`` on, in a new stream. Replies to earlier appends no longer change the state.
+
+        :param paused: whether to wait with the first probe until the peer replies to any message.
+        """
         self.state = ProgressState.PROBE
         self.next_index = max(next_index, self.match_index + 1)
         self.stream += 1
@@ -92,6 +97,131 @@ class Progress:
         self.inflight_bytes = 0
         self.reading = False
         self.pinned = 0
+        self.paused |= paused
+
+    def become_replicate(self) -> None:
+        """Send entries without waiting for replies, since a probe has matched."""
+        assert self.state is ProgressState.PROBE
+        self.state = ProgressState.REPLICATE
+        self.next_index = self.match_index + 1
+
+    def become_snapshot(self, index: int) -> None:
+        """Send no appends until the snapshot that ends at ``index`` has been sent, or has failed."""
+        self.become_probe(self.next_index)
+        self.state = ProgressState.SNAPSHOT
+        self.pinned = index
+
+    def distrust(self, last_index: int) -> None:
+        """Forget what the peer has acknowledged, and exclude it from quorums for the rest of the term."""
+        self.alarmed = True
+        self.match_index = 0
+        self.become_probe(last_index + 1)
+
+    # -- appends and snapshots
+
+    def append_sent(self, now: float, last_index: int, size: int, commit_index: int) -> None:
+        """Record an append of ``size`` bytes that ends at ``last_index``. A probe does not advance ``next_index``."""
+        self.inflight.append((self.seq, size))
+        self.inflight_bytes += size
+        self.seq += 1
+        self.owes_append = False
+        self.last_append = now
+        self.commit_sent = max(self.commit_sent, min(commit_index, last_index))
+        if self.state is ProgressState.REPLICATE:
+            self.next_index = last_index + 1
+
+    def append_answered(self, seq: int) -> None:
+        """Remove an append from those in flight. Replies may arrive out of order."""
+        for at, (sent, size) in enumerate(self.inflight):
+            if sent == seq:
+                del self.inflight[at]
+                self.inflight_bytes -= size
+                return
+
+    def append_lost(self, size: int) -> None:
+        """Probe again once the peer responds, with at most half of the ``size`` bytes that got no reply."""
+        # A probe is repeated at the same position, since a new leader does not know the match index yet.
+        self.become_probe(self.next_index if self.state is ProgressState.PROBE else self.match_index + 1, paused=True)
+        self.missed = True
+        if size:
+            self.batch_bytes = max(1, size // 2)
+
+    def matched(self, now: float, index: int, newest_round: int) -> None:
+        """Record that the peer has the leader's log up to ``index`` on its disk. A late reply changes nothing."""
+        if index > self.match_index:
+            self.match_index = index
+            self.match_round = newest_round
+            self.next_index = max(self.next_index, index + 1)
+            self.progressed_at = now
+            self.batch_bytes = min(2 * self.batch_bytes, NO_LIMIT)
+
+    def bytes_arrived(self, now: float, arrived: tuple[int, int] | None) -> None:
+        """Record that a part of an append or a snapshot has arrived; see :meth:`RaftCore.progressed`."""
+        if arrived is not None:
+            index, size = arrived
+            behind_others = self.state is ProgressState.REPLICATE and index > self.match_index
+            if behind_others or (index == self.arrived[0] and size <= self.arrived[1]):
+                return
+            self.arrived = arrived
+        self.progressed_at = now
+
+    def read_started(self) -> None:
+        """Send no appends until the store has read the entries from ``next_index`` on."""
+        self.reading = True
+
+    def read_ended(self) -> None:
+        """Record that the store has read the entries, or found them purged."""
+        self.reading = False
+
+    def entries_purged(self, purged_index: int) -> None:
+        """Go back to a purged entry, so that the peer gets a snapshot next."""
+        self.next_index = min(self.next_index, purged_index)
+
+    def disk_full(self) -> None:
+        """Record that the peer has refused entries for lack of space. This holds until a heartbeat says otherwise."""
+        self.full = True
+
+    # -- contact
+
+    def replied(self, now: float) -> None:
+        """Record that the peer has replied to any message of this term."""
+        self.last_ack = now
+        self.missed = False
+        self.paused = False
+
+    def served_client(self, now: float) -> None:
+        """Record that the peer has forwarded a proposal, or requested a read index."""
+        self.last_client = now
+
+    def start_heartbeat(self, commit: int) -> bool:
+        """Return whether a heartbeat may be sent now, and record it if so. Otherwise it is due after the next reply."""
+        self.owes_round = self.heartbeats >= 2
+        if self.owes_round:
+            return False
+        self.heartbeats += 1
+        self.commit_sent = max(self.commit_sent, commit)
+        return True
+
+    def heartbeat_answered(self, now: float, request: HeartbeatRequest, reply: HeartbeatReply) -> None:
+        """Record what a peer says about itself in the reply to a heartbeat. A reply of another term says nothing."""
+        self.heartbeats = max(0, self.heartbeats - 1)
+        if reply.term != request.term:
+            return
+        self.replied(now)
+        self.levels, self.schema_id, self.full = reply.levels, reply.schema_id, reply.full
+        if reply.writing or reply.full:
+            self.progressed_at = now
+        if reply.round == request.round:
+            self.round_acked = max(self.round_acked, reply.round)
+        if reply.commit < min(request.commit, self.match_index):
+            self.owes_append = True
+
+    def heartbeat_lost(self) -> None:
+        """Record that a heartbeat got no reply. The peer may come back as another version."""
+        self.heartbeats = max(0, self.heartbeats - 1)
+        self.owes_round = False
+        self.missed = True
+        self.levels = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,12 +237,21 @@ class PeerProgress:
     full: bool = False
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class PendingRead:
     """A read that waits for a quorum. ``remote_context`` is set if it came from a follower."""
 
     token: Token
     remote_context: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ReadRound:
+    """Reads that may be served at ``index`` once a quorum has acknowledged the heartbeat round ``number``."""
+
+    number: int
+    index: int
+    reads: tuple[PendingRead, ...]
 
 
 @dataclass(slots=True)
@@ -125,7 +264,7 @@ class PendingChange:
 
 @dataclass(slots=True)
 class Transfer:
-    """The leadership transfer in progress (dissertation §3.10)."""
+    """The leadership transfer in progress (dissertation §3.10). ``sent`` is whether TimeoutNow has been sent."""
 
     target: int
     deadline: float
@@ -160,12 +299,12 @@ class LeaderState:
     ready: bool = False
     round: int = 0
     commit_notice_due: float = math.inf
-    commit_streak: Streak = field(default_factory=Streak)
-    round_streak: Streak = field(default_factory=Streak)
+    commit_burst: Burst = field(default_factory=Burst)
+    round_burst: Burst = field(default_factory=Burst)
     waiting_reads: list[PendingRead] = field(default_factory=list)
     """Reads that still need a heartbeat round."""
-    open_reads: deque[tuple[int, int, list[PendingRead]]] = field(default_factory=deque)
-    """``(round, read index, reads)`` that wait for a quorum's acknowledgement of that round."""
+    open_reads: deque[ReadRound] = field(default_factory=deque)
+    """Reads whose heartbeat round is in progress, oldest first."""
     change: PendingChange | None = None
     transfer: Transfer | None = None
     rise_waits_since: int | None = None

@@ -13,7 +13,7 @@ from __future__ import annotations
 from ._effects import ReadReady, Token
 from ._follower import follow_commit
 from ._messages import ReadIndexReply, ReadIndexRequest
-from ._progress import LeaderState, PendingRead
+from ._progress import LeaderState, PendingRead, ReadRound
 from ._quorum import agreed_index, has_quorum
 from ._replication import replicate, send_round
 from ._state import State
@@ -28,7 +28,7 @@ def read(s: State, token: Token, lazy: bool) -> None:
     elif s.leader_id is not None and lazy:
         _send(s, s.leader_id, [token], lazy)
     elif s.leader_id is not None:
-        s.follower_reads.append(token)
+        s.reads.waiting.append(token)
         _ask(s)
     else:
         s.refuse([token])
@@ -44,14 +44,14 @@ def add(s: State, leader: LeaderState, pending: PendingRead, lazy: bool) -> None
 def open_waiting(s: State, leader: LeaderState) -> None:
     """Start a heartbeat round for waiting reads, unless enough rounds are in progress."""
     if leader.ready and leader.waiting_reads and len(leader.open_reads) < _OPEN_ROUNDS:
-        send_round(s, leader, leader.round_streak.spared)
+        send_round(s, leader, leader.round_burst.spared)
         assign(s, leader)
 
 
 def assign(s: State, leader: LeaderState) -> None:
     """Assign the waiting reads to the heartbeat round that has just started."""
     if leader.ready and leader.waiting_reads:
-        leader.open_reads.append((leader.round, s.commit_index, leader.waiting_reads))
+        leader.open_reads.append(ReadRound(leader.round, s.commit_index, tuple(leader.waiting_reads)))
         leader.waiting_reads = []
     confirm(s, leader)
 
@@ -62,15 +62,15 @@ def confirm(s: State, leader: LeaderState) -> None:
     acknowledged[s.node_id] = leader.round
     confirmed = agreed_index(s.membership, acknowledged)
     if leader.confirmed < confirmed == leader.round:
-        leader.round_streak.extend(s.now, [peer for peer, reached in acknowledged.items() if reached < confirmed])
+        leader.round_burst.extend(s.now, [peer for peer, reached in acknowledged.items() if reached < confirmed])
     if confirmed > leader.confirmed:
         leader.confirmed, leader.confirmed_at = confirmed, s.now
-    while leader.open_reads and leader.open_reads[0][0] <= confirmed:
-        _, index, reads = leader.open_reads.popleft()
-        s.out.reads += tuple([ReadReady(pending.token, index) for pending in reads if pending.remote_context is None])
-        for pending in reads:
-            if pending.remote_context is not None:
-                s.reply(pending.token, ReadIndexReply(s.term, pending.remote_context, index))
+    while leader.open_reads and leader.open_reads[0].number <= confirmed:
+        done = leader.open_reads.popleft()
+        s.out.reads += tuple([ReadReady(each.token, done.index) for each in done.reads if each.remote_context is None])
+        for each in done.reads:
+            if each.remote_context is not None:
+                s.reply(each.token, ReadIndexReply(s.term, each.remote_context, done.index))
         open_waiting(s, leader)
 
 
@@ -78,8 +78,8 @@ def on_read_index(s: State, token: Token, sender: int, message: ReadIndexRequest
     """Handle a follower's request for a read index (H-75)."""
     leader = s.leader
     if leader is not None and not message.lazy and (p := leader.peers.get(sender)) is not None:
-        p.last_client = s.now
-        if sender in leader.commit_streak.spared:
+        p.served_client(s.now)
+        if sender in leader.commit_burst.spared:
             replicate(s, sender, p)
     if leader is None or message.term > s.term:
         s.reply(token, ReadIndexReply(s.term, message.context, 0))
@@ -96,23 +96,23 @@ def _acknowledges(leader: LeaderState, sender: int, message: ReadIndexRequest) -
 
 
 def _ask(s: State) -> None:
-    if s.asking not in s.asked_reads and s.follower_reads and s.leader_id is not None:
-        tokens, s.follower_reads = s.follower_reads, []
-        s.asking = _send(s, s.leader_id, tokens, lazy=False)
+    if s.reads.awaited not in s.reads.asked and s.reads.waiting and s.leader_id is not None:
+        tokens, s.reads.waiting = s.reads.waiting, []
+        s.reads.awaited = _send(s, s.leader_id, tokens, lazy=False)
 
 
 def _send(s: State, leader_id: int, tokens: list[Token], lazy: bool) -> int:
-    s.read_context += 1
-    s.asked_reads[s.read_context] = tokens
-    s.send(leader_id, ReadIndexRequest(s.term, s.read_context, s.log.durable, lazy))
-    return s.read_context
+    s.reads.context += 1
+    s.reads.asked[s.reads.context] = tokens
+    s.send(leader_id, ReadIndexRequest(s.term, s.reads.context, s.log.durable, lazy))
+    return s.reads.context
 
 
 def on_read_index_reply(s: State, request: ReadIndexRequest, reply: ReadIndexReply) -> None:
     """Handle the leader's reply: release the reads, and follow its commit index."""
-    if request.context not in s.asked_reads or reply.context != request.context:
+    if request.context not in s.reads.asked or reply.context != request.context:
         return
-    tokens = s.asked_reads.pop(request.context)
+    tokens = s.reads.asked.pop(request.context)
     if reply.index == 0 or reply.term != s.term:
         s.refuse(tokens)
     else:
@@ -123,6 +123,6 @@ def on_read_index_reply(s: State, request: ReadIndexRequest, reply: ReadIndexRep
 
 def on_read_index_lost(s: State, request: ReadIndexRequest) -> None:
     """Handle a request without a reply: its reads fail, and may be retried."""
-    tokens = s.asked_reads.pop(request.context, [])
+    tokens = s.reads.asked.pop(request.context, [])
     s.refuse(tokens)
     _ask(s)

@@ -17,7 +17,7 @@ from ._messages import AppendRequest, HeartbeatRequest
 from ._progress import LeaderState, Progress, ProgressState
 from ._quorum import has_quorum
 from ._state import State
-from ._thrifty_replication import Streak
+from ._thrifty_replication import Burst
 from ._types import Entry, EntryKind, LogId, NewEntry
 
 _CONFIG = int(EntryKind.CONFIG)
@@ -88,7 +88,7 @@ def replicate(s: State, peer: int, p: Progress) -> None:
     if p.state is ProgressState.SNAPSHOT:
         if not (reserve and s.log.id_at(p.next_index - 1)):
             return
-        p.start_over(p.next_index)  # it must store entries in its reserve now, and may lack space for the snapshot
+        p.become_probe(p.next_index)  # it must store entries in its reserve now, and may lack space for the snapshot
     if p.full and p.next_index <= s.log.last.index and not reserve:
         # A majority has space without this peer, so it waits until its heartbeat replies show that it has space, too.
         # The entries that would free space may be among those that it lacks, so it may get a snapshot, if that fits.
@@ -107,7 +107,7 @@ def replicate(s: State, peer: int, p: Progress) -> None:
         if p.next_index <= s.log.last.index:
             entries = s.log.entries(p.next_index, s.log.last.index, config.max_payload_entries, max_bytes)
         if entries is None:
-            p.reading = True
+            p.read_started()
             last = min(s.log.last.index, p.next_index + config.max_payload_entries - 1)
             s.out.log_reads += (LogRead(peer, s.term, p.stream, p.next_index, last, max_bytes),)
             return
@@ -131,7 +131,7 @@ def _is_spared(s: State, peer: int, p: Progress) -> bool:
     A learner has to catch up before it can be promoted. The reads of a follower's clients wait for its entries. And a
     follower that forwards proposals is busy anyway, so it completes a majority more cheaply than another one.
     """
-    if s.leader is None or peer not in s.leader.commit_streak.spared or p.state is not ProgressState.REPLICATE:
+    if s.leader is None or peer not in s.leader.commit_burst.spared or p.state is not ProgressState.REPLICATE:
         return False
     if peer not in s.membership.voters or s.now < p.last_client + s.config.heartbeat_interval:
         return False
@@ -143,8 +143,8 @@ def _is_spared(s: State, peer: int, p: Progress) -> bool:
 
 
 def stop_sparing(s: State, leader: LeaderState) -> None:
-    """End the streak of commits, and send the entries that were held back."""
-    leader.commit_streak = Streak()
+    """End the burst of commits, and send the entries that were held back."""
+    leader.commit_burst = Burst()
     replicate_all(s)
 
 
@@ -161,24 +161,14 @@ def send_append(s: State, peer: int, p: Progress, prev: LogId, entries: Sequence
             break
     reserve = s.leader is not None and bool(s.leader.full_members)
     s.send(peer, AppendRequest(s.term, p.stream, p.seq, prev, tuple(entries), s.commit_index, reserve))
-    p.inflight.append((p.seq, size))
-    p.inflight_bytes += size
-    p.seq += 1
-    p.owes_append = False
-    p.last_append = s.now
-    last = prev.index + len(entries)
-    p.commit_sent = max(p.commit_sent, min(s.commit_index, last))
-    if p.state is ProgressState.REPLICATE:
-        p.next_index = last + 1
+    p.append_sent(s.now, prev.index + len(entries), size, s.commit_index)
 
 
 def _start_snapshot(s: State, peer: int, p: Progress) -> None:
     """Send a snapshot in place of the entries that it covers (H-60); keep the log after it meanwhile (H-65)."""
     if s.snapshot is None or s.snapshot.last.index < p.next_index - 1:
         raise s.broken(f"entry {p.next_index - 1} was purged, but there is no snapshot that covers it")
-    p.start_over(p.next_index)
-    p.state = ProgressState.SNAPSHOT
-    p.pinned = s.snapshot.last.index
+    p.become_snapshot(s.snapshot.last.index)
     s.out.snapshots += (SendSnapshot(peer, s.term, p.stream),)
 
 
@@ -197,14 +187,9 @@ def send_round(s: State, leader: LeaderState, spared: Collection[int] = ()) -> i
 
 def send_heartbeat(s: State, leader: LeaderState, peer: int, p: Progress) -> None:
     """Send the newest heartbeat round to a peer. If two heartbeats are in flight, it is sent after a reply."""
-    if p.heartbeats >= 2:
-        p.owes_round = True
-        return
-    p.owes_round = False
-    p.heartbeats += 1
     commit = min(p.match_index, s.commit_index)
-    p.commit_sent = max(p.commit_sent, commit)
-    s.send(peer, HeartbeatRequest(s.term, commit, leader.round, p.alarmed))
+    if p.start_heartbeat(commit):
+        s.send(peer, HeartbeatRequest(s.term, commit, leader.round, p.alarmed))
 
 
 def is_live(s: State, p: Progress) -> bool:

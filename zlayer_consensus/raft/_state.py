@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from ..config import ConsensusConfig
 from ..errors import InvariantBroken, NotLeader, OutcomeUnknown, TransferFailed
@@ -32,7 +33,7 @@ from ._effects import (
 from ._log import LogView
 from ._membership import Member, Membership
 from ._messages import AppendReply, AppendRequest, ReadIndexReply, Request
-from ._progress import LeaderState, PendingRead
+from ._progress import LeaderState, PendingRead, Transfer
 from ._types import MAX_INDEX, NO_LOG, Entry, FeatureLevels, HardState, LogId, Role, schema_id
 
 
@@ -48,15 +49,65 @@ class Issued:
     """The write does not change entries up to this index."""
 
 
+@dataclass(slots=True)
 class Inbox:
     """Appends of one stream that arrived out of order, over parallel connections, and wait for earlier ones."""
 
-    def __init__(self) -> None:
-        self.stream = (0, 0)
-        """``(term, stream)``"""
-        self.next_seq = 0
-        self.held: dict[int, tuple[Token, int, AppendRequest]] = {}
-        self.deadline = math.inf
+    stream: tuple[int, int] = (0, 0)
+    """``(term, stream)``"""
+    next_seq: int = 0
+    held: dict[int, tuple[Token, AppendRequest]] = field(default_factory=dict)
+    deadline: float = math.inf
+
+
+@dataclass(slots=True)
+class Campaign:
+    """The pre-vote or election in progress. Only ``number`` outlasts it."""
+
+    number: int = 0
+    """Counts this member's attempts, so that a late reply is not taken for a vote in a later one."""
+    transfer: bool = False
+    """Whether the leader asked for this election."""
+    granted: set[int] = field(default_factory=set)
+    refused: set[int] = field(default_factory=set)
+    unasked: set[int] = field(default_factory=set)
+    """The voters that are asked again at ``ask_again_at``."""
+    ask_again_at: float = math.inf
+
+    def ask_again(self, voter: int, at: float) -> None:
+        """Schedule another request to a voter."""
+        self.unasked.add(voter)
+        self.ask_again_at = min(self.ask_again_at, at)
+
+    def end(self) -> None:
+        """Forget the votes."""
+        self.transfer = False
+        self.granted, self.refused, self.unasked = set(), set(), set()
+        self.ask_again_at = math.inf
+
+
+@dataclass(slots=True)
+class FollowerReads:
+    """The reads for which a follower needs a read index from its leader."""
+
+    waiting: list[Token] = field(default_factory=list)
+    """Reads for which the leader will be asked as soon as it has answered the previous request."""
+    asked: dict[int, list[Token]] = field(default_factory=dict)
+    """Reads for which the leader was asked, by the context of the request."""
+    context: int = 0
+    """The context of the newest request."""
+    awaited: int = 0
+    """The context of the newest request that is not lazy. While it waits for its reply, reads are collected."""
+
+
+class NonMemberClaim(NamedTuple):
+    """A non-member that this member has followed in ``term``, and the end of the log before that."""
+
+    term: int = 0
+    node_id: int = 0
+    last_index: int = 0
+    """0 if the last entry had an older term."""
+    elapsed_ms: int = 0
 
 
 def _last_times(start: RecoveredState) -> tuple[int, int]:
@@ -97,17 +148,22 @@ class State:
         schema: bytes,
         initial_state: bytes,
     ) -> None:
+        # What the driver has said about this member.
         self.node_id = node_id
-        self.levels = levels
-        """The feature levels that this member understands."""
-        self.states_agree_at = MAX_INDEX
-        """See ``RaftCore.states_agree``."""
-        self.initial_state = initial_state
-        self.schema = schema
-        self.schema_id = schema_id(schema)
         self.config = config
         self.random = random
         self.now = now
+        self.levels = levels
+        """The feature levels that this member understands."""
+        self.schema = schema
+        self.schema_id = schema_id(schema)
+        self.initial_state = initial_state
+        self.states_agree_at = MAX_INDEX
+        """See ``RaftCore.states_agree``."""
+        self.full = False
+        """Whether this member's disk is full."""
+
+        # The log, and what is durable with it.
         self.log = LogView(start, config.log_cache_bytes)
         self.membership = self.log.membership
         """The configuration in effect."""
@@ -118,52 +174,43 @@ class State:
         floor = max(start.last_applied, start.snapshot.last.index if start.snapshot else 0)
         self.commit_index = max(floor, min(start.hard_state.commit, self.log.last.index))
         """The commit index. It rises in ``advance_commit`` (leader), ``follow_commit`` and ``install`` (follower)."""
+        self.time_ms, self.elapsed_ms = _last_times(start)
+        """The wall-clock time and the cluster time of the last entry, in ms."""
+        self.unsettled = True
+        """Whether the configuration must be checked again when the commit index next rises."""
+
+        # The role.
+        self.role = Role.FOLLOWER if self.is_voter else Role.LEARNER
+        self.leader: LeaderState | None = None
+        self.leaving: Transfer | None = None
+        """The leadership transfer for which this member has stepped down, until the new leader is known."""
+        self.removed = False
+        self.stopped = False
+
+        # Following a leader.
+        self.leader_id: int | None = None
+        self.leader_contact = -math.inf
+        self.leader_messages = 0
         self.verified = self.commit_index
         """The log is known to equal the current leader's up to this index."""
         self.reported_commit = 0
         """The highest commit index in the current leader's replies to forwarded proposals."""
-        self.time_ms, self.elapsed_ms = _last_times(start)
-        """The wall-clock time and the cluster time of the last entry, in ms."""
-        self.role = Role.FOLLOWER if self.is_voter else Role.LEARNER
-        self.unsettled = True
-        """Whether the configuration must be checked again when the commit index next rises."""
-        self.leader_id: int | None = None
-        self.non_member_claim = 0, 0, 0, 0
-        """``(term, node id, index, cluster time)`` of the last non-member that this member followed. Index and time
-        describe the last entry before the claim; the index is 0 if that entry has an older term."""
-        self.leader_contact = float("-inf")
-        self.leader_messages = 0
-        self.failover: Failover | None = None
-        self.election_deadline = now
-        self.campaign = 0
-        self.granted: set[int] = set()
-        self.refused: set[int] = set()
-        self.unasked: set[int] = set()
-        """Voters whose vote request was lost. They are asked again at ``ask_again_at``."""
-        self.ask_again_at = math.inf
-        self.transferred = False
-        """Whether the running campaign was asked for by the leader."""
-        self.leader: LeaderState | None = None
-        self.inbox = Inbox()
-        self.follower_reads: list[Token] = []
-        """Reads for which the leader will be asked as soon as it has answered the previous request."""
-        self.asked_reads: dict[int, list[Token]] = {}
-        """Reads for which the leader was asked, by the context of the request."""
-        self.asking = 0
-        """The context of the newest request that is not lazy. While it waits for its reply, reads are collected."""
-        self.read_context = 0
-        self.leaving: tuple[list[Token], int, float] | None = None
-        """``(tokens, target, deadline)`` of a leadership transfer, until the new leader is known."""
         self.distrusted = False
         """Whether the leader does not count this member, because its log lost acknowledged entries."""
-        self.full = False
-        """Whether this member's disk is full."""
+        self.non_member_claim = NonMemberClaim()
+        self.inbox = Inbox()
+        self.reads = FollowerReads()
+
+        # Elections.
+        self.election_deadline = now
+        self.campaign = Campaign()
+        self.failover: Failover | None = None
         self.stalled = False
         """Whether this member stepped down because of a slow disk. It does not campaign until a write completes."""
         self.no_campaign_until = -math.inf
         """After this member stepped down because its entries did not arrive: when it may campaign again."""
-        self.removed = False
-        self.stopped = False
+
+        # The effects of this step, and the writes in progress.
         self.out = Effects()
         self._next_seq = 1
         self._write: dict[str, object] = {}
@@ -382,24 +429,21 @@ class State:
         self.role = Role.FOLLOWER if self.is_voter else Role.LEARNER
         self.leader_id = leader_id
         self.election_deadline = self.now + self.random_timeout()
-        self.granted.clear()
-        self.refused.clear()
-        self.unasked.clear()
-        self.ask_again_at = math.inf
+        self.campaign.end()
         self.settle_transfer()
 
     def settle_transfer(self) -> None:
         """Report the result of a leadership transfer, once the next leader is known or the deadline has passed."""
         if self.leaving is None:
             return
-        tokens, target, deadline = self.leaving
+        tokens, target = self.leaving.tokens, self.leaving.target
         if self.leader_id == target:
             self.out.done += tuple([Done(token, target) for token in tokens])
             self.leaving = None
             return
         if self.leader_id is not None:
             failed = TransferFailed(target, f"node {self.leader_id} leads")
-        elif self.now >= deadline:
+        elif self.now >= self.leaving.deadline:
             failed = TransferFailed(target, "no new leader was elected in time")
         else:
             return
@@ -414,13 +458,13 @@ class State:
             reason, peer = "transferred", leader.transfer.target
         self.out.stepped_down = SteppedDown(reason, peer)
         self.leader_id = None
-        pending = leader.waiting_reads + [read for _, _, reads in leader.open_reads for read in reads]
+        pending = leader.waiting_reads + [read for each in leader.open_reads for read in each.reads]
         self._refuse_reads(pending)
         if leader.change is not None:
             self.out.refused += (Refused(leader.change.token, OutcomeUnknown("the leader stepped down")),)
         if leader.transfer is not None:
             deadline = self.now + self.config.election_timeout_max
-            self.leaving = (leader.transfer.tokens, leader.transfer.target, deadline)
+            self.leaving = Transfer(leader.transfer.target, deadline, leader.transfer.tokens)
 
     def _refuse_reads(self, reads: list[PendingRead]) -> None:
         """Refuse reads, since this member no longer leads (J-53)."""
@@ -431,14 +475,14 @@ class State:
 
     def fail_follower_reads(self) -> None:
         """Refuse the reads that wait for a reply from the former leader."""
-        asked = [token for tokens in self.asked_reads.values() for token in tokens]
-        tokens, self.follower_reads, self.asked_reads = asked + self.follower_reads, [], {}
-        self.refuse(tokens)
+        reads = self.reads
+        self.refuse([token for tokens in reads.asked.values() for token in tokens] + reads.waiting)
+        reads.waiting, reads.asked = [], {}
 
     def drop_inbox(self) -> None:
         """Refuse the appends that are held back."""
         held, self.inbox = self.inbox.held, Inbox()
-        for token, _sender, message in held.values():
+        for token, message in held.values():
             reply = self.append_reply(message, success=False)
             self.when_vote_persisted(partial(self.reply, token, reply))
 

@@ -17,13 +17,13 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 _QUICK = 0.005
-"""Maximum seconds between two decisions of a streak. If a member of the majority stalls, clients wait this long."""
+"""Maximum seconds between two decisions of a burst. If a member of the majority stalls, clients wait this long."""
 _LONG_ENOUGH = 8
-"""A streak starts to spare peers after this many decisions. Shorter bursts would save little."""
+"""A burst starts to spare peers after this many decisions. Shorter ones would save little."""
 
 
 @dataclass(slots=True)
-class Streak:
+class Burst:
     """Decisions that follow each other quickly: commits, or confirmations of heartbeat rounds.
 
     A decision counts only if it leaves nothing pending. Pipelined decisions can follow each other quickly even over a
@@ -35,7 +35,7 @@ class Streak:
     spared: Collection[int] = ()
     """The peers whose messages may wait."""
     ends_at: float = math.inf
-    """When the leader has to send what it has held back, and to start a new streak. Each decision postpones this."""
+    """When the leader has to send what it has held back, and to start a new burst. Each decision postpones this."""
 
     def extend(self, now: float, unneeded: Collection[int]) -> None:
         """Record a decision.

@@ -17,9 +17,9 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from zlayer_consensus.raft import Effects, Entry, EntryKind, HardState, LogId, Membership, Message, RaftCore, Role
+from zlayer_consensus.raft import Effects, Entry, EntryKind, HardState, LogId, Membership, Message, RaftCore
 from zlayer_consensus.raft._log import LogView
-from zlayer_consensus.raft._state import Inbox, State
+from zlayer_consensus.raft._state import State
 
 __all__ = ["NOW", "core_key", "fork"]
 
@@ -35,10 +35,7 @@ _LEFT_OUT: dict[type, set[str]] = {
     State: {*_SHARED, "now", "_reported", "_next_seq", "_issued", "_gated"},
     # Counts of bytes, which matter to snapshots and to the trimming of a memory that is never full here.
     LogView: {"_appended_bytes", "_marks", "_tail_bytes", "_cache_bytes"},
-    Inbox: set(),
 }
-_CAMPAIGNS = (Role.CANDIDATE, Role.PRE_CANDIDATE)
-_LEFT_OUT_BETWEEN_CAMPAIGNS = _LEFT_OUT[State] | {"granted", "refused"}
 
 
 def fork(core: RaftCore) -> RaftCore:
@@ -79,7 +76,7 @@ def _copy(value: Any, state: State) -> Any:
         return value
     if dataclasses.is_dataclass(value):
         return kind(*_copies(_parts(kind)(value)[1:], state))
-    if kind in (Inbox, LogView):
+    if kind is LogView:
         new = object.__new__(kind)
         new.__dict__.update(zip(value.__dict__, _copies(value.__dict__.values(), state), strict=True))
         return new
@@ -107,15 +104,13 @@ def core_key(core: RaftCore) -> Any:
 def _state_key(s: State) -> Any:
     """Return the fields of a state, with what cannot matter made equal.
 
-    Numbers of writes are only compared with each other, so they are counted back from the next one; votes are only
-    looked at in the campaign that they belong to.
+    Numbers of writes are only compared with each other, so they are counted back from the next one.
     """
     if s.now != NOW:
         raise ValueError(f"time has passed in a core: {s.now}")
-    left_out = _LEFT_OUT[State] if s.role in _CAMPAIGNS else _LEFT_OUT_BETWEEN_CAMPAIGNS
     issued = tuple((w.seq - s._next_seq, w.last, w.at, w.hard_state, w.keeps) for w in s._issued)
     gated = tuple((seq - s._next_seq, _key(action)) for seq, action in s._gated)
-    return (_attributes(s, left_out), issued, gated)
+    return (_attributes(s, _LEFT_OUT[State]), issued, gated)
 
 
 def _attributes(value: Any, left_out: set[str]) -> tuple[Any, ...]:
@@ -149,7 +144,7 @@ def _key(value: Any) -> Any:
         return (kind, *_keys(astuple(value)))
     if dataclasses.is_dataclass(value):
         return _keys(_parts(kind)(value))
-    if kind in (Inbox, LogView):
+    if kind is LogView:
         return _attributes(value, _LEFT_OUT[kind])
     raise TypeError(f"a core holds a {kind.__name__}, and how to compare it is not known")
 

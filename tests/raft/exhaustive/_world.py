@@ -103,7 +103,7 @@ class World:
             node_id=member.node_id,
             role=core.role,
             term=core.term,
-            campaign=s.campaign,
+            campaign=s.campaign.number,
             epoch=member.epoch,
             log=self.history.number(member.log),
             durable=self.history.number(member.disk.log),
