@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
-from collections.abc import Generator
+import os
+import tempfile
+from collections.abc import Generator, Iterator
 
 import pytest
 
@@ -18,6 +21,15 @@ def _freeze_older_objects() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _work_in_temporary_directory() -> Iterator[None]:
+    """Keep the files of ``mktemp``, which are relative to the working directory, out of the checkout, as trial does."""
+    with tempfile.TemporaryDirectory(prefix="zconsensus-tests-", ignore_cleanup_errors=True) as directory:
+        os.chmod(directory, 0o755)  # some tests run programs as another user
+        with contextlib.chdir(directory):
+            yield
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
