@@ -1,4 +1,32 @@
-"""The Raft algorithm, sans I/O."""
+"""The Raft algorithm, sans I/O.
+
+One member is a ``RaftCore``. Everything that happens to it is an *input*: a message, a proposal, a completed write, the
+passing of time. An input is a method call, which changes the member's ``State`` and returns ``Effects``: what to send,
+write and apply. The *driver* executes the effects, and reports their results as further inputs. Time and randomness are
+arguments, so the same inputs always give the same effects.
+
+The state in memory runs ahead of the disk. A message that promises something durable, such as a vote or the
+acknowledgement of an entry, is held back until the driver reports that the write has completed.
+
+Roles change as follows. Any role becomes a follower when it accepts a newer term, or a leader of its own term::
+
+    follower       --- election timeout ---->  pre-candidate
+    follower       --- leader transfers ---->  candidate
+    pre-candidate  --- majority grants ----->  candidate
+    candidate      --- majority votes ------>  leader
+    leader         --- cannot go on -------->  follower
+
+A campaign that is refused or times out starts again as a follower. A learner is a follower without a vote, which never
+campaigns. A leader keeps a ``Progress`` for each peer, in one of three states::
+
+    probe             --- an append matches ----------->  replicate
+    replicate         --- an append fails or is lost -->  probe
+    probe, replicate  --- the entries are purged ------>  snapshot
+    snapshot          --- the transfer ends or fails -->  probe
+
+``_core`` checks each input and passes it to a function in ``_election``, ``_follower``, ``_leader``, ``_reads`` or
+``_changes``. ``docs/internals/raft.rst`` lists the differences from the paper; ``tests/raft/transcripts`` has examples.
+"""
 
 from lazy_loader import attach_stub
 
