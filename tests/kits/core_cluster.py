@@ -32,7 +32,7 @@ from zlayer_consensus.raft import (
     SnapshotPoint,
 )
 
-__all__ = ["Cluster", "Envelope", "Node", "member"]
+__all__ = ["CoreCluster", "Envelope", "Node", "member"]
 
 _BULK = (AppendRequest, raft.ReadIndexRequest)
 
@@ -67,7 +67,7 @@ class Transfer:
 class Node:
     """One member: a core, a disk and a state machine that keeps every entry it applied."""
 
-    def __init__(self, cluster: Cluster, node_id: int) -> None:
+    def __init__(self, cluster: CoreCluster, node_id: int) -> None:
         self.cluster = cluster
         self.id = node_id
         self.disk = Disk()
@@ -128,6 +128,7 @@ class Node:
     def input(self, name: str, *args: Any, **options: Any) -> Any:
         """Call a method of the core with ``now``, and carry out its effects, which are returned."""
         effects = getattr(self.core, name)(*args, self.cluster.now, **options)
+        self.cluster.on_step(self, name, args, effects)
         self._execute(effects)
         return effects
 
@@ -238,11 +239,13 @@ class Node:
     def take_snapshot(self, source: int, transfer: Transfer, term: int) -> str:
         """Take a leader's snapshot in, whole."""
         verdict, effects = self.core.snapshot_offered(source, term, transfer.point.last, self.cluster.now)
+        self.cluster.on_step(self, "snapshot_offered", (), effects)
         self._execute(effects)
         if verdict == "accept":
             self.disk.publish(transfer.point, transfer.data, installed=True)
             news = self.core.needs_install(transfer.point)
             effects = self.core.install(transfer.point, self.cluster.now)
+            self.cluster.on_step(self, "install", (), effects)
             if news:
                 self.machine = list(transfer.data)
                 self.commit = max(self.commit, len(self.machine))
@@ -250,7 +253,7 @@ class Node:
         return str(verdict)
 
 
-class Cluster(Checks):
+class CoreCluster(Checks):
     """Members 1 … ``size``, bootstrapped and started.
 
     :param leader: who has won the first election; 0 for nobody.
@@ -278,6 +281,8 @@ class Cluster(Checks):
         self.cut_links: set[tuple[int, int]] = set()
         self.loses: Callable[[Envelope], bool] = lambda _: False
         """Chooses further messages to lose."""
+        self.on_step: Callable[[Node, str, tuple[Any, ...], Effects], None] = lambda *_: None
+        """Called for each input of a core, with the name of the method, its arguments and its effects."""
         self._lost: list[tuple[float, Envelope]] = []
         self._tokens = 0
         ids = range(1, size + 1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.kits.core_cluster import Cluster, Node, member
+from tests.kits.core_cluster import CoreCluster, Node, member
 from zlayer_consensus.raft import AddLearner, ChangeVoters, LogId, VoteRequest
 
 __all__ = ["CONFIG", "add_learners", "led", "numbers", "vote", "voters", "written"]
@@ -30,7 +30,7 @@ def vote(
     return VoteRequest(term, last, campaign, pre, transfer)
 
 
-def add_learners(c: Cluster, *ids: int) -> None:
+def add_learners(c: CoreCluster, *ids: int) -> None:
     """Start blank nodes, and add them as learners."""
     for node_id in ids:
         if node_id not in c.nodes:
@@ -40,18 +40,18 @@ def add_learners(c: Cluster, *ids: int) -> None:
         assert f"add {node_id}" in c.leader().done, c.leader().refused
 
 
-def led(size: int = 3, *learners: int, **settings: Any) -> tuple[Cluster, Node]:
+def led(size: int = 3, *learners: int, **settings: Any) -> tuple[CoreCluster, Node]:
     """Return a cluster led by node 1 that has come to rest, with learners."""
-    c = Cluster(size, **settings)
+    c = CoreCluster(size, **settings)
     leader = c.elect(1)
     c.advance(0.5)
     add_learners(c, *learners)
     return c, leader
 
 
-def written(size: int = 3, commands: int = 6) -> Cluster:
+def written(size: int = 3, commands: int = 6) -> CoreCluster:
     """Return a cluster led by node 1, with so many commands everywhere."""
-    c = Cluster(size, leader=1)
+    c = CoreCluster(size, leader=1)
     c[1].propose(*numbers(commands))
     c.advance(0.5)
     return c

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import permutations
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster
+from tests.kits.core_cluster import CoreCluster
 from tests.kits.core_scripts import CONFIG
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import AppendReply, AppendRequest, Entry, EntryKind, HeartbeatRequest, LogId
@@ -23,14 +23,14 @@ def append(
     return AppendRequest(term, stream, seq, LogId(*prev), entries, commit)
 
 
-def terms(c: Cluster, node_id: int) -> list[int]:
+def terms(c: CoreCluster, node_id: int) -> list[int]:
     return [entry.term for entry in c[node_id].disk.written.entries[1:]]
 
 
 class MatchTests(TestCase):
     def test_entries_are_taken_after_a_matching_position_only(self) -> None:
         """§5.3: the consistency check, with the log that is too short, right, and in conflict."""
-        c = Cluster(3, logs={1: [1, 1, 2]})
+        c = CoreCluster(3, logs={1: [1, 1, 2]})
         self.assertFalse(c.ask(1, 2, append(3, (2, 9), 3)).success)
         self.assertFalse(c.ask(1, 2, append(3, (3, 4), 3, stream=1)).success)
         self.assertEqual(terms(c, 1), [1, 1, 2])
@@ -39,7 +39,7 @@ class MatchTests(TestCase):
 
     def test_h22_duplicates_and_older_appends_remove_nothing(self) -> None:
         """H-22: the log is shortened by a conflict only, never by an append that is older or shorter."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         longer = append(1, (0, 1), 1, 1, 1)
         self.assertEqual(c.ask(1, 2, longer).match, 4)
         self.assertEqual(c.ask(1, 2, longer).match, 4)
@@ -52,7 +52,7 @@ class MatchTests(TestCase):
 
         So is an entry after a configuration, which always ends its message.
         """
-        c = Cluster(3, logs={1: [1]})
+        c = CoreCluster(3, logs={1: [1]})
         for entries in (
             (entry(1, 4),),
             (entry(1, 3), entry(1, 5)),
@@ -72,7 +72,7 @@ class MatchTests(TestCase):
 
     def test_h24_the_commit_index_stays_within_what_was_verified(self) -> None:
         """H-24: entries behind this append may be of a deposed leader; neither it nor a heartbeat commits them."""
-        c = Cluster(3, logs={1: [1, 1, 1, 1]})
+        c = CoreCluster(3, logs={1: [1, 1, 1, 1]})
         c.ask(1, 2, HeartbeatRequest(2, 5, 1))
         self.assertEqual(c[1].core.commit_index, 0)
         c.ask(1, 2, append(2, (1, 2), 1, commit=5))
@@ -85,7 +85,7 @@ class MatchTests(TestCase):
 
     def test_h24_what_was_verified_counts_in_its_term_only(self) -> None:
         """H-24: a new leader's log may differ from what the last leader verified."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         c.ask(1, 2, append(1, (0, 1), 1, 1))
         c.ask(1, 3, HeartbeatRequest(2, 3, 1))
         self.assertEqual(c[1].core.commit_index, 0)
@@ -93,7 +93,7 @@ class MatchTests(TestCase):
     def test_h25_a_committed_entry_is_never_overwritten(self) -> None:
         """H-25, J-29: the node stops, and says which entry would go; nothing was written."""
         for request in (append(3, (1, 2), 3), append(3, (0, 1), 3), append(3, (3, 3))):
-            c = Cluster(3, logs={1: [1, 1, 1]})
+            c = CoreCluster(3, logs={1: [1, 1, 1]})
             c.ask(1, 2, append(2, (1, 4), commit=3))
             self.assertEqual(c[1].core.commit_index, 3)
             with self.assertRaisesRegex(InvariantBroken, "committed"):
@@ -102,7 +102,7 @@ class MatchTests(TestCase):
 
     def test_j28_a_position_that_was_purged_matches(self) -> None:
         """J-28: what is committed equals the leader's log, also where it cannot be looked up any more."""
-        c = Cluster(3, logs={1: [1, 1, 1, 1]}, max_in_snapshot_log_to_keep=0)
+        c = CoreCluster(3, logs={1: [1, 1, 1, 1]}, max_in_snapshot_log_to_keep=0)
         c.ask(1, 2, append(2, (1, 5), commit=5))
         c[1].snapshot(4)
         self.assertEqual(c[1].core.purged, LogId(1, 4))
@@ -119,13 +119,13 @@ class MatchTests(TestCase):
 
     def test_a_conflict_hint_skips_whole_terms(self) -> None:
         """§5.3: the hint is a position of the follower at which the logs may agree."""
-        c = Cluster(3, logs={1: [1, 1, 3, 3, 3]})
+        c = CoreCluster(3, logs={1: [1, 1, 3, 3, 3]})
         self.assertEqual(c.ask(1, 2, append(5, (4, 20))).conflict, LogId(3, 6))
         self.assertEqual(c.ask(1, 2, append(5, (4, 5), stream=1)).conflict, LogId(3, 5))
         self.assertEqual(c.ask(1, 2, append(5, (2, 5), stream=2)).conflict, LogId(1, 3))
 
     def test_a_conflict_hint_is_never_before_the_commit_index(self) -> None:
-        c = Cluster(3, logs={1: [2, 2, 2, 2]})
+        c = CoreCluster(3, logs={1: [2, 2, 2, 2]})
         c.ask(1, 2, append(4, (2, 4), commit=4))
         self.assertEqual(c.ask(1, 2, append(4, (1, 5), stream=1)).conflict, LogId(2, 4))
 
@@ -134,7 +134,7 @@ class OrderTests(TestCase):
     """design, "The core": the receiver puts what is within the window in order."""
 
     def deliver(self, order: tuple[int, ...]) -> None:
-        c = Cluster(3)
+        c = CoreCluster(3)
         replies: dict[int, AppendReply] = {}
         envelopes = {}
         for seq in order:
@@ -159,7 +159,7 @@ class OrderTests(TestCase):
 
     def test_a_missing_append_does_not_hold_the_others_for_ever(self) -> None:
         """The one in the middle is lost: after a heartbeat interval what came behind it is refused, not forgotten."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         for seq in (0, 2, 3):
             c.ask(1, 2, append(1, (1 if seq else 0, 1 + seq), 1, seq=seq))
         self.assertEqual(len(c[1].waiting), 2)
@@ -175,7 +175,7 @@ class OrderTests(TestCase):
 
     def test_a_new_stream_ends_the_wait(self) -> None:
         """When the leader starts over, what was held for the old stream is answered at once."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         c.ask(1, 2, append(1, (1, 2), 1, seq=3))
         self.assertEqual(len(c[1].waiting), 1)
         self.assertTrue(c.ask(1, 2, append(1, (0, 1), 1, stream=1)).success)
@@ -183,14 +183,14 @@ class OrderTests(TestCase):
 
     def test_an_old_stream_is_still_answered(self) -> None:
         """A straggler of the stream before neither waits nor disturbs the order of the new one."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         c.ask(1, 2, append(1, (0, 1), 1, 1, stream=4))
         self.assertEqual(c.ask(1, 2, append(1, (0, 1), 1, stream=3, seq=7)).match, 2)
         self.assertEqual(c.ask(1, 2, append(1, (1, 3), 1, stream=4, seq=1)).match, 4)
 
     def test_a_newer_term_ends_the_wait(self) -> None:
         """What a deposed leader's stream held is answered when the term moves on, and not executed."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         c.ask(1, 2, append(1, (0, 1), 1, seq=0))
         c.ask(1, 2, append(1, (1, 3), 1, seq=2))
         c.ask(1, 3, HeartbeatRequest(2, 0, 1))
@@ -200,7 +200,7 @@ class OrderTests(TestCase):
 
     def test_a_campaign_ends_the_wait(self) -> None:
         """Otherwise the node could take the old leader's entries into its log when it is the leader itself."""
-        c = Cluster(3, enable_prevote=False)
+        c = CoreCluster(3, enable_prevote=False)
         c.ask(1, 2, append(1, (0, 1), 1, seq=1))
         c[1].input("campaign")
         c[1].sync()
@@ -210,14 +210,14 @@ class OrderTests(TestCase):
 
     def test_held_appends_are_bounded(self) -> None:
         """A sender that never sends the first one does not fill the memory."""
-        c = Cluster(3, _max_inflight_appends=4)
+        c = CoreCluster(3, _max_inflight_appends=4)
         for seq in range(1, 40):
             c.ask(1, 2, append(1, (1, 1 + seq), 1, seq=seq))
         self.assertLessEqual(len(c[1].waiting), 8)
 
     def test_a_doubled_append_of_a_window_is_answered_twice(self) -> None:
         """H-22: the copy of one that is held gets an answer of its own, and the order is kept."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         second = append(1, (1, 2), 1, seq=1)
         c.ask(1, 2, second)
         c.ask(1, 2, second)
@@ -229,7 +229,7 @@ class OrderTests(TestCase):
 
     def test_j30_a_reply_names_its_request(self) -> None:
         """J-30, J-25: stream and sequence come back, on success, on failure and from a newer term."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         self.assertEqual(c.ask(1, 2, append(3, (0, 1), 3, stream=7, seq=0)).stream, 7)
         late = c.ask(1, 2, append(3, (3, 9), 3, stream=8, seq=0))
         self.assertEqual((late.stream, late.seq, late.success), (8, 0, False))
@@ -242,7 +242,7 @@ class CompletionTests(TestCase):
 
     def test_h01_an_append_is_acknowledged_when_it_is_durable(self) -> None:
         """H-01, H-35: the answer waits for its write; a crash before leaves no entry and no answer."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         c[1].hold_disk = True
         self.assertIsNone(c.ask(1, 2, append(1, (0, 1), 1), sync=False))
         c[1].restart()
@@ -250,7 +250,7 @@ class CompletionTests(TestCase):
 
     def test_h01_a_heartbeat_is_not_held_up_by_entries(self) -> None:
         """S-21, J-34: while entries wait for the disk, heartbeats are answered; a term that waits holds them up."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         c.ask(1, 2, HeartbeatRequest(1, 0, 1))
         c.ask(1, 2, append(1, (0, 1), 1), sync=False)
         reply = c.ask(1, 2, HeartbeatRequest(1, 0, 2), sync=False)
@@ -259,7 +259,7 @@ class CompletionTests(TestCase):
 
     def test_h01_a_duplicate_is_acknowledged_when_the_first_is_durable(self) -> None:
         """H-01: an append that adds nothing still waits for the write that it relies on."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         self.assertIsNone(c.ask(1, 2, append(1, (0, 1), 1), sync=False))
         self.assertIsNone(c.ask(1, 2, append(1, (0, 1), 1), sync=False))
         c[1].sync()
@@ -267,7 +267,7 @@ class CompletionTests(TestCase):
 
     def test_j24_a_completion_for_an_overwritten_entry(self) -> None:
         """J-24: the same index of an older term on disk does not make the new entry durable."""
-        c = Cluster(3, logs={1: [1]})
+        c = CoreCluster(3, logs={1: [1]})
         c.ask(1, 2, append(2, (1, 2), 2, 2), sync=False)
         c.ask(1, 3, append(3, (1, 2), 3, 3), sync=False)
         c[1].sync(1)
@@ -278,7 +278,7 @@ class CompletionTests(TestCase):
 
     def test_j24_there_and_back_again(self) -> None:
         """J-24: an entry that was written, overwritten and written again is durable with its last write only."""
-        c = Cluster(3, logs={1: [1]})
+        c = CoreCluster(3, logs={1: [1]})
         c.ask(1, 2, append(2, (1, 2), 2, 2), sync=False)
         c.ask(1, 3, append(3, (1, 2), 3, 3), sync=False)
         c.ask(1, 2, append(4, (1, 2), 2, 2, 4), sync=False)
@@ -288,7 +288,7 @@ class CompletionTests(TestCase):
 
     def test_j24_a_completion_from_before_a_restart_of_the_log(self) -> None:
         """J-24: what was written before a snapshot replaced the log says nothing about the new log."""
-        c = Cluster(2, max_in_snapshot_log_to_keep=0)
+        c = CoreCluster(2, max_in_snapshot_log_to_keep=0)
         c.elect(1).write(*(b"%d" % n for n in range(10)), seconds=0.5)
         c.add_blank(3)
         c.ask(3, 1, append(1, (0, 0), 0, 0, 0), sync=False)
@@ -304,7 +304,7 @@ class CompletionTests(TestCase):
 
     def test_j23_a_completion_stands_for_all_before_it(self) -> None:
         """J-23: durable is a prefix: a later completion covers the earlier ones, whose own then say nothing."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         for index in range(1, 5):
             c.ask(1, 2, append(1, (1 if index > 1 else 0, index), 1, seq=index - 1), sync=False)
         writes = list(c[1].disk.pending)
@@ -318,7 +318,7 @@ class CompletionTests(TestCase):
 
     def test_j13_a_completion_after_the_term_moved_on(self) -> None:
         """J-13: a leader's write that completes after it was deposed counts for nobody's commit."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         c[1].hold_disk = True
         c[1].propose(b"lost")
         c.wire.clear()
@@ -329,7 +329,7 @@ class CompletionTests(TestCase):
 
     def test_h35_a_crash_in_the_middle_of_a_batch(self) -> None:
         """H-35: a prefix of a batch survives; the leader sends the rest, and nothing of it was acknowledged."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         c[3].hold_disk = True
         c[1].write(b"a", b"b", b"c")
         write = c[3].disk.pending[0]

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from typing import Any
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, member
+from tests.kits.core_cluster import CoreCluster, member
 from tests.kits.core_scripts import numbers, voters
 from zlayer_consensus.raft import AddLearner, HardState, LogId, LogWrite, Role, VoteRequest
 
 
-class Fragile(Cluster):
+class Fragile(CoreCluster):
     """A cluster with slow disks, in which one node crashes once.
 
     :param at: the event before which it happens.
@@ -135,7 +135,7 @@ class BackingTests(TestCase):
     """The checks of the harness do find what they are for."""
 
     def test_an_early_vote_is_found(self) -> None:
-        c = Cluster(3)
+        c = CoreCluster(3)
         c[1].hold_disk = True
         c[1].waiting[1] = None
         c._tokens = 1
@@ -145,7 +145,7 @@ class BackingTests(TestCase):
             c[1].input("persisted", write.seq, write.last)
 
     def test_a_second_vote_on_disk_is_found(self) -> None:
-        c = Cluster(3)
+        c = CoreCluster(3)
         c.ask(1, 2, VoteRequest(1, LogId(0, 1), 1))
         image = c[1].disk.durable
         with self.assertRaisesRegex(AssertionError, "second vote"):
@@ -153,13 +153,13 @@ class BackingTests(TestCase):
 
     def test_two_leaders_are_found(self) -> None:
         """J-05: every script of the core is checked for two leaders of one term, after each step."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         c.leaders[1] = 2
         with self.assertRaisesRegex(AssertionError, "both led in term 1"):
             c[1].input("heartbeat")
 
     def test_a_commit_without_a_quorum_is_found(self) -> None:
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         for node_id in (2, 3):
             c[node_id].disk.durable.entries.clear()
         c[1].hold_apply = True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, Node
+from tests.kits.core_cluster import CoreCluster, Node
 from tests.kits.core_scripts import led
 from zlayer_consensus.errors import InvalidMessage
 from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, NewEntry
@@ -21,13 +21,13 @@ def record(node: Node) -> float:
 
 
 class PassingTests(TestCase):
-    def passed(self, c: Cluster, node: Node, seconds: float) -> float:
+    def passed(self, c: CoreCluster, node: Node, seconds: float) -> float:
         """Let time pass between two entries; return how much of it the leader has counted."""
         before = record(node)
         c.advance(seconds)
         return record(node) - before
 
-    def assert_passes(self, c: Cluster, node: Node) -> None:
+    def assert_passes(self, c: CoreCluster, node: Node) -> None:
         self.assertAlmostEqual(LONG, self.passed(c, node, LONG), delta=0.0011)
 
     def test_it_passes_while_a_majority_confirms_the_leader(self) -> None:
@@ -146,7 +146,7 @@ class LogTests(TestCase):
         self.assertTrue(first <= second <= first + 10_000, (first, second))
 
     def test_a_snapshot_carries_it(self) -> None:
-        c = Cluster(3, max_in_snapshot_log_to_keep=0)
+        c = CoreCluster(3, max_in_snapshot_log_to_keep=0)
         lead = c.elect(1)
         c[3].crash()
         c.advance(100.0)

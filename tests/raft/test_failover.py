@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import permutations
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster
+from tests.kits.core_cluster import CoreCluster
 from tests.kits.core_scripts import led
 from zlayer_consensus.raft import AppendRequest, Role, VoteReply, VoteRequest
 
@@ -13,13 +13,13 @@ SOON = 0.5
 """Seconds; the shortest election timeout is three times as long."""
 
 
-def alarm(c: Cluster, *node_ids: int) -> None:
+def alarm(c: CoreCluster, *node_ids: int) -> None:
     for node_id in node_ids:
         c[node_id].input("leader_down", c[node_id].core.leader_contact)
 
 
 class FailoverTests(TestCase):
-    def assert_elected(self, c: Cluster, term: int) -> None:
+    def assert_elected(self, c: CoreCluster, term: int) -> None:
         c.advance(SOON)
         self.assertNotEqual(c.leader().id, 1)
         self.assertEqual(c.leader().core.term, term + 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import combinations
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, member
+from tests.kits.core_cluster import CoreCluster, member
 from tests.kits.core_scripts import led, voters
 from zlayer_consensus.raft import (
     AddLearner,
@@ -40,7 +40,7 @@ class RollbackTests(TestCase):
 
     def test_j63_several_are_removed_from_the_back(self) -> None:
         """J-63: a truncation that takes two configurations goes back behind both."""
-        c = Cluster(3, logs={1: [1]})
+        c = CoreCluster(3, logs={1: [1]})
         base = c.membership
         one = base.after(AddLearner(member(4)))
         two = one.after(AddLearner(member(5)))

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from itertools import combinations
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, Envelope
+from tests.kits.core_cluster import CoreCluster, Envelope
 from tests.kits.core_scripts import led, voters
 from zlayer_consensus.raft import AppendReply, Role
 
@@ -32,7 +32,7 @@ def is_append_reply(envelope: Envelope) -> bool:
     return isinstance(envelope.message, AppendReply)
 
 
-def joint(*, enable_prevote: bool = True) -> Cluster:
+def joint(*, enable_prevote: bool = True) -> CoreCluster:
     """Return a cluster in which every log has the joint configuration. Node 1 leads, and gets no acknowledgements."""
     c, leader = led(3, 4, 5, enable_prevote=enable_prevote)
     c.loses = is_append_reply

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, Node, member
+from tests.kits.core_cluster import CoreCluster, Node, member
 from tests.kits.core_scripts import add_learners, led, voters
 from zlayer_consensus.errors import MembershipRefused, NotLeader, OutcomeUnknown, TransferInProgress
 from zlayer_consensus.raft import (
@@ -33,7 +33,7 @@ class RefusalTests(TestCase):
 
     def test_h40_no_change_before_an_entry_of_the_own_term_is_committed(self) -> None:
         """H-40, J-60: the rule that mends the single-server bug holds for every kind of change."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         c.advance(1.6)
         c.elect(1)
         c.advance(0.5)

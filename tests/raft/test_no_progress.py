@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, Envelope, Node
+from tests.kits.core_cluster import CoreCluster, Envelope, Node
 from tests.kits.core_scripts import led
 from zlayer_consensus.raft import AppendRequest, Role
 
@@ -15,7 +15,7 @@ def is_append_of_node_1(envelope: Envelope) -> bool:
     return envelope.source == 1 and isinstance(envelope.message, AppendRequest)
 
 
-def stuck(size: int = 3) -> tuple[Cluster, Node]:
+def stuck(size: int = 3) -> tuple[CoreCluster, Node]:
     """Return a cluster whose leader has an entry, and loses all appends."""
     c, lead = led(size)
     c.loses = is_append_of_node_1
@@ -80,7 +80,7 @@ class NoProgressTests(TestCase):
 class SecondFaultTests(TestCase):
     """A second fault does not keep a stuck leader in office while a majority of the voters is healthy."""
 
-    def check_replaced(self, c: Cluster, lead: Node) -> None:
+    def check_replaced(self, c: CoreCluster, lead: Node) -> None:
         c.advance(LIMIT + 0.5)
         self.assertEqual([each.reason for each in lead.stepped_down], ["no_progress"])
         c.advance(8.0)

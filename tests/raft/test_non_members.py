@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import product
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, Node, member
+from tests.kits.core_cluster import CoreCluster, Node, member
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import (
     MAX_TERM,
@@ -43,7 +43,7 @@ def state(node: Node) -> object:
 
 
 class TermTests(TestCase):
-    def refused(self, c: Cluster, target: int, message: object) -> None:
+    def refused(self, c: CoreCluster, target: int, message: object) -> None:
         before = state(c[target])
         with self.assertRaises(InvalidMessage):
             c[target].core.request("token", STRANGER, message, c.now)  # type: ignore[arg-type]
@@ -51,7 +51,7 @@ class TermTests(TestCase):
 
     def test_a_stranger_cannot_use_up_the_terms(self) -> None:
         """One message with the greatest term would end elections for ever, also after a restart."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         leader = c.elect(1)
         last = leader.core.last
         for term in (leader.core.term + FAR + 1, MAX_TERM):
@@ -76,7 +76,7 @@ class TermTests(TestCase):
 
     def test_a_stranger_within_reach_gets_votes_and_leads(self) -> None:
         """A voter that lags behind may not know its new leader yet."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         self.assertTrue(c.ask(1, STRANGER, VoteRequest(FAR, CONFIG, 1)).granted)
         self.assertEqual(c.ask(1, STRANGER, HeartbeatRequest(FAR, 0, 1)).term, FAR)
         entry = Entry.make(2, FAR, EntryKind.COMMAND, b"x")
@@ -84,10 +84,10 @@ class TermTests(TestCase):
         self.assertEqual((c[1].core.leader_id, c[1].commands), (STRANGER, [b"x"]))
 
     def test_members_are_followed_at_any_term(self) -> None:
-        c = Cluster(3)
+        c = CoreCluster(3)
         self.assertTrue(c.ask(1, 2, VoteRequest(MAX_TERM - 1, CONFIG, 1)).granted)
         self.assertEqual(c.ask(1, 3, HeartbeatRequest(MAX_TERM, 0, 1)).term, MAX_TERM)
-        c = Cluster(3)
+        c = CoreCluster(3)
         c.elect(2).input("heartbeat")
         request = c.sent(HeartbeatRequest, target=1)[0].message
         c[2].input("response", 1, request, HeartbeatReply(MAX_TERM, request.round, 0, 0))
@@ -95,7 +95,7 @@ class TermTests(TestCase):
 
     def test_a_node_that_was_just_added_follows_its_leader_at_any_term(self) -> None:
         """It has no configuration yet, so everybody is a stranger to it. But it votes for none that is far ahead."""
-        c = Cluster(3, terms={1: MAX_TERM - 9, 2: MAX_TERM - 9, 3: MAX_TERM - 9}, logs={})
+        c = CoreCluster(3, terms={1: MAX_TERM - 9, 2: MAX_TERM - 9, 3: MAX_TERM - 9}, logs={})
         leader = c.elect(1)
         c.settle()
         c.add_blank(4)
@@ -107,7 +107,7 @@ class TermTests(TestCase):
 
     def test_a_learner_that_believed_a_stranger_does_not_depose_the_leader(self) -> None:
         """Whoever reaches a blank node before its leader could otherwise end the cluster through it."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         leader = c.elect(1)
         c.add_blank(4)
         c.ask(4, STRANGER, HeartbeatRequest(MAX_TERM, 0, 1))
@@ -121,7 +121,7 @@ class TermTests(TestCase):
 class TransferTests(TestCase):
     def test_only_members_can_say_that_the_leader_wants_an_election(self) -> None:
         """H-09: who hears from a leader votes for nobody, unless the leader itself asked for the election."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         leader = c.elect(1)
         c.settle()
         request = VoteRequest(2, LogId(5, 99), 1, transfer=True)
@@ -138,7 +138,7 @@ class ClaimTests(TestCase):
     """A member that contradicts an invariant stops this one; a stranger is not believed (H-05, J-28, H-25)."""
 
     def setUp(self) -> None:
-        self.c = Cluster(3)
+        self.c = CoreCluster(3)
         self.leader = self.c.elect(1)
         self.leader.propose(b"x")
         self.c.advance(1)
@@ -189,7 +189,7 @@ class ClaimTests(TestCase):
         """After a restart, a member does not know who leads its term, and perhaps not what is committed."""
         for knows_commit, forges in product((False, True), repeat=2):
             with self.subTest(knows_commit=knows_commit, forges=forges):
-                c = Cluster(3)
+                c = CoreCluster(3)
                 leader = c.elect(1, settle=knows_commit)
                 leader.write(*[b"x"] * knows_commit)
                 c[3].restart()

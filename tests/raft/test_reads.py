@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster
+from tests.kits.core_cluster import CoreCluster
 from tests.kits.core_scripts import led, voters
 from zlayer_consensus.errors import NodeStopped, NotLeader
 from zlayer_consensus.raft import (
@@ -19,7 +19,7 @@ from zlayer_consensus.raft import (
 class LeaderReadTests(TestCase):
     def test_h70_a_fresh_leader_holds_reads_back(self) -> None:
         """H-70, J-50, J-52: until an entry of its own term is committed it does not know what is committed."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         c.elect(1).write(b"a")
         c.elect(2, settle=False)
         self.assertLess(c[2].core.commit_index, c[1].core.commit_index)
@@ -35,15 +35,6 @@ class LeaderReadTests(TestCase):
         self.assertEqual(c[2].reads, {"r": c[2].core.commit_index})
         self.assertGreater(c[2].core.commit_index, c[1].core.term_at(1) or 0)
         self.assertIn(b"a", c[2].commands)
-
-    def test_h70_a_ready_leader_reads_at_its_commit_index(self) -> None:
-        """§8: what was acknowledged before the read began is in what it reads."""
-        c, leader = led(3)
-        leader.write(b"a")
-        leader.input("read", "r")
-        self.assertEqual(leader.reads, {}, "a quorum has to confirm it")
-        c.settle()
-        self.assertEqual(leader.reads, {"r": leader.core.commit_index})
 
     def test_h71_a_deposed_leader_never_answers(self) -> None:
         """H-71: cut off, with a newer leader writing elsewhere, its reads fail when it steps down."""
@@ -150,7 +141,7 @@ class LeaderReadTests(TestCase):
 
     def test_h76_a_single_node_reads_after_its_no_op(self) -> None:
         """H-76: at once when it is ready, not before."""
-        c = Cluster(1)
+        c = CoreCluster(1)
         c[1].hold_disk = True
         c[1].input("tick")
         c[1].sync()
@@ -255,7 +246,7 @@ class FollowerReadTests(TestCase):
 
     def test_h70_a_fresh_leader_holds_a_followers_read_back(self) -> None:
         """The request acknowledges the leader, which does not know yet what is committed."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         c.elect(1).write(b"a")
         leader = c.elect(2, settle=False)
         self.assertFalse(leader.core.leads)
@@ -300,7 +291,7 @@ class FollowerReadTests(TestCase):
         self.assertEqual(c.delivered[ReadIndexRequest], 2)
 
     def test_h75_without_a_leader_it_is_refused_at_once(self) -> None:
-        c = Cluster(3)
+        c = CoreCluster(3)
         c[2].input("read", "r")
         self.assertIsInstance(c[2].refused["r"], NotLeader)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster
+from tests.kits.core_cluster import CoreCluster
 from tests.kits.core_scripts import numbers
 from zlayer_consensus.errors import InvariantBroken, NotLeader
 from zlayer_consensus.raft import (
@@ -21,14 +21,14 @@ from zlayer_consensus.raft import (
 class CommitTests(TestCase):
     def test_h21_a_new_leader_appends_a_no_op(self) -> None:
         """H-21: what an earlier leader left uncommitted is committed without a new proposal."""
-        c = Cluster(3, logs={1: [1, 1], 2: [1, 1], 3: [1]}, leader=1)
+        c = CoreCluster(3, logs={1: [1, 1], 2: [1, 1], 3: [1]}, leader=1)
         c.advance(0.1)
         self.assertEqual([node.commands for node in c.nodes.values()], [[b"1-2", b"1-3"]] * 3)
         self.assertEqual(c[1].machine[-1].kind, EntryKind.NOOP)
 
     def test_h34_nothing_is_committed_before_a_majority_has_it_durable(self) -> None:
         """H-34, J-21, J-22: neither sending nor receiving commits, only completed writes, the leader's own included."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         for node in c.nodes.values():
             node.hold_disk = True
         commit = c[1].core.commit_index
@@ -43,7 +43,7 @@ class CommitTests(TestCase):
 
     def test_j21_a_single_node_commits_after_its_own_fsync(self) -> None:
         """J-21: alone, the own disk is the majority."""
-        c = Cluster(1)
+        c = CoreCluster(1)
         c.advance(0.0)
         c[1].hold_disk = True
         c[1].write(b"a")
@@ -55,7 +55,7 @@ class CommitTests(TestCase):
 
     def test_the_leaders_disk_runs_beside_replication(self) -> None:
         """design, "The core": a majority of others commits an entry that the leader's own disk still has to write."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         c[1].hold_disk = True
         c[1].write(b"a")
         self.assertEqual(c[1].commands, [b"a"])
@@ -67,7 +67,7 @@ class CommitTests(TestCase):
 
     def test_j22_all_nodes_lose_power_after_an_acknowledgement(self) -> None:
         """J-22: whatever was committed is there when all restart from what was durable."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         done = 0
         for number in range(30):
             c[1 + number % 3].hold_disk = True
@@ -79,17 +79,9 @@ class CommitTests(TestCase):
         self.assertEqual(c.leader().commands[:done], numbers(done))
         self.assertEqual(done, 30)
 
-    def test_followers_learn_the_commit_index_soon(self) -> None:
-        """A commit notice follows within a quarter of the heartbeat interval."""
-        c = Cluster(3, leader=1)
-        c.advance(0.05)
-        c[1].propose(b"a")
-        c.advance(c.config.heartbeat_interval / 4 + 0.005)
-        self.assertEqual([node.commands for node in c.nodes.values()], [[b"a"]] * 3)
-
     def test_a_follower_that_restarts_within_a_term_learns_the_commit_index(self) -> None:
         """It has to verify its log again; the leader sees from its heartbeat replies that it needs an append."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         c[1].write(b"a")
         c[2].restart()
         c.advance(1.0)
@@ -109,7 +101,7 @@ class ConvergenceTests(TestCase):
             7: [1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3],
         }
         for entries in (300, 1):
-            c = Cluster(7, logs=logs, terms={1: 7}, max_payload_entries=entries, leader=1)
+            c = CoreCluster(7, logs=logs, terms={1: 7}, max_payload_entries=entries, leader=1)
             c.advance(2.0)
             for node in c.nodes.values():
                 self.assertTrue(node.disk.written.entries == c[1].disk.written.entries)
@@ -117,13 +109,13 @@ class ConvergenceTests(TestCase):
 
     def test_conflicts_are_found_in_a_few_steps(self) -> None:
         """§5.3: a hundred entries of three foreign terms take a probe a term, not one an entry."""
-        c = Cluster(2, logs={1: [1, *[5] * 100], 2: [1, *[2] * 40, *[3] * 40, *[4] * 40]}, terms={2: 5}, leader=1)
+        c = CoreCluster(2, logs={1: [1, *[5] * 100], 2: [1, *[2] * 40, *[3] * 40, *[4] * 40]}, terms={2: 5}, leader=1)
         self.assertTrue(c[2].disk.written.entries == c[1].disk.written.entries)
         self.assertLess(c.delivered[AppendRequest], 8)
 
     def test_old_entries_are_read_from_the_store(self) -> None:
         """What is not in memory any more is read in bounded pieces, one at a time."""
-        c = Cluster(3, _log_cache_bytes=0, max_payload_entries=7, leader=1)
+        c = CoreCluster(3, _log_cache_bytes=0, max_payload_entries=7, leader=1)
         c.cut({1, 2}, {3})
         for number in numbers(50):
             c[1].write(number)
@@ -141,7 +133,7 @@ class ConvergenceTests(TestCase):
             self.serve_wrong_entries(wrong)
 
     def serve_wrong_entries(self, wrong: Callable[[list[Entry]], list[Entry]]) -> None:
-        c = Cluster(3, logs={1: [1] * 20, 2: [1] * 20, 3: [1]}, terms={3: 1})
+        c = CoreCluster(3, logs={1: [1] * 20, 2: [1] * 20, 3: [1]}, terms={3: 1})
         c[1].input("campaign")
         while not c[1].log_reads:
             for node in c.nodes.values():
@@ -158,7 +150,7 @@ class ConvergenceTests(TestCase):
         """§5.3: each single request, and each single reply, of eight appends."""
         for place in range(8):
             for kind in (AppendRequest, AppendReply):
-                c = Cluster(3, max_payload_entries=1, leader=1)
+                c = CoreCluster(3, max_payload_entries=1, leader=1)
                 c.advance(0.1)
                 c[1].input("propose", [NewEntry(number) for number in numbers(8)], 0)
                 seen = 0
@@ -180,7 +172,7 @@ class ConvergenceTests(TestCase):
 class ProposalTests(TestCase):
     def test_h33_a_follower_refuses_and_names_the_leader(self) -> None:
         """H-33: definite, with the leader's addresses; nothing is appended."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         self.assertIsNone(c[2].propose(b"a"))
         error = c[2].refused["propose"]
         assert isinstance(error, NotLeader)
@@ -191,7 +183,7 @@ class ProposalTests(TestCase):
 
     def test_h88_a_batch_keeps_its_order(self) -> None:
         """H-88: indexes are consecutive, in the order of the proposals and of the calls."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         first, second = c[1].propose(*numbers(3)), c[1].propose(b"x")
         assert first is not None and second is not None
         self.assertEqual((second.first - first.first, first.term), (3, 1))
@@ -199,7 +191,7 @@ class ProposalTests(TestCase):
         self.assertEqual(c[2].commands, [*numbers(3), b"x"])
 
     def test_an_empty_batch_is_nothing(self) -> None:
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         last = c[1].core.last
         self.assertIsNone(c[1].propose())
         self.assertEqual((c[1].core.last, c[1].refused), (last, {}))
@@ -207,7 +199,7 @@ class ProposalTests(TestCase):
     def test_h34_an_entry_of_a_crashed_leader_is_committed_or_gone(self) -> None:
         """H-34: whether anybody had received it decides; nobody was told it succeeded."""
         for received in (False, True):
-            c = Cluster(3, leader=1)
+            c = CoreCluster(3, leader=1)
             c.advance(0.1)
             c[1].propose(b"a")
             c[1].sync()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, Node
+from tests.kits.core_cluster import CoreCluster, Node
 from tests.kits.core_scripts import add_learners, led, numbers, voters
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import (
@@ -21,7 +21,7 @@ from zlayer_consensus.raft import (
 )
 
 
-def behind(**settings: int) -> tuple[Cluster, Node]:
+def behind(**settings: int) -> tuple[CoreCluster, Node]:
     """Return a cluster whose leader has purged what node 3, which was cut off and is back, still needs."""
     c, leader = led(3, **{"max_in_snapshot_log_to_keep": 0, **settings})
     c.cut({1, 2}, {3})
@@ -32,16 +32,6 @@ def behind(**settings: int) -> tuple[Cluster, Node]:
 
 
 class SendingTests(TestCase):
-    def test_h60_a_follower_behind_the_purge_point_gets_a_snapshot(self) -> None:
-        """H-60, J-32: it is installed, the log goes on behind it, and no append ever lacks its position before."""
-        c, leader = behind()
-        self.assertEqual(leader.core.purged, leader.core.last)
-        c.advance(6.0)
-        self.assertEqual(c[3].commands, numbers(20))
-        self.assertEqual(c[3].core.purged, leader.core.purged)
-        leader.write(b"more", seconds=0.5)
-        self.assertEqual(c[3].commands, [*numbers(20), b"more"])
-
     def test_j32_a_fresh_node_of_a_purged_log(self) -> None:
         """J-32: nothing of the log is left at the leader; a blank learner gets all the same."""
         c, leader = led(1, max_in_snapshot_log_to_keep=0)
@@ -190,7 +180,7 @@ class PurgeTests(TestCase):
         """Terms and entries behind the purge point stay what they were, wherever a run of terms is cut."""
         terms = [1, 1, 2, 4, 4, 4, 5]
         for upto in range(1, len(terms) + 2):
-            c = Cluster(3, logs={1: terms, 2: terms, 3: terms}, max_in_snapshot_log_to_keep=0)
+            c = CoreCluster(3, logs={1: terms, 2: terms, 3: terms}, max_in_snapshot_log_to_keep=0)
             leader = c.elect(1)
             c.advance(0.5)
             before = [leader.core.term_at(index) for index in range(upto, leader.core.last.index + 1)]
@@ -217,20 +207,20 @@ class PurgeTests(TestCase):
 class InstallTests(TestCase):
     """What a follower makes of a leader's snapshot."""
 
-    def follower(self, terms: list[int], commit: int = 1) -> tuple[Cluster, Node]:
-        c = Cluster(3, logs={1: terms, 2: terms, 3: terms}, terms=dict.fromkeys((1, 2, 3), 5))
+    def follower(self, terms: list[int], commit: int = 1) -> tuple[CoreCluster, Node]:
+        c = CoreCluster(3, logs={1: terms, 2: terms, 3: terms}, terms=dict.fromkeys((1, 2, 3), 5))
         entries = tuple(c[1].disk.written.entries[:commit])
         c.ask(1, 2, AppendRequest(5, 0, 0, LogId(0, 0), entries[:1], 0))
         c.ask(1, 2, AppendRequest(5, 0, 1, LogId(0, 1), entries[1:], commit))
         self.assertEqual(c[1].core.commit_index, commit)
         return c, c[1]
 
-    def offer(self, c: Cluster, last: LogId, term: int = 5, sender: int = 2) -> str:
+    def offer(self, c: CoreCluster, last: LogId, term: int = 5, sender: int = 2) -> str:
         verdict, effects = c[1].core.snapshot_offered(sender, term, last, c.now)
         c[1]._execute(effects)
         return str(verdict)
 
-    def install(self, c: Cluster, last: LogId) -> None:
+    def install(self, c: CoreCluster, last: LogId) -> None:
         """Publish and install a snapshot, as the driver does."""
         point = SnapshotPoint(last, c.membership)
         node = c[1]

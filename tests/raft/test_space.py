@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, Node
+from tests.kits.core_cluster import CoreCluster, Node
 from tests.kits.core_scripts import numbers, written
 from zlayer_consensus.errors import OutOfSpace
 from zlayer_consensus.raft import AppendReply, AppendRequest, NewEntry, Role
 
 
-def fill(c: Cluster, *node_ids: int) -> None:
+def fill(c: CoreCluster, *node_ids: int) -> None:
     """Let disks be full."""
     for node_id in node_ids:
         c[node_id].input("space", True)
 
 
-def full(*node_ids: int) -> Cluster:
+def full(*node_ids: int) -> CoreCluster:
     """Return a cluster with some commands, and full disks, of which everybody knows."""
     c = written()
     for node_id in node_ids:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, Node
+from tests.kits.core_cluster import CoreCluster, Node
 from tests.kits.core_scripts import led
 from zlayer_consensus.raft import AppendRequest, HeartbeatRequest, Role
 
@@ -34,7 +34,7 @@ def read(node: Node, count: int) -> None:
         node.cluster.advance(0.001)
 
 
-def over_slow_links(c: Cluster, begin: Callable[[], object]) -> None:
+def over_slow_links(c: CoreCluster, begin: Callable[[], object]) -> None:
     """Begin something every 4 ms, and deliver each message only after the next has begun."""
     for _ in range(20):
         under_way = list(c.wire)
@@ -45,7 +45,7 @@ def over_slow_links(c: Cluster, begin: Callable[[], object]) -> None:
         c[1].input("tick")
 
 
-def sparing_3(**settings: Any) -> tuple[Cluster, Node]:
+def sparing_3(**settings: Any) -> tuple[CoreCluster, Node]:
     """Return a cluster whose leader holds entries back from node 3."""
     c, leader = led(3, **settings)
     assert write(leader, 20) == {2: 0, 3: 12}

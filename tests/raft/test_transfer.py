@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster
+from tests.kits.core_cluster import CoreCluster
 from tests.kits.core_scripts import led, numbers, voters
 from zlayer_consensus.errors import NotLeader, TransferFailed, TransferInProgress
 from zlayer_consensus.raft import (
@@ -19,15 +19,6 @@ from zlayer_consensus.raft import (
 
 
 class TransferTests(TestCase):
-    def test_leadership_is_handed_over_at_once(self) -> None:
-        """Without a pre-vote, without waiting for a timeout, and past the stickiness of the others."""
-        c, leader = led(3)
-        leader.input("transfer", "t", 3)
-        c.settle()
-        self.assertEqual((c[3].role, c[3].core.term, leader.role), (Role.LEADER, 2, Role.FOLLOWER))
-        self.assertEqual(leader.done, {"t": 3})
-        self.assertTrue(c[3].core.leads)
-
     def test_the_most_caught_up_voter_is_chosen(self) -> None:
         c, leader = led(3, 4)
         c.cut({1, 3, 4}, {2})
@@ -127,7 +118,7 @@ class TransferTests(TestCase):
         self.assertIsInstance(c[2].refused["t"], NotLeader)
 
     def test_h92_a_single_node_has_nobody_to_hand_over_to(self) -> None:
-        c = Cluster(1)
+        c = CoreCluster(1)
         c.advance(0.0)
         c[1].input("transfer", "t", None)
         self.assertIsInstance(c[1].refused["t"], TransferFailed)

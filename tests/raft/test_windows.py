@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import Cluster, Node
+from tests.kits.core_cluster import CoreCluster, Node
 from tests.kits.core_disk import Disk
 from tests.kits.core_scripts import numbers
 from zlayer_consensus.raft import (
@@ -24,11 +24,11 @@ from zlayer_consensus.raft import (
 class WindowTests(TestCase):
     """H-32: what is under way to one peer is bounded."""
 
-    def under_way(self, c: Cluster, peer: int = 3) -> list[AppendRequest]:
+    def under_way(self, c: CoreCluster, peer: int = 3) -> list[AppendRequest]:
         return [envelope.message for envelope in c.sent(AppendRequest, target=peer)]
 
     def test_h32_messages_and_entries_are_bounded(self) -> None:
-        c = Cluster(3, _max_inflight_appends=4, max_payload_entries=10, leader=1)
+        c = CoreCluster(3, _max_inflight_appends=4, max_payload_entries=10, leader=1)
         for _ in range(100):
             c[1].propose(*numbers(10))
         self.assertEqual([len(message.entries) for message in self.under_way(c)], [10, 10, 10, 10])
@@ -36,14 +36,14 @@ class WindowTests(TestCase):
         self.assertEqual(len(c[3].commands), 1000)
 
     def test_wan_profile_has_four_times_as_many_in_flight(self) -> None:
-        c = Cluster(3, _max_inflight_appends=4, profile="wan", leader=1)
+        c = CoreCluster(3, _max_inflight_appends=4, profile="wan", leader=1)
         for _ in range(100):
             c[1].propose(*numbers(1))
         self.assertEqual(len(self.under_way(c)), 16)
 
     def test_h32_bytes_are_bounded(self) -> None:
         """H-32: by the window, and in each message; an entry above the bound travels alone."""
-        c = Cluster(3, _max_payload_bytes=1000, max_inflight_bytes=3000, leader=1)
+        c = CoreCluster(3, _max_payload_bytes=1000, max_inflight_bytes=3000, leader=1)
         for _ in range(40):
             c[1].propose(bytes(300))
         c[1].propose(bytes(5000))
@@ -63,7 +63,7 @@ class WindowTests(TestCase):
 
     def test_a_probe_is_alone(self) -> None:
         """Until the logs are known to match, one append is under way."""
-        c = Cluster(3, logs={1: [1, 1], 2: [1, 1], 3: []}, terms={3: 1})
+        c = CoreCluster(3, logs={1: [1, 1], 2: [1, 1], 3: []}, terms={3: 1})
         c[1].input("campaign")
         while c[1].role is not Role.LEADER:
             c.sync()
@@ -75,7 +75,7 @@ class WindowTests(TestCase):
 
     def test_j33_a_peer_that_never_answers_gets_little(self) -> None:
         """J-33: at most a window and two heartbeats are under way to a hung peer, and the others are served."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         for number in numbers(100):
             c[1].propose(number)
             for envelope in list(c.wire):
@@ -91,7 +91,7 @@ class WindowTests(TestCase):
 
     def test_after_a_loss_nothing_is_sent_until_the_peer_answers(self) -> None:
         """J-33: a peer that is down costs one failed append, then heartbeats only."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         c[3].crash()
         c[1].write(b"a")
         sent = 0
@@ -108,7 +108,7 @@ class WindowTests(TestCase):
 class HeartbeatTests(TestCase):
     def test_at_most_two_heartbeats_are_under_way(self) -> None:
         """design, "The core": at most two per peer, however many intervals, commits and reads go by."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         for number in range(30):
             c.sleep(0.05)
             c[1].input("tick")
@@ -119,7 +119,7 @@ class HeartbeatTests(TestCase):
 
     def test_at_most_two_vote_requests_are_under_way(self) -> None:
         """design, "The core": a candidate does not pile up requests at a voter that hangs."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         for _ in range(12):
             c.sleep(1.0)
             wake = c[1].core.next_wake
@@ -132,7 +132,7 @@ class HeartbeatTests(TestCase):
 
     def test_j34_heartbeats_pass_a_full_window(self) -> None:
         """J-34: with the append window full, a heartbeat still goes out and is answered."""
-        c = Cluster(3, _max_inflight_appends=1, leader=1)
+        c = CoreCluster(3, _max_inflight_appends=1, leader=1)
         c[1].propose(*numbers(10))
         c[1].propose(*numbers(10))
         c[1].input("heartbeat")
@@ -141,7 +141,7 @@ class HeartbeatTests(TestCase):
 
     def test_a_lost_heartbeat_frees_its_slot(self) -> None:
         """After its timeout the next one goes out."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         c.isolate(3)
         c.advance(10.0)
         c.heal()
@@ -150,7 +150,7 @@ class HeartbeatTests(TestCase):
 
     def test_heartbeats_commit_no_more_than_the_peer_has(self) -> None:
         """§5.3: the commit index in a heartbeat is one that this peer acknowledged."""
-        c = Cluster(3, leader=1)
+        c = CoreCluster(3, leader=1)
         c.cut({1, 2}, {3})
         c[1].write(*numbers(5))
         c[1].input("heartbeat")
@@ -161,8 +161,8 @@ class HeartbeatTests(TestCase):
 class ReplyTests(TestCase):
     """Old, doubled and wrong replies (H-23, H-26, H-29, J-25, J-26)."""
 
-    def leader_with_window(self) -> tuple[Cluster, Node]:
-        c = Cluster(3, max_payload_entries=1)
+    def leader_with_window(self) -> tuple[CoreCluster, Node]:
+        c = CoreCluster(3, max_payload_entries=1)
         leader = c.elect(1)
         c.advance(0.1)
         c.cut({1, 2}, {3})
@@ -239,7 +239,7 @@ class ReplyTests(TestCase):
             LogId(0, MAX_INDEX),
             LogId(MAX_TERM, 0),
         ):
-            c = Cluster(3, logs={1: [1, 2, 3], 2: [1, 2, 3], 3: [1]}, terms={3: 3})
+            c = CoreCluster(3, logs={1: [1, 2, 3], 2: [1, 2, 3], 3: [1]}, terms={3: 3})
             c.cut({1, 2}, {3})
             leader = c.elect(1)
             request = next(item[1].message for item in c._lost if isinstance(item[1].message, AppendRequest))
@@ -271,8 +271,8 @@ class ReplyTests(TestCase):
 class AmnesiaTests(TestCase):
     """H-29: a voter that came back with less than it had acknowledged. Its identity stops it first; this is the net."""
 
-    def wiped(self) -> Cluster:
-        c = Cluster(3)
+    def wiped(self) -> CoreCluster:
+        c = CoreCluster(3)
         c.elect(1).write(*numbers(5), seconds=0.5)
         c.check_durability = False
         c[3].crash()
@@ -314,7 +314,7 @@ class AmnesiaTests(TestCase):
 
     def test_j26_a_late_refusal_is_no_amnesia(self) -> None:
         """J-26: only a heartbeat reply that was asked for after the acknowledgement can show it."""
-        c = Cluster(3)
+        c = CoreCluster(3)
         leader = c.elect(1)
         c.advance(0.1)
         leader.input("heartbeat")
