@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
+from ._clients import measure_clients
 from ._clusters import Etcd, HttpCluster, ZLayer
 from ._coordination import measure_coordination
 from ._idle import measure_idle
@@ -80,6 +81,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
     """Measure one part, at full size or quickly."""
     quick, seconds = options.quick, options.seconds
     match part:
+        case "clients":
+            yield from measure_clients(home, options.rounds, seconds / 5 if quick else seconds)
         case "requests":
             wanted = cases(options.kinds, options.at, options.sizes, options.connections)
             with _clusters(home, options.against) as clusters:
@@ -101,7 +104,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
         case "nodes":
             yield from measure_nodes(home, [3] if quick else [3, 5, 7], options.rounds, seconds)
         case "keys":
-            yield from measure_keys(home, [10**power for power in range(3, 5 if quick else 7)])
+            counts = [1000, 10_000] if quick else [1000, 100_000, 1_000_000]
+            yield from measure_keys(home, counts, (1 if quick else 10) * seconds)
         case "entries":
             yield from measure_entries(home, [10**power for power in range(3, 5 if quick else 8)])
         case "idle":

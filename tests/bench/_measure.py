@@ -18,7 +18,7 @@ ENCRYPTED: Final = f"{OURS}, TLS"
 """The same, with TLS between the nodes."""
 OVER_HTTP: Final = f"{OURS}, HTTP"
 """The same without TLS, and with one HTTP request for each call between the nodes."""
-C = TypeVar("C", bound=Cluster)
+C = TypeVar("C")
 Row = dict[str, Any]
 """One result: what was measured, and the figures, with their units in their names."""
 

@@ -19,6 +19,7 @@ from tests import ROOT
 
 from ._chart import Panel, draw, thousands
 from ._measure import OURS, Row
+from ._requests import CONNECTIONS
 
 __all__ = ["DIRECTORY", "TABLES", "cells", "load", "render", "save", "write"]
 
@@ -57,6 +58,15 @@ _COSTS: Final = (
 )
 
 TABLES: Final[Mapping[str, Sequence[Column]]] = {
+    "clients": (
+        Column("call", "kind", 4),
+        Column("client", "client", 15),
+        _CLUSTER,
+        *(Column(f"{count} at a time", f"per_second_{count}") for count in CONNECTIONS),
+        Column("client CPU (µs)", "client_us"),
+        Column("leader CPU (µs)", "leader_us"),
+        Column("steal (%)", "steal_percent"),
+    ),
     "requests": (
         Column("request", "kind"),
         Column("bytes", "size"),
@@ -93,7 +103,13 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("new member (s)", "join_s"),
     ),
     "nodes": (Column("nodes", "nodes"), _CLUSTER, *_LATENCIES, *_COSTS),
-    "keys": (Column("keys", "keys"), *_COSTS),
+    "keys": (
+        Column("keys", "keys", 9),
+        Column("puts per second", "per_second"),
+        Column("CPU per put (µs)", "leader_us"),
+        Column("written per put (bytes)", "written_bytes"),
+        *_COSTS,
+    ),
     "entries": (Column("entries", "entries"), *_COSTS),
     "idle": (
         _CLUSTER,

@@ -6,14 +6,16 @@ import os
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
+from random import Random
 
 from tests.acceptance.large_log import APPLICATION, RAFT, STORAGE, fill_stopped
 
 from ._clusters import Etcd, HttpCluster, ZLayer, ask, post
 from ._load import send
-from ._measure import ENCRYPTED, OURS, OVER_HTTP, Row, by_turns, memory
+from ._measure import ENCRYPTED, OURS, OVER_HTTP, Meter, Row, by_turns, memory
 from ._requests import Case, measure_case
 
 __all__ = ["measure_entries", "measure_keys", "measure_nodes", "snapshot_and_stalls"]
@@ -46,14 +48,18 @@ def measure_nodes(directory: str, counts: Sequence[int], rounds: int, seconds: f
                 yield {"nodes": count, **row, "start_s": starts[row["cluster"]], "memory_mb": most, **more}
 
 
-def measure_keys(directory: str, counts: Sequence[int]) -> Iterator[Row]:
-    """Yield what a node takes with so many keys, each with a value of 100 bytes, and for a snapshot of them."""
+def measure_keys(directory: str, counts: Sequence[int], seconds: float) -> Iterator[Row]:
+    """Yield what a node takes with so many keys, each with a value of 100 bytes: for puts, a snapshot and a start.
+
+    :param seconds: the least time for which puts are measured.
+    """
     for count in counts:
         with ZLayer(os.path.join(directory, f"keys-{count}"), 1) as cluster:
             cluster.wait_ready()
             for first in range(0, count, _BATCH**2):
                 _put(cluster, range(first, min(first + _BATCH**2, count)))
-            row = {"keys": count, **snapshot_and_stalls(cluster), "memory_mb": memory(cluster.pid(0))}
+            row = {"keys": count, **_cost_of_puts(cluster, count, seconds)}
+            row |= {**snapshot_and_stalls(cluster), "memory_mb": memory(cluster.pid(0))}
             _end(cluster)
             yield {**row, "start_s": _restart(cluster)}
 
@@ -80,6 +86,43 @@ def snapshot_and_stalls(cluster: ZLayer) -> Row:
     seconds = time.monotonic() - began
     loop = cluster.status(leader)["loop"]
     return {"snapshot_s": seconds, "stall_ms": 1000 * loop["longest"], "longest_work_ms": 1000 * loop["longest_work"]}
+
+
+def _cost_of_puts(cluster: ZLayer, keys: int, seconds: float) -> Row:
+    """Overwrite random keys from the end of one snapshot to the end of a later one, and return the cost of a put."""
+    random = Random(keys)
+
+    def put_some() -> tuple[int, float]:
+        requests = [cluster.put(b"key-%08d" % random.randrange(keys), random.randbytes(100)) for _ in range(2000)]
+        load = send(cluster.address(0), requests, 64, seconds=600, most=len(requests))
+        if load.refused:
+            raise ConnectionError(f"puts were refused: {dict(load.refused)}")
+        return len(requests), load.seconds
+
+    with ThreadPoolExecutor() as threads:
+        first = threads.submit(snapshot_and_stalls, cluster)
+        while not first.done():
+            put_some()
+        first.result()
+    meter, written = Meter(cluster), _written_bytes(cluster.pid(0))
+    puts, passed = 0, 0.0
+    before = after = cluster.status(0)["snapshot"]
+    while passed < seconds or before == after:
+        count, taken = put_some()
+        puts, passed = puts + count, passed + taken
+        before, after = after, cluster.status(0)["snapshot"]
+    return {
+        "per_second": puts / passed,
+        "leader_us": meter.per_request(0, puts)["leader_us"],
+        "written_bytes": (_written_bytes(cluster.pid(0)) - written) / puts,
+    }
+
+
+def _written_bytes(pid: int) -> int:
+    """Return how many bytes a process has written to files."""
+    # Not write_bytes: it counts a whole page of the cache, which can have 2 MiB, for each small write.
+    with open(f"/proc/{pid}/io", encoding="ascii") as file:
+        return next(int(line.split()[1]) for line in file if line.startswith("wchar"))
 
 
 def _put(cluster: ZLayer, numbers: range) -> None:

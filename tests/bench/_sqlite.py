@@ -50,7 +50,7 @@ def measure_sqlite(directory: str, applications: Sequence[str], seconds: float) 
 def _rate_while_copying(cluster: Embedded) -> float:
     """Return the commands per second while all nodes take a snapshot; then go on until all have taken a digest.
 
-    Both are followed by a long rest in a large database, so they would distort a measurement of a few seconds.
+    Both are rare in a large database, so they would distort a measurement of a few seconds.
     """
     nodes = range(cluster.nodes)
     _propose(cluster)

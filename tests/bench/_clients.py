@@ -1,0 +1,88 @@
+"""What a Python program gets: puts and gets through client libraries, each in a process of its own."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from functools import partial
+
+from tests import ROOT
+from tests.compat._environment import install
+
+from ._clusters import Etcd, HttpCluster, ZLayer
+from ._measure import OURS, Meter, Row, by_turns, summary
+from ._requests import CONNECTIONS
+
+__all__ = ["measure_clients"]
+
+_DETAILS_AT = 64
+"""The number of calls at a time for which a row also has processor times."""
+
+
+class _Program:
+    """A process in which a client is connected to a cluster's leader.
+
+    :param client: its name in :mod:`._client_load`.
+    """
+
+    def __init__(self, client: str, server: str, cluster: HttpCluster) -> None:
+        self.names = {"client": client, "cluster": server}
+        self._cluster = cluster
+        python = sys.executable
+        if client in ("aetcd", "etcd3"):
+            python = install(client)
+            code = f"from importlib.metadata import version; print(version({client!r}))"
+            self.names["client"] += " " + subprocess.check_output([python, "-c", code], text=True).strip()
+        host, port = cluster.address(cluster.leader())
+        command = [python, "-m", "tests.bench._client_load", client, host, str(port)]
+        self._process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+    def measure(self, kind: str, count: int, seconds: float) -> dict[str, float]:
+        """Return the figures of one measurement."""
+        leader = self._cluster.leader()
+        self._call(kind, count, seconds / 10)  # so that connections and sessions exist
+        meter = Meter(self._cluster)
+        figures = self._call(kind, count, seconds)
+        return figures | meter.per_request(leader, figures["count"])
+
+    def _call(self, kind: str, count: int, seconds: float) -> dict[str, float]:
+        assert self._process.stdout is not None
+        print(json.dumps([kind, count, seconds]), file=self._process.stdin, flush=True)
+        if not (line := self._process.stdout.readline()):
+            raise ConnectionError(f"a {kind} of {self.names['client']} at {self.names['cluster']} has failed")
+        found = json.loads(line)
+        latencies = found["latencies"]
+        return summary(found["seconds"], latencies) | {"client_us": 1e6 * found["cpu"] / len(latencies)}
+
+    def close(self) -> None:
+        """End the process."""
+        try:
+            self._process.communicate(timeout=20)
+        finally:
+            self._process.kill()
+
+
+def measure_clients(directory: str, rounds: int, seconds: float) -> Iterator[Row]:
+    """Yield a row for each client's puts, and then for its gets, with the rate for each number of calls at a time."""
+    with ExitStack() as stack:
+        ours = stack.enter_context(ZLayer(os.path.join(directory, "here")))
+        ours.wait_ready()  # otherwise the next cluster may pick the same ports
+        pairs: list[tuple[str, str, HttpCluster]] = [("ConsensusClient", OURS, ours)]
+        if not Etcd.missing():
+            etcd = stack.enter_context(Etcd(os.path.join(directory, "etcd")))
+            etcd.wait_ready()
+            pairs += [(client, Etcd.name("gRPC"), etcd) for client in ("aetcd", "etcd3")]
+        programs = {f"{pair[0]} at {pair[1]}": stack.enter_context(closing(_Program(*pair))) for pair in pairs}
+        for kind in ("put", "get"):  # the puts create the keys
+            rows: list[Row] = [{"kind": kind, **program.names} for program in programs.values()]
+            for count in CONNECTIONS:
+                measure = partial(_Program.measure, kind=kind, count=count, seconds=seconds)
+                for row, found in zip(rows, by_turns(programs, rounds, measure), strict=True):
+                    row[f"per_second_{count}"] = found["per_second"]
+                    if count == _DETAILS_AT:
+                        row |= {key: found[key] for key in ("client_us", "leader_us", "steal_percent")}
+            yield from rows
