@@ -99,6 +99,7 @@ def client_site(
     site = limited_site(recovering, limits=limits, reactor=reactor, turns=turns)
     site.route = recovering.route
     site.render_error = errors.response
+    site.refuse_http2(Recovering.WAIT.message)
     return site
 
 
@@ -139,7 +140,7 @@ class Recovering(Resource):
 
     isLeaf = True
     _LIVE = HttpResponse(200, header_lines({b"content-type": b"application/json"}), _RECOVERING)
-    _WAIT = ApiError(503, "recovering", "the node is recovering its data", {b"retry-after": b"1"})
+    WAIT = ApiError(503, "recovering", "the node is recovering its data", {b"retry-after": b"1"})
 
     def __init__(self, errors: ErrorResponses) -> None:
         super().__init__()
@@ -154,10 +155,10 @@ class Recovering(Resource):
         if request.postpath == [b"health"]:
             return self._LIVE.set_up(request)
         head = Head.of(request)._replace(segments=tuple(request.postpath))
-        return self._errors.response(self._WAIT, head).set_up(request)
+        return self._errors.response(self.WAIT, head).set_up(request)
 
     def route(self, head: Head) -> Route:
         """Never read a body, and never refuse one because of its size."""
         if head.method in (b"GET", b"HEAD", b"OPTIONS"):
             return Route(kind=Kind.PROBE if head.segments == (b"health",) else Kind.PUBLIC)
-        return Route(sys.maxsize, refuse=partial(self._errors.response, self._WAIT, head))
+        return Route(sys.maxsize, refuse=partial(self._errors.response, self.WAIT, head))

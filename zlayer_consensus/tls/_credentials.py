@@ -204,6 +204,7 @@ class ListenerTls:
         chain = read_certificates("certificate", self.certificate)
         authorities = read_certificates("authority", self.authority) if self.authority else []
         context = make_context(chain, self.certificate, self.key) if self._with_key else make_context()
+        context.set_alpn_select_callback(_choose_protocol)
         if authorities:
             trust(context.get_cert_store(), authorities)
             context.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, self._check)
@@ -332,6 +333,11 @@ class PeerTls(ListenerTls):
             "{path} has other authorities than before: new connections succeed only with members that have them, too",
             path=self.authority,
         )
+
+
+def _choose_protocol(_connection: SSL.Connection, offered: list[bytes]) -> Any:
+    """Choose HTTP/2 only for clients that offer nothing else, as those of gRPC do. It serves no other requests."""
+    return next((each for each in (b"http/1.1", b"h2") if each in offered), SSL.NO_OVERLAPPING_PROTOCOLS)
 
 
 def _member(certificate: x509.Certificate, wanted: str) -> str:

@@ -21,6 +21,8 @@ from ._pool import (
     reason_of as reason_of,
 )
 from ._server import (
+    HTTP2_PREFACE as HTTP2_PREFACE,
+    Connection as Connection,
     limited_site as limited_site,
 )
 from ._site import (

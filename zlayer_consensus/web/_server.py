@@ -39,6 +39,7 @@ from ._headers import BROWSER_HEADERS, Head, HttpResponse, RequestRefused, Respo
 from ._parser import MAX_HEAD_BYTES, RequestParser
 from ._site import LimitedSite, Route, SiteLimits
 
+HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _UNCOUNTED_BYTES: Final = 1 << 10
 """Bytes that a connection may buffer without being charged to the site's memory limit."""
 _ORDINARY_HEAD_MEMORY: Final = 16 << 10
@@ -94,6 +95,8 @@ class State(Enum):
     """The client to read the response."""
     UPGRADED = auto()
     """Nothing: another protocol has the connection."""
+    HTTP2 = auto()
+    """Nothing: the site's protocol for HTTP/2 has the connection."""
     REFUSED = auto()
     """The client to stop sending, so that it can read a refusal."""
     CLOSING = auto()
@@ -102,7 +105,7 @@ class State(Enum):
 
 
 _READING: Final = (State.IDLE, State.HEAD, State.BODY)
-_WITHOUT_TIMEOUT: Final = (State.READY, State.RESPONDING, State.UPGRADED, State.CLOSED)
+_WITHOUT_TIMEOUT: Final = (State.READY, State.RESPONDING, State.UPGRADED, State.HTTP2, State.CLOSED)
 _ENDING: Final = (State.REFUSED, State.CLOSING, State.CLOSED)
 
 
@@ -138,6 +141,7 @@ class Connection(Protocol):
         self._counted = 0
         self._discarded = 0
         self._upgraded: IProtocol | None = None
+        self._is_new = True
         # The current request.
         self._head: Head | None = None
         self._route = _NO_ROUTE
@@ -170,7 +174,10 @@ class Connection(Protocol):
             if self._discarded > _MAX_DISCARDED_BYTES:
                 self.close()
         elif self._upgraded is not None:
-            self.site.mark(self, busy=False)
+            if self.state is State.HTTP2:
+                self.site.received += len(data)
+            else:
+                self.site.mark(self, busy=False)
             self._upgraded.dataReceived(data)
         else:
             self.site.received += len(data)
@@ -201,7 +208,7 @@ class Connection(Protocol):
         if self._half_closed is None and self.state is not State.CLOSED:
             self._half_closed = self._clock.callLater(_HALF_CLOSED_SECONDS, self.abort)
             self._abort_stream()
-            if self.state in (State.UPGRADED, State.REFUSED):
+            if self.state in (State.UPGRADED, State.HTTP2, State.REFUSED):
                 self.close()
             self._advance()
 
@@ -257,6 +264,11 @@ class Connection(Protocol):
 
     def _read_head(self) -> None:
         parser, limits = self._parser, self.site.limits
+        if self._is_new and self.site.http2 and HTTP2_PREFACE.startswith(parser.buffer[: len(HTTP2_PREFACE)]):
+            if len(parser.buffer) >= len(HTTP2_PREFACE):
+                self._start_http2(self.site.http2(self))
+            return
+        self._is_new = False
         head = self._head = parser.read_head()
         if head is None:
             if self.state is State.IDLE and parser.buffer:
@@ -371,8 +383,7 @@ class Connection(Protocol):
         """
         self._is_stream = is_stream
         if self._route.kind is Kind.WATCH:
-            _probe_when_idle(self.transport)
-            getattr(self.transport, "transport", self.transport).SEND_LIMIT = _WATCH_SEND_BYTES  # below TLS
+            _tune_for_watches(self.transport)
         if is_stream and self._half_closed is not None:
             self._clock.callLater(0, self._abort_stream)
         self.write(b"%b%b\r\n" % (self._status_line(status, reason), headers))
@@ -425,12 +436,33 @@ class Connection(Protocol):
             self.abort()
             return
         self.write(b"HTTP/1.1 101 Switching Protocols\r\n%b\r\n" % headers)
+        self.site.mark(self, busy=False)
+        self._hand_over(State.UPGRADED, protocol)
+
+    def _start_http2(self, protocol: IProtocol | str) -> None:
+        if isinstance(protocol, str):
+            # Without a response. After a server's settings, a gRPC client would take it to be available.
+            client = getattr(self.transport.getPeer(), "host", "unknown")
+            self.site.refusals.log("Refused the gRPC client {client}: {reason}", client=client, reason=protocol)
+            self.close()
+            return
+        rest = bytes(self._parser.buffer[len(HTTP2_PREFACE) :])
+        self._parser.clear()
+        _tune_for_watches(self.transport)
+        self._hand_over(State.HTTP2, protocol)
+        protocol.dataReceived(rest)
+
+    def _hand_over(self, state: State, protocol: IProtocol) -> None:
         self._forget_request()
         self._account()
-        self.state, self._upgraded, self._channel = State.UPGRADED, protocol, None
-        self.site.mark(self, busy=False)
+        self.state, self._upgraded, self._channel = state, protocol, None
         self.transport.unregisterProducer()
         protocol.makeConnection(self.transport)
+
+    def set_busy(self, busy: bool) -> None:
+        """Tell the site whether a connection of HTTP/2 has calls that a new connection must not end."""
+        if self.state is State.HTTP2:
+            self.site.mark(self, busy=busy)
 
     # Memory and time
 
@@ -508,7 +540,7 @@ class Connection(Protocol):
             self.transport.loseConnection()
 
     def _end(self, state: State, timeout: float) -> None:
-        if self.state in (State.READY, State.RESPONDING):
+        if self.state in (State.READY, State.RESPONDING, State.HTTP2):
             self.site.mark(self, busy=False)
         self.state = state
         self._forget_request()
@@ -555,8 +587,12 @@ def _acknowledge(transport: Any) -> None:
         _socket_of(transport).setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
 
-def _probe_when_idle(transport: Any) -> None:
-    """Turn on TCP keepalive. A silent stream has no timeout, so a client that has vanished would keep its slot."""
+def _tune_for_watches(transport: Any) -> None:
+    """Send more in a turn, and turn on TCP keepalive.
+
+    A silent stream has no timeout, so a client that has vanished would keep its slot.
+    """
+    getattr(transport, "transport", transport).SEND_LIMIT = _WATCH_SEND_BYTES  # below TLS
     with suppress(AttributeError, OSError):  # another system, or a unix socket
         connection = _socket_of(transport)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

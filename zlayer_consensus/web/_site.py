@@ -6,15 +6,15 @@ Nothing here depends on the version of HTTP.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from ipaddress import IPv6Address
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple, Protocol
 
 import attrs
-from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IAddress, IReactorTime
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.interfaces import IAddress, IProtocol, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.resource import IResource
@@ -125,6 +125,11 @@ class LimitedSite(Site):
         self.render_error: Callable[[BaseException | None, Head | None], HttpResponse] = _plain_error
         """Returns the response for a :exc:`RequestRefused`, or for an exception of a route or resource. It also gets
         the head of the request, if that was parsed. By default the response is plain text."""
+        self.http2: Callable[[Any], IProtocol | str] | None = None
+        """Gets a connection that starts with HTTP/2's preface, and returns the protocol for the rest of it, or why the
+        client is disconnected. By default the preface is an invalid request."""
+        self.drain: Callable[[], Awaitable[None]] = lambda: succeed(None)
+        """Sends the clients of HTTP/2 away, and waits for their calls. Call it when the site no longer listens."""
         self.admission = Admission(turns, limits.slots(), limits.memory)
         self.parsing = Turns(reactor, _PARSING_SECONDS)
         """The budget for parsing when ``admission.turns`` is used up. Only the head shows if a request is urgent."""
@@ -156,6 +161,10 @@ class LimitedSite(Site):
         """
         self.resource = resource
         self.route = route
+
+    def refuse_http2(self, reason: str) -> None:
+        """Disconnect clients of HTTP/2 from now on, and log this reason."""
+        self.http2 = lambda _connection: reason
 
     def count_request(self, label: str, status: int, seconds: float) -> None:
         """Count a response. 404 is not a refusal: most of them say that there is no such key."""

@@ -100,10 +100,12 @@ class Policy:
         if self.public and self.kind not in WITHOUT_SLOT:
             raise ValueError(f"a public route must not take a slot for {self.kind.value}")
 
-    def body_limit(self, max_proposal_bytes: int) -> int:
+    def body_limit(self, max_proposal_bytes: int, principal: Principal | None = None) -> int:
         """Return the longest body in bytes."""
         if not self.proposes_body:
             return self.body
+        if self.in_base64 and principal is not None and not principal.client.may_somewhere(Right.WRITE):
+            return self.body  # a transaction that only reads
         return self.body + max_proposal_bytes * 4 // 3 if self.in_base64 else max(self.body, max_proposal_bytes)
 
 
@@ -125,8 +127,8 @@ class Gate:
         self._clients = clients
         self._clock = clock
         self._refusals = RefusalLog(self._log, clock.seconds)
-        self._open: dict[Any, tuple[Head, Principal]] = {}
-        """The unfinished requests passed to :meth:`follow`, with their clients."""
+        self._open: dict[Any, tuple[Head, Principal, Callable[[], object]]] = {}
+        """The unfinished requests and calls that are followed, with their clients and what aborts them."""
         self.revocations = 0
         """Counts token revocations. An earlier admission stays valid as long as this is unchanged."""
         clients.subscribe(self._abort_revoked)
@@ -163,8 +165,16 @@ class Gate:
     def follow(self, request: Any, head: Head, principal: Principal) -> None:
         """Abort an admitted request if its token is revoked before it ends, as a stream or a backup may take long."""
         if self._clients and principal.client is not NOBODY:
-            self._open[request] = head, principal
-            _ = request.notifyFinish().addBoth(self._ended, request)
+            unfollow = self.follow_call(request, head, principal, lambda: request.channel.transport.abortConnection())
+            _ = request.notifyFinish().addBoth(lambda _: unfollow())
+
+    def follow_call(
+        self, call: object, head: Head, principal: Principal, abort: Callable[[], object]
+    ) -> Callable[[], object]:
+        """Call ``abort`` if the token of an admitted call is revoked, until the returned function is called."""
+        if principal.client is not NOBODY:
+            self._open[call] = head, principal, abort
+        return partial(self._open.pop, call, None)
 
     def follow_stream(self, head: Head, principal: Principal, request: Any) -> None:
         """:meth:`follow` a request whose response is starting, some time after it was admitted."""
@@ -188,14 +198,11 @@ class Gate:
             message = "the password is not a token of the client with this name"
             raise principal.refused(ApiError(401, "authentication_failed", message))
 
-    def _ended(self, _result: object, request: Any) -> None:
-        del self._open[request]
-
     def _abort_revoked(self) -> None:
         self.revocations += 1
         owners: dict[bytes, Client | None] = {}  # thousands of requests may have the same token
         revoked: dict[Any, str] = {}
-        for request, (head, principal) in self._open.items():
+        for request, (head, principal, _) in self._open.items():
             if authorization := head.header(b"authorization"):
                 if authorization not in owners:
                     owners[authorization] = self.identify(head)
@@ -209,7 +216,8 @@ class Gate:
 
     def _abort(self, request: Any) -> None:
         if request in self._open:
-            request.channel.transport.abortConnection()
+            _, _, abort = self._open[request]
+            abort()
 
     def identify(self, head: Head) -> Client | None:
         """Return the client of a request, or None if it is unknown."""

@@ -14,7 +14,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 from ... import errors
-from ...etcd import translate_error
+from ...etcd import EtcdError, translate_error
 from ...node import ConsensusNode
 from ...web import Head, HttpResponse, RequestRefused, Response, header_lines
 from ._http import ApiError, is_etcd, to_json, wants_native
@@ -84,10 +84,13 @@ class ErrorResponses:
         described = self._describe(error, head)
         if head is None or not is_etcd(head) or wants_native(head):
             return _native(described)
-        has_token = bool(head.header(b"authorization"))
-        translated = translate_error(described.status, described.code, described.message, has_token=has_token)
+        translated = _for_etcd(described, head)
         body = translated.body(of_stream=head.segments[1:] in _ETCD_STREAMS)
         return HttpResponse(translated.status, _header_lines(described), body)
+
+    def translate(self, error: BaseException | None, head: Head) -> EtcdError:
+        """Return etcd's form of an error, for gRPC."""
+        return _for_etcd(self._describe(error, head), head)
 
     def _describe(self, error: BaseException | None, head: Head | None) -> ApiError:
         if isinstance(error, RequestRefused):
@@ -175,6 +178,10 @@ def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> ApiError
     headers = {b"x-leader-addr": address.encode("ascii", "backslashreplace")} if address else {}
     message = f"this node is not the leader; node {leader.node_id} leads"
     return ApiError(error.http_status, error.code, message, headers, **attributes)
+
+
+def _for_etcd(error: ApiError, head: Head) -> EtcdError:
+    return translate_error(error.status, error.code, error.message, has_token=bool(head.header(b"authorization")))
 
 
 def _native(error: ApiError) -> HttpResponse:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
@@ -24,6 +24,7 @@ from ._components import Components
 from ._errors import DirectResource, ErrorResponses
 from ._etcd import EtcdApi
 from ._events import EventsApi
+from ._grpc import GrpcHost
 from ._http import MAX_JSON_BYTES, ApiError, not_found
 from ._kv import KeyValueApi
 from ._metrics import MetricsApi, NodeCollector
@@ -36,6 +37,7 @@ _DEFAULTS: Final = ConsensusConfig()
 # The application's paths do not name keys, so they need the right for all keys.
 _APP_READ: Final = Policy(Right.READ, Kind.DATA, "app", 2 << 20, proposes_body=True)
 _APP_WRITE: Final = attrs.evolve(_APP_READ, right=Right.WRITE)
+_NO_STORE: Final = "this node does not run the key-value store"
 _PAGE: Final = Policy(None, Kind.PUBLIC, "ui", MAX_JSON_BYTES, public=True)
 
 
@@ -80,9 +82,11 @@ def client_resource(
         router.add(KeyValueApi(store))
         responder = Responder(node, components.certificates.keys())
         router.add(EtcdApi(node, store, gate, errors, clock, turns, responder))
+        serve_grpc = GrpcHost(node, router, gate, errors, max_proposal_bytes).load()
     else:
         for api in (KeyValueApi, EtcdApi):
-            router.refuse(api, "this node does not run the key-value store")
+            router.refuse(api, _NO_STORE)
+        serve_grpc = partial(LimitedSite.refuse_http2, reason=_NO_STORE)
     components = attrs.evolve(components, errors=errors, store=store)
     admin = AdminApi(node, components, clients)
     router.add(admin)
@@ -96,18 +100,26 @@ def client_resource(
     page = PageResource(errors)
     router.mount("*", "/", _PAGE, page)
     router.mount("*", "/ui", _PAGE, page)
-    return ClientResource(router, gate, errors, max_proposal_bytes)
+    return ClientResource(router, gate, errors, max_proposal_bytes, serve_grpc)
 
 
 class ClientResource(Resource):
     """Finds the endpoint of every request, checks its policy, and passes the request on. It works in any site."""
 
-    def __init__(self, router: Router, gate: Gate, errors: ErrorResponses, max_proposal_bytes: int) -> None:
+    def __init__(
+        self,
+        router: Router,
+        gate: Gate,
+        errors: ErrorResponses,
+        max_proposal_bytes: int,
+        serve_grpc: Callable[[LimitedSite], object],
+    ) -> None:
         super().__init__()
         self._router = router
         self._gate = gate
         self._errors = errors
         self._max_proposal_bytes = max_proposal_bytes
+        self._serve_grpc = serve_grpc
 
     def getChildWithDefault(self, path: bytes, request: Any) -> IResource:
         """Return the resource that serves a request, or refuses it."""
@@ -139,18 +151,18 @@ class ClientResource(Resource):
         """Have a site serve this resource, and apply the policies before it reads a body."""
         site.serve(self, self.route)
         site.render_error = self._errors.response
+        self._serve_grpc(site)
 
     def route(self, head: Head) -> Route:
         """Return how a site has to treat a request; see :meth:`LimitedSite.serve`."""
         endpoint = self._router.find(head)
         policy = endpoint.policy
-        limit = policy.body_limit(self._max_proposal_bytes)
         try:
             principal = self._gate.admit(head, policy)
         except ApiError as error:
+            limit = policy.body_limit(self._max_proposal_bytes)
             return Route(limit, policy.kind, policy.label, refuse=partial(self._errors.response, error, head))
-        if policy.in_base64 and not principal.client.may_somewhere(Right.WRITE):
-            limit = policy.body  # a transaction that only reads
+        limit = policy.body_limit(self._max_proposal_bytes, principal)
         if endpoint.serve is None:
             return Route(limit, policy.kind, policy.label)
         serve = partial(self._serve, endpoint, head, principal, self._gate.revocations)

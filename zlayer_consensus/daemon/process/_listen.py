@@ -86,7 +86,7 @@ class SiteListener:
         raise AddressInUse(self._setting, self._endpoint, reason)
 
     async def stop_listening(self) -> None:
-        """Close the port, if it is open. Connections stay open."""
+        """Close the port, if it is open, and send clients of gRPC away. Other connections stay open."""
         port, self._port = self._port, None
         if port is None:
             return
@@ -95,6 +95,7 @@ class SiteListener:
         except Exception as error:
             # For example because its unix socket was removed. The node still shuts down cleanly.
             _log.warn("{setting} failed to close: {error}", setting=self._setting, error=error)
+        await self.site.drain()
 
     async def disconnect(self, after: float = 0.0) -> None:
         """Wait at most ``after`` seconds for the connections to end, and then abort the rest."""

@@ -1,0 +1,428 @@
+"""gRPC below its messages: framing, rights, admission, flow control, floods, and sending clients away."""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from collections.abc import Iterable
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from h2.errors import ErrorCodes
+from h2.settings import SettingCodes
+from hpack import Encoder
+from hyperframe import frame
+from twisted.internet.defer import Deferred
+
+from tests.kits.etcd_wire import EtcdCase
+from tests.kits.grpc import GrpcClient, framed, request_headers
+from tests.kits.node_cluster import log_lines
+from tests.kits.turns import turn
+from zlayer_consensus import etcd
+from zlayer_consensus.admission import Kind
+from zlayer_consensus.daemon.api import _access
+from zlayer_consensus.errors import NodeStopped
+from zlayer_consensus.etcd import grpc
+from zlayer_consensus.etcd.grpc import Call, GrpcError, GrpcServer, Method, _connection
+from zlayer_consensus.kv import Client, Right
+
+
+class Http2Case(EtcdCase):
+    """Serves methods that only move bytes."""
+
+    def setUp(self) -> None:
+        self.served: list[Call] = []
+        self.gate: Deferred[None] = Deferred()
+        self.produced = 0
+        methods = {
+            b"/t/Echo": Method(self.echo, "kv/put"),
+            b"/t/Wait": Method(self.wait, "kv/put"),
+            b"/t/Large": Method(self.large, "kv/range"),
+            b"/t/Chat": Method(self.chat, "watch", endless=True),
+            b"/t/Flow": Method(self.flow, "watch", endless=True),
+            b"/t/Public": Method(self.echo, "auth/authenticate"),
+        }
+        self.patch(grpc, "GrpcServer", lambda site, host, _methods: GrpcServer(site, host, methods))
+        super().setUp()
+        self.cluster.until(lambda: self.node.metrics().ready)
+        self.site = self.sites[self.node.node_id]
+        self.free = self.site.admission.free_slots(Kind.DATA)
+        self.lines = log_lines(self)
+        self.client = self.connect()
+
+    def connect(self) -> GrpcClient:
+        client = GrpcClient(self.site)
+        self.addCleanup(client.hang_up)
+        return client
+
+    def run_for(self, seconds: float) -> None:
+        self.cluster.run(seconds, step=min(seconds, 0.1))
+        self.client.pump()
+
+    def assert_nothing_is_held(self) -> None:
+        self.run_for(0.01)
+        self.assertEqual((self.site.admission.free_slots(Kind.DATA), self.site.admission.kept), (self.free, 0))
+
+    def logged(self, text: str) -> int:
+        return sum(text in line for line in self.lines)
+
+    async def echo(self, call: Call) -> bytes:
+        self.served.append(call)
+        message = await call.request()
+        if message == b"refuse":
+            raise GrpcError(9, "100 % wrong: é\n.")
+        if message == b"bug":
+            raise ZeroDivisionError
+        return message
+
+    async def wait(self, call: Call) -> bytes:
+        self.served.append(call)
+        await self.gate
+        return await call.request()
+
+    async def large(self, call: Call) -> None:
+        await call.send(b"", length=64 << 16)
+        for self.produced in range(1, 65):
+            await call.write(bytes([self.produced]) * (1 << 16))
+
+    async def chat(self, call: Call) -> None:
+        self.served.append(call)
+        while (message := await call.receive()) is not None:
+            if message == b"stopped":
+                raise NodeStopped
+            await call.send(b"%d" % call.add_watch() if message == b"watch" else message)
+
+    async def flow(self, call: Call) -> None:
+        for self.produced in range(1, 101):
+            await call.send(bytes(65535 - 5))
+
+
+class CallTests(Http2Case):
+    def test_messages_of_any_size_pass_and_are_counted(self) -> None:
+        for message in (b"", b"small", bytes(range(256)) * 6000):
+            call = self.client.call("/t/Echo", message)
+            self.assertEqual((call.messages, call.status, call.reset_code), ([message], 0, None))
+        self.assertEqual(sum(self.site.requests["put", "ok"].counts), 3)
+        self.assertGreater(min(self.site.received, self.site.sent), 256 * 6000)
+        self.assert_nothing_is_held()
+
+    def test_messages_are_independent_of_frames(self) -> None:
+        call = self.client.call("/t/Chat", end=False)
+        for byte in framed(b"a") + framed(b""):
+            call.send_raw(bytes([byte]))
+        call.send_raw(framed(b"b") + framed(b"c"))
+        self.assertEqual((call.messages, call.status), ([b"a", b"", b"b", b"c"], None))
+        call.close()
+        self.assertEqual(call.status, 0)
+
+    def test_bad_calls_get_a_status_and_leave_the_connection_usable(self) -> None:
+        for path, data, headers, code, text in (
+            ("/t/Nothing", b"", {}, 12, "unknown method Nothing for service t"),
+            ("/t/Echo", framed(b"refuse"), {}, 9, "100 % wrong: é\n."),
+            ("/t/Echo", b"\1\0\0\0\0", {}, 12, "compressed"),
+            ("/t/Echo", b"\0\1\0\0\0", {}, 8, "larger than max (16777216 vs."),
+            ("/t/Echo", b"", {}, 13, "no request message"),
+            ("/t/Echo", framed(b"abc")[:-1], {}, 13, "within a message"),
+            ("/t/Echo", framed(b""), {"grpc-timeout": "1x"}, 13, "grpc-timeout"),
+        ):
+            call = self.client.call(path, end=False, headers=headers)
+            call.send_raw(data)
+            call.close()
+            self.assertEqual(call.status, code, text)
+            self.assertIn(text, call.message)
+        self.assertEqual(self.client.call("/t/Echo", b"bug").status, 13)
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+        self.assertEqual(self.client.call("/t/Echo", headers={":method": "GET"}).headers[b":status"], b"415")
+        self.assert_nothing_is_held()
+
+    def test_deadline_cancels_the_method(self) -> None:
+        call = self.client.call("/t/Wait", b"", headers={"grpc-timeout": "1500m"})
+        self.run_for(1)
+        self.assertAlmostEqual(self.served[0].timeout, 0.5, delta=0.11)
+        self.run_for(0.7)
+        self.assertEqual((call.status, call.message, self.gate.called), (4, "context deadline exceeded", True))
+        self.assert_nothing_is_held()
+
+    def test_reset_call_keeps_its_slot_until_its_method_has_ended(self) -> None:
+        self.client.takes_turns = False
+        self.client.call("/t/Wait", b"").reset()
+        self.assertEqual(self.site.admission.free_slots(Kind.DATA), self.free - 1)
+        self.assert_nothing_is_held()
+
+    def test_incomplete_message_times_out_but_a_silent_stream_does_not(self) -> None:
+        unary, partial, silent = (self.client.call(path, end=False) for path in ("/t/Echo", "/t/Chat", "/t/Chat"))
+        partial.send_raw(framed(bytes(100))[:5])
+        for _ in range(10):
+            self.run_for(10)
+            partial.send_raw(b"x")
+        self.assertEqual((unary.status, partial.status, silent.status), (4, 4, None))
+
+    def test_frames_wait_when_the_turn_is_used_up(self) -> None:
+        self.client.takes_turns = False
+        self.assertFalse(self.site.admission.turns.over)
+        self.cluster.clock.rightNow += 0.02
+        call = self.client.call("/t/Echo", b"later")
+        self.assertEqual(self.served, [])
+        turn(self.cluster.clock)
+        self.client.pump()
+        self.assertEqual(call.messages, [b"later"])
+
+    def test_without_the_extra_the_log_says_what_to_install(self) -> None:
+        self.addCleanup(sys.modules.__setitem__, grpc.__name__, grpc)
+        self.addCleanup(setattr, etcd, "grpc", grpc)
+        del etcd.grpc
+        sys.modules[grpc.__name__] = None  # type: ignore[assignment]
+        self.serve(self.node)
+        self.site = self.sites[self.node.node_id]
+        self.assertEqual([self.connect().is_connected for _ in range(3)], [False] * 3)
+        self.assertEqual(self.logged("pip install 'zlayer-consensus[grpc]'"), 1)
+        self.put("json", "works")
+
+
+class FlowControlTests(Http2Case):
+    def test_large_message_is_produced_as_the_client_reads(self) -> None:
+        self.client.opens_windows = False
+        call = self.client.call("/t/Large", b"")
+        self.assertEqual(self.produced, 1)
+        self.client.opens_windows = True
+        self.client.h2.acknowledge_received_data(65535, call.stream_id)
+        self.client.pump()
+        self.assertEqual(call.messages, [b"".join(bytes([each]) * (1 << 16) for each in range(1, 65))])
+        self.assert_nothing_is_held()
+
+    def test_endless_call_produces_nothing_behind_a_closed_window(self) -> None:
+        self.client.opens_windows = False
+        call = self.client.call("/t/Flow")
+        self.run_for(100)
+        self.assertEqual((self.produced, self.site.admission.kept, call.status), (1, 0, None))
+        self.client.h2.increment_flow_control_window(1 << 30)
+        self.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 3 * 65535})  # as Go's client does
+        self.client.pump()
+        self.assertEqual(len(call.messages), 3)
+
+    def test_senders_wait_for_the_transport(self) -> None:
+        self.client.transport.producer.pauseProducing()
+        call = self.client.call("/t/Echo", b"waits")
+        self.assertEqual(call.messages, [])
+        self.client.transport.producer.resumeProducing()
+        self.client.pump()
+        self.assertEqual((call.messages, call.status), ([b"waits"], 0))
+
+    def test_dribbled_window_does_not_extend_the_time_for_a_response(self) -> None:
+        self.client.opens_windows = False
+        call = self.client.call("/t/Echo", bytes(100_000))
+        for _ in range(4):
+            self.client.h2.increment_flow_control_window(1)
+            self.client.h2.increment_flow_control_window(1, call.stream_id)
+            self.run_for(10)
+        self.assertEqual((call.status, call.message), (4, "the client reads the response too slowly"))
+        self.assert_nothing_is_held()
+
+    def test_client_cannot_send_more_than_a_window_ahead_of_the_method(self) -> None:
+        call = self.client.call("/t/Wait", end=False)
+        call.send_raw(framed(bytes(1000)) * 2000)
+        self.assertLessEqual(self.site.admission.kept, 256 << 10)
+
+    def test_oldest_calls_lose_their_memory(self) -> None:
+        self.site.admission.memory = 1 << 20
+        self.client.opens_windows = False
+        calls = [self.client.call("/t/Echo", bytes(400_000)) for _ in range(3)]
+        self.assertEqual([call.status for call in calls], [14, None, None])
+        public = [self.client.call("/t/Public", end=False) for _ in range(150)]
+        self.assertEqual((public[0].status, public[-1].status), (14, None))
+
+
+class AdmissionTests(Http2Case):
+    connections = 8
+
+    def test_each_call_and_each_watch_takes_a_slot(self) -> None:
+        chat = self.client.call("/t/Chat", end=False)
+        for _ in range(4):
+            chat.send(b"watch")
+        self.assertEqual(chat.messages, [b"1", b"1", b"1", b"0"])
+        calls = [self.client.call(path, end=False) for path in ("/t/Chat", "/t/Echo", "/t/Echo", "/t/Echo")]
+        refused = ErrorCodes.REFUSED_STREAM
+        self.assertEqual([call.reset_code for call in calls], [refused, None, None, refused])
+        self.assertEqual(self.client.call("/t/Public", b"").status, 0)
+        self.client.hang_up()
+        self.assert_nothing_is_held()
+
+    def test_connection_with_a_silent_watch_is_not_evicted(self) -> None:
+        self.client.call("/t/Chat", end=False)
+        idle = self.connect()
+        idle.call("/t/Echo", b"")
+        idle.call("/t/Public", end=False)
+        for _ in range(8):
+            self.connect().call("/t/Echo", b"")
+        self.assertEqual((self.client.transport.disconnecting, idle.transport.disconnecting), (False, True))
+
+
+class RightsTests(Http2Case):
+    def setUp(self) -> None:
+        super().setUp()
+        self.file = Path(self.enterContext(tempfile.TemporaryDirectory()), "token")
+        self.file.touch(0o600)
+        self.file.write_text("reader" * 4)
+        self.clients.add(Client("reader", {Right.READ: (b"",)}), str(self.file))
+        self.token = {"token": "reader" * 4}
+
+    def test_rights_are_those_of_the_json_path(self) -> None:
+        for headers, code, text in (
+            ({}, 3, "user name is empty"),
+            ({"token": "wrong"}, 16, "invalid auth token"),
+            (self.token, 7, "permission denied"),
+        ):
+            call = self.client.call("/t/Echo", b"", headers=headers)
+            self.assertEqual((call.status, call.message), (code, f"etcdserver: {text}"))
+        self.assertEqual(self.served, [])
+        self.assertEqual(self.client.call("/t/Chat", b"", headers=self.token).status, 0)
+        self.assertEqual(self.served[0].client.name, "reader")
+
+    def test_revocation_ends_calls(self) -> None:
+        call = self.client.call("/t/Chat", end=False, headers=self.token)
+        self.file.write_text("")
+        self.clients.refresh()
+        self.assert_nothing_is_held()
+        self.assertEqual(call.status, 16)
+
+    def test_call_that_waits_to_be_ended_gets_nothing_more(self) -> None:
+        self.patch(_access, "abort_all", lambda *_arguments: None)  # thousands of others are ended first
+        call = self.client.call("/t/Chat", end=False, headers=self.token)
+        self.file.write_text("")
+        self.clients.refresh()
+        call.send(b"secret")
+        self.assertEqual((call.messages, call.status), ([], 16))
+
+
+class SendingAwayTests(Http2Case):
+    def test_node_that_stops_finishes_open_calls_and_refuses_later_ones(self) -> None:
+        waiting, chat = self.client.call("/t/Wait", b"open"), self.client.call("/t/Chat", end=False)
+        self.site.stopFactory()
+        drained = Deferred.fromCoroutine(self.site.drain())
+        self.run_for(0.1)
+        assert self.client.goaway is not None
+        self.assertEqual((self.client.goaway.error_code, self.client.goaway.last_stream_id), (0, chat.stream_id))
+        self.assertEqual((chat.status, chat.message), (14, "this node cannot continue the call: the node is stopping"))
+        self.assertEqual(self.client.call("/t/Echo", b"late").reset_code, ErrorCodes.REFUSED_STREAM)
+        self.assertFalse(self.connect().is_connected)
+        self.assertNoResult(drained)
+        self.gate.callback(None)
+        self.run_for(0.1)
+        self.assertEqual((waiting.messages, waiting.status), ([b"open"], 0))
+        self.successResultOf(drained)
+        self.run_for(2.1)
+        self.assertFalse(self.client.is_connected)
+
+    def test_node_stops_although_a_call_hangs(self) -> None:
+        self.client.call("/t/Wait", b"")
+        self.cluster.result(Deferred.fromCoroutine(self.site.drain()), seconds=3)
+
+    def test_endless_call_never_ends_with_the_text_at_which_go_gives_up(self) -> None:
+        call = self.client.call("/t/Chat", b"stopped")
+        self.assertEqual(call.status, 14)
+        self.assertTrue(call.message.startswith("this node cannot continue"))
+
+    def test_election_sends_nobody_away(self) -> None:
+        chat = self.client.call("/t/Chat", end=False)
+        self.cluster.crash(self.lead.node_id)
+        self.run_for(20)
+        self.assertEqual((self.client.goaway, chat.status), (None, None))
+
+    def test_node_that_is_cut_off_sends_clients_away_until_it_is_ready(self) -> None:
+        chat = self.client.call("/t/Chat", end=False)
+        self.cluster.isolate(self.node)
+        self.run_for(10)
+        self.assertEqual((chat.status, self.client.is_connected, self.connect().is_connected), (14, False, False))
+        self.assertEqual(self.logged("Sending the gRPC clients on 1 connections to other nodes"), 1)
+        self.assertEqual(self.logged("Refused the gRPC client 127.0.0.1: no leader is known"), 1)
+        self.cluster.network.heal()
+        self.cluster.until(lambda: self.node.metrics().ready)
+        self.assertEqual(self.connect().call("/t/Echo", b"").status, 0)
+
+
+def headers_frame(stream_id: int, path: str = "/t/Chat") -> frame.Frame:
+    return frame.HeadersFrame(stream_id, Encoder().encode(request_headers(path), huffman=False), flags=["END_HEADERS"])
+
+
+class FloodTests(Http2Case):
+    def setUp(self) -> None:
+        self.patch(_connection, "_MAX_CREDIT", 1100)
+        super().setUp()
+
+    def flood(self, frames: Iterable[Any], code: int = ErrorCodes.ENHANCE_YOUR_CALM, most: int = 1200) -> None:
+        """Send frames, or bytes, until the server disconnects; check that it does, and says why."""
+        transport = self.client.transport
+        for number, each in enumerate(frames):
+            self.assertLess(number, most)
+            self.client.protocol.dataReceived(each if isinstance(each, bytes) else each.serialize())
+            if number % 100 == 0:
+                turn(self.cluster.clock)
+            if transport.disconnecting:
+                break
+        data, last = memoryview(transport.value()), None
+        while data:
+            last, length = frame.Frame.parse_frame_header(data[:9])
+            last.parse_body(data[9 : 9 + length])
+            data = data[9 + length :]
+        assert isinstance(last, frame.GoAwayFrame)
+        self.assertEqual(last.error_code, code)
+        self.assertEqual(self.logged("Disconnected the HTTP/2 client 127.0.0.1"), 1)
+        self.client.hang_up()
+        self.assert_nothing_is_held()
+
+    def test_rapid_reset(self) -> None:
+        self.flood(each for id_ in count(1, 2) for each in (headers_frame(id_), frame.RstStreamFrame(id_, 8)))
+
+    def test_made_you_reset(self) -> None:
+        """The window overflows, so it is the server that resets each stream."""
+        overflow = (1 << 31) - 1
+        self.flood(each for id_ in count(1, 2) for each in (headers_frame(id_), frame.WindowUpdateFrame(id_, overflow)))
+
+    def test_more_streams_than_announced(self) -> None:
+        self.flood((headers_frame(id_, "/t/Public") for id_ in count(1, 2)), ErrorCodes.PROTOCOL_ERROR, most=1001)
+
+    def test_endless_continuation(self) -> None:
+        self.flood([frame.HeadersFrame(1), *[frame.ContinuationFrame(1, b"\x82" * 1000)] * 10], most=6)
+
+    def test_endless_empty_continuation(self) -> None:
+        self.flood([frame.HeadersFrame(1), *[frame.ContinuationFrame(1)] * 100], ErrorCodes.PROTOCOL_ERROR)
+
+    def test_hpack_bomb(self) -> None:
+        block = Encoder().encode([*request_headers("/t/Echo"), *[("bomb", "x" * 2000)] * 1000])
+        self.assertLess(len(block), 4000)
+        self.flood([frame.HeadersFrame(1, block, flags=["END_HEADERS"])])
+
+    def test_huge_frame_is_refused_by_its_length(self) -> None:
+        self.flood([b"\xff\xff\xff\0\0\0\0\0\1"], ErrorCodes.FRAME_SIZE_ERROR)
+
+    def test_pings(self) -> None:
+        self.flood(frame.PingFrame(0) for _ in count())
+
+    def test_settings(self) -> None:
+        self.flood(frame.SettingsFrame(0, {SettingCodes.INITIAL_WINDOW_SIZE: each}) for each in count())
+
+    def test_unknown_settings(self) -> None:
+        self.flood((frame.SettingsFrame(0, {each: 1}) for each in count(100)), most=100)
+
+    def test_empty_data_frames(self) -> None:
+        self.flood(frame.DataFrame(1) if each else headers_frame(1) for each in count())
+
+    def test_dribbled_windows(self) -> None:
+        self.client.opens_windows = False
+        self.client.h2.increment_flow_control_window(1 << 30)
+        call = self.client.call("/t/Large", b"")
+        self.flood(frame.WindowUpdateFrame(call.stream_id, 1) for _ in count())
+
+    def test_responses_to_pings_count_as_memory_while_the_client_does_not_read(self) -> None:
+        self.site.admission.memory = 10_000
+        self.client.transport.producer.pauseProducing()
+        self.client.protocol.dataReceived(frame.PingFrame(0).serialize() * 1000)
+        self.assertTrue(self.client.transport.disconnecting)
+
+    def test_ping_and_window_update_with_each_call_are_no_flood(self) -> None:
+        self.client.protocol.dataReceived(frame.PingFrame(0).serialize() * 1000)
+        for _ in range(100):
+            self.client.h2.ping(bytes(8))
+            self.client.h2.increment_flow_control_window(10)
+            self.assertEqual(self.client.call("/t/Echo", b"").status, 0)

@@ -1,0 +1,55 @@
+"""Plugs gRPC into the client listener, with the policies, the clients and the errors of etcd's JSON paths."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from ...etcd import EtcdError
+from ...node import ConsensusNode
+from ...web import Head, LimitedSite, Route
+from ._access import Gate, Principal
+from ._errors import ErrorResponses
+
+if TYPE_CHECKING:
+    from ._router import Router
+
+
+@attrs.frozen
+class GrpcHost:
+    """What the gRPC server needs of the node."""
+
+    _node: ConsensusNode
+    _router: Router
+    _gate: Gate
+    _errors: ErrorResponses
+    _max_proposal_bytes: int
+
+    def load(self) -> Callable[[LimitedSite], object]:
+        """Import gRPC, and return a function that makes a site serve it, or refuse it if the extra is missing."""
+        try:
+            from ...etcd import grpc
+        except ImportError as error:
+            reason = f"gRPC needs an extra: pip install 'zlayer-consensus[grpc]', and restart the node ({error})"
+            return lambda site: site.refuse_http2(reason)
+        return lambda site: grpc.GrpcServer(site, self, {})
+
+    def not_ready(self) -> str:
+        """Return why the node is not ready, or an empty string."""
+        return self._node.metrics().not_ready
+
+    def admit(self, head: Head) -> tuple[Principal, Route]:
+        """Check a call like a request for the JSON path in its head."""
+        policy = self._router.find(head).policy
+        principal = self._gate.admit(head, policy)
+        return principal, Route(policy.body_limit(self._max_proposal_bytes, principal), policy.kind, policy.label)
+
+    def follow(self, head: Head, principal: Any, revoke: Callable[[], None]) -> Callable[[], object]:
+        """See :meth:`Gate.follow_call`."""
+        return self._gate.follow_call(revoke, head, principal, revoke)
+
+    def explain(self, error: BaseException | None, head: Head) -> EtcdError:
+        """Count an error, and return etcd's form of it."""
+        return self._errors.translate(error, head)
