@@ -140,14 +140,16 @@ class PrivateReactor(PollReactor):
         self.check_process()
         if self._has_exited:
             raise RuntimeError("the program is ending, and its clients and nodes have stopped")
-        if self._loop_thread is not None:
-            return
         monkey = sys.modules.get("gevent.monkey")
         if monkey is not None and monkey.is_module_patched("threading"):
             raise RuntimeError(
                 "gevent has replaced threads by greenlets, so a busy greenlet would stop the renewal of locks; "
                 "use real threads, such as gunicorn's sync or gthread workers"
             )
+        if self._loop_thread is None:
+            self._start_thread()
+
+    def _start_thread(self) -> None:
         with self._start_lock:
             if self._loop_thread is None:
                 self._loop_thread = threading.Thread(target=self._run_loop, name="zlayer-consensus", daemon=True)
