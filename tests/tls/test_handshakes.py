@@ -97,6 +97,20 @@ class HandshakeTests(TestCase):
             self.assertEqual(await self.call(name), REPLIES["vote"])
         self.assertEqual(self.service.callers, ["node-1"] * 3)
 
+    async def test_http2_is_chosen_only_if_nothing_else_is_offered(self) -> None:
+        certificate, key, authority = self.files("node-1")
+
+        def choose(*offered: str) -> str | None:
+            context = ssl.create_default_context(cafile=authority)
+            context.check_hostname = False
+            context.load_cert_chain(certificate, key)
+            context.set_alpn_protocols(offered)
+            with context.wrap_socket(socket.create_connection(("127.0.0.1", self.port), 30)) as connection:
+                return connection.selected_alpn_protocol()
+
+        for offered, chosen in ((("grpc-exp", "h2"), "h2"), (("h2", "http/1.1"), "http/1.1"), (("other",), None)):
+            self.assertEqual(await deferToThread(choose, *offered), chosen)
+
     async def test_address_that_another_member_has_taken_over(self) -> None:
         """It learns nothing, also if there is an open connection from the time when it was the right one."""
         await self.call("node-2")

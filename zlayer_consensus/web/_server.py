@@ -226,8 +226,9 @@ class Connection(Protocol):
             channel.disconnected(reason)
         elif result is not None:
             result.cancel()
-        if self.on_close is not None:
-            self.on_close()
+        on_close, self.on_close = self.on_close, None
+        if on_close is not None:
+            on_close()
 
     # Reading a request
 

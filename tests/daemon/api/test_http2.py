@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import tempfile
+import weakref
 from collections.abc import Iterable
 from itertools import count
 from pathlib import Path
@@ -15,12 +17,14 @@ from hpack import Encoder
 from hyperframe import frame
 from twisted.internet.defer import Deferred
 
+from tests.daemon.test_config import BOOTSTRAP, parse
 from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import GrpcClient, framed, request_headers
 from tests.kits.node_cluster import log_lines
 from tests.kits.turns import turn
 from zlayer_consensus import etcd
-from zlayer_consensus.admission import Kind
+from zlayer_consensus.admission import Kind, Turns
+from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon.api import _access
 from zlayer_consensus.errors import NodeStopped
 from zlayer_consensus.etcd import grpc
@@ -84,7 +88,9 @@ class Http2Case(EtcdCase):
     async def large(self, call: Call) -> None:
         await call.send(b"", length=64 << 16)
         for self.produced in range(1, 65):
-            await call.write(bytes([self.produced]) * (1 << 16))
+            chunk: Any = memoryview(bytes([self.produced]) * (1 << 16))
+            self.chunk = weakref.ref(chunk)
+            await call.write(chunk)
 
     async def chat(self, call: Call) -> None:
         self.served.append(call)
@@ -219,6 +225,15 @@ class FlowControlTests(Http2Case):
         self.assertEqual((call.status, call.message), (4, "the client reads the response too slowly"))
         self.assert_nothing_is_held()
 
+    def test_response_of_a_cancelled_call_is_freed_without_the_garbage_collector(self) -> None:
+        """It no longer counts towards the limit on memory."""
+        gc.disable()
+        self.addCleanup(gc.enable)
+        self.client.opens_windows = False
+        call = self.client.call("/t/Large", b"", headers={"grpc-timeout": "1S"})
+        self.run_for(1.2)
+        self.assertEqual((call.status, self.chunk()), (4, None))
+
     def test_client_cannot_send_more_than_a_window_ahead_of_the_method(self) -> None:
         call = self.client.call("/t/Wait", end=False)
         call.send_raw(framed(bytes(1000)) * 2000)
@@ -229,7 +244,9 @@ class FlowControlTests(Http2Case):
         self.client.opens_windows = False
         calls = [self.client.call("/t/Echo", bytes(400_000)) for _ in range(3)]
         self.assertEqual([call.status for call in calls], [14, None, None])
-        public = [self.client.call("/t/Public", end=False) for _ in range(150)]
+        clients = [self.connect() for _ in range(5)]
+        public = [client.call("/t/Public", end=False) for client in clients for _ in range(30)]
+        clients[0].pump()
         self.assertEqual((public[0].status, public[-1].status), (14, None))
 
 
@@ -314,6 +331,11 @@ class SendingAwayTests(Http2Case):
         self.run_for(2.1)
         self.assertFalse(self.client.is_connected)
 
+    def test_node_that_recovers_refuses_connections_without_a_response(self) -> None:
+        self.site = client_site(parse(BOOTSTRAP), self.cluster.clock, 10, Turns(self.cluster.clock))
+        self.assertEqual((self.connect().is_connected, self.site.sent), (False, 0))
+        self.assertEqual(self.logged("Refused the gRPC client 127.0.0.1: the node is recovering"), 1)
+
     def test_node_stops_although_a_call_hangs(self) -> None:
         self.client.call("/t/Wait", b"")
         self.cluster.result(Deferred.fromCoroutine(self.site.drain()), seconds=3)
@@ -341,11 +363,16 @@ class SendingAwayTests(Http2Case):
         self.assertEqual(self.connect().call("/t/Echo", b"").status, 0)
 
 
-def headers_frame(stream_id: int, path: str = "/t/Chat") -> frame.Frame:
-    return frame.HeadersFrame(stream_id, Encoder().encode(request_headers(path), huffman=False), flags=["END_HEADERS"])
+BLOCK = Encoder().encode(request_headers("/t/Chat"), huffman=False)
+
+
+def headers_frame(stream_id: int) -> frame.Frame:
+    return frame.HeadersFrame(stream_id, BLOCK, flags=["END_HEADERS"])
 
 
 class FloodTests(Http2Case):
+    connections = 2000
+
     def setUp(self) -> None:
         self.patch(_connection, "_MAX_CREDIT", 1100)
         super().setUp()
@@ -380,7 +407,11 @@ class FloodTests(Http2Case):
         self.flood(each for id_ in count(1, 2) for each in (headers_frame(id_), frame.WindowUpdateFrame(id_, overflow)))
 
     def test_more_streams_than_announced(self) -> None:
-        self.flood((headers_frame(id_, "/t/Public") for id_ in count(1, 2)), ErrorCodes.PROTOCOL_ERROR, most=1001)
+        self.flood((headers_frame(id_) for id_ in count(1, 2)), ErrorCodes.PROTOCOL_ERROR, most=1001)
+
+    def test_calls_that_anybody_may_make(self) -> None:
+        calls = [self.client.call("/t/Public", end=False) for _ in range(33)]
+        self.assertEqual([call.reset_code for call in calls], [None] * 32 + [ErrorCodes.REFUSED_STREAM])
 
     def test_endless_continuation(self) -> None:
         self.flood([frame.HeadersFrame(1), *[frame.ContinuationFrame(1, b"\x82" * 1000)] * 10], most=6)
@@ -419,6 +450,12 @@ class FloodTests(Http2Case):
         self.client.transport.producer.pauseProducing()
         self.client.protocol.dataReceived(frame.PingFrame(0).serialize() * 1000)
         self.assertTrue(self.client.transport.disconnecting)
+
+    def test_many_small_messages_ahead_of_the_method_are_no_flood(self) -> None:
+        """Go's client renews all its leases at once."""
+        call = self.client.call("/t/Wait", end=False)
+        self.client.protocol.dataReceived(frame.DataFrame(call.stream_id, framed(b"id")).serialize() * 1200)
+        self.assertFalse(self.client.transport.disconnecting)
 
     def test_ping_and_window_update_with_each_call_are_no_flood(self) -> None:
         self.client.protocol.dataReceived(frame.PingFrame(0).serialize() * 1000)

@@ -289,6 +289,7 @@ class Call:
         self._account()
         _cancel(self._deadline)
         _cancel(self._arrival)
+        self._deadline = self._arrival = None  # they refer to this call
         if self.task is not None:
             # Later, because a coroutine cannot be cancelled while it runs, and thousands may end at once.
             self._admission.turns.later(self.task.cancel, caller=self._connection.network)

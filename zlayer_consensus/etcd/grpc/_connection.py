@@ -13,7 +13,7 @@ from h2.errors import ErrorCodes
 from h2.exceptions import DenialOfServiceError, FrameTooLargeError, ProtocolError
 from h2.settings import SettingCodes, Settings
 from hpack import NeverIndexedHeaderTuple
-from hyperframe.frame import ContinuationFrame, GoAwayFrame, HeadersFrame
+from hyperframe.frame import ContinuationFrame, DataFrame, GoAwayFrame, HeadersFrame
 from twisted.internet import protocol
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IPushProducer
@@ -23,7 +23,9 @@ from zope.interface import implementer
 
 from ...web import HTTP2_PREFACE, Connection
 
-MAX_STREAMS: Final = 1000
+_MAX_STREAMS: Final = 1000
+_MAX_CALLS_WITHOUT_SLOT: Final = 32
+"""Anybody may make these, and a connection's tables do not shrink."""
 _FRAME_HEADER_BYTES: Final = 9
 _MAX_FRAME_BYTES: Final = 16 << 10
 _MAX_HEADER_BLOCK_BYTES: Final = 4 << 10
@@ -41,11 +43,13 @@ _BURST_BYTES: Final = 4 << 20
 """How much of a message is given to the transport at once."""
 _MAX_STATUS_BYTES: Final = 1000
 
-# Each frame of the client costs one credit. Useful work earns them back, so only floods use them up.
+# Each frame of the client costs one credit, unless it has room for a message. Responses earn them back, so only floods
+# use them up.
 _MAX_CREDIT: Final = 10_000
 _CREDIT_PER_SECOND: Final = 100
 _CREDIT_PER_RESPONSE: Final = 10
-_BYTES_PER_CREDIT: Final = 256
+_SENT_BYTES_PER_CREDIT: Final = 256
+_EMPTY_MESSAGE_BYTES: Final = 5
 
 _CONFIG: Final = H2Configuration(
     client_side=False,
@@ -54,7 +58,7 @@ _CONFIG: Final = H2Configuration(
     normalize_inbound_headers=False,
 )
 _SETTINGS: Final = {
-    SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS,
+    SettingCodes.MAX_CONCURRENT_STREAMS: _MAX_STREAMS,
     SettingCodes.MAX_HEADER_LIST_SIZE: _MAX_HEADER_LIST_BYTES,
     SettingCodes.INITIAL_WINDOW_SIZE: _STREAM_WINDOW,
 }
@@ -216,8 +220,10 @@ class Http2Connection(protocol.Protocol):
         if kind in (HeadersFrame.type, ContinuationFrame.type) and self._header_bytes > _MAX_HEADER_BLOCK_BYTES:
             raise DenialOfServiceError(f"the headers of a call have more than {_MAX_HEADER_BLOCK_BYTES} bytes")
         now = self._clock.seconds()
-        self._credit = min(_MAX_CREDIT, self._credit + (now - self._credited_at) * _CREDIT_PER_SECOND) - 1
+        self._credit = min(_MAX_CREDIT, self._credit + (now - self._credited_at) * _CREDIT_PER_SECOND)
         self._credited_at = now
+        if kind != DataFrame.type or len(frame) < _FRAME_HEADER_BYTES + _EMPTY_MESSAGE_BYTES:
+            self._credit -= 1
         if self._credit < 0:
             raise DenialOfServiceError("it sends many frames that lead to no response")
         if kind == GoAwayFrame.type:  # h2 would refuse to finish the open calls
@@ -231,7 +237,6 @@ class Http2Connection(protocol.Protocol):
         if isinstance(event, events.RequestReceived):
             self._request_received(event)
         elif isinstance(event, events.DataReceived):
-            self._credit += len(event.data) / _BYTES_PER_CREDIT
             self._data_received(event.stream_id, event.data, event.stream_ended is not None)
         elif isinstance(event, events.TrailersReceived):
             self._data_received(event.stream_id, b"", True)
@@ -244,7 +249,7 @@ class Http2Connection(protocol.Protocol):
                 raise DenialOfServiceError(f"it has changed more than {_MAX_SETTINGS} settings")
 
     def _request_received(self, event: events.RequestReceived) -> None:
-        if self._last_stream_id is not None:
+        if self._last_stream_id is not None or len(self.calls) - self._slots >= _MAX_CALLS_WITHOUT_SLOT:
             self.refuse(event.stream_id)
             return
         headers: dict[bytes, list[bytes]] = {}
@@ -301,7 +306,7 @@ class Http2Connection(protocol.Protocol):
         size = min(len(data), self._room(stream_id), _BURST_BYTES)
         for start in range(0, size, _MAX_FRAME_BYTES):
             self._h2.send_data(stream_id, data[start : min(size, start + _MAX_FRAME_BYTES)])
-        self._credit += size / _BYTES_PER_CREDIT + (_CREDIT_PER_RESPONSE if size == len(data) else 0)
+        self._credit += size / _SENT_BYTES_PER_CREDIT + (_CREDIT_PER_RESPONSE if size == len(data) else 0)
         self._flush()
         return data[size:]
 
@@ -340,6 +345,8 @@ class Http2Connection(protocol.Protocol):
 
     def _account(self) -> None:
         """Report the memory that the connection takes, and read only a little ahead."""
+        if self._closed:
+            return
         pause = len(self._input) > _READ_AHEAD_BYTES
         if pause != self._reading_paused:
             self._reading_paused = pause
@@ -367,6 +374,8 @@ class Http2Connection(protocol.Protocol):
         if call is not None and call.has_slot:
             self._slots -= 1
             self._link.set_busy(self._slots > 0)
+        if len(self._h2.streams) > 2 * len(self.calls) + _MAX_CALLS_WITHOUT_SLOT:
+            _ = self._h2.open_inbound_streams  # h2 drops closed streams only when it counts the open ones
         self._close_when_done()
         return call
 

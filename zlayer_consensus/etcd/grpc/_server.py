@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from traceback import clear_frames
 from typing import Final, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -129,6 +130,8 @@ class GrpcServer:
                 _interrupt(call.finish, error.detail or error.message)
             else:
                 call.finish(error.code, error.message)
+        if failure is not None and failure.value is not None:
+            clear_frames(failure.value.__traceback__)  # they are in a cycle, and may have large messages
 
     # Sending clients away
 
