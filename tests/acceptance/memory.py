@@ -17,8 +17,11 @@ from contextlib import ExitStack
 from http.client import HTTPSConnection
 from typing import Any
 
+from h2.connection import H2Connection
+
 from tests.kits.etcd_wire import b64
 from tests.kits.forked_cluster import ForkedCluster, ForkedNode
+from tests.kits.grpc import framed, request_headers
 from zlayer_consensus.daemon.process import _gc
 from zlayer_consensus.demo._local_cluster import ClusterFailed, LocalNode
 
@@ -37,6 +40,21 @@ _VALUE_BYTES = 1_500_000
 _LARGE = b"GET /v1/kv/large HTTP/1.1\r\nHost: localhost\r\n\r\n"
 _PAGE = b"GET /ui/uplot.js HTTP/1.1\r\nHost: localhost\r\n\r\n"
 _EVENTS = b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n"
+
+
+def _grpc_calls() -> bytes:
+    """Return the start of an HTTP/2 connection with a watch, an unread response, an incomplete message and resets."""
+    client = H2Connection()
+    client.initiate_connection()
+    watch = ("Watch/Watch", framed(b"\n\x0c\n\x04key/\x12\x04key0"))
+    calls = [watch, ("KV/Range", framed(b"\n\x05large")), ("KV/Put", framed(bytes(_VALUE_BYTES))[:16_000])]
+    for number, (path, data) in enumerate([*calls, *[watch] * 10]):
+        stream_id = client.get_next_available_stream_id()
+        client.send_headers(stream_id, request_headers(f"/etcdserverpb.{path}"))
+        client.send_data(stream_id, data)
+        if number >= len(calls):
+            client.reset_stream(stream_id)
+    return client.data_to_send()
 
 
 class FreezingCluster(ForkedCluster):
@@ -97,7 +115,7 @@ class MemorySoak:
                 self._call("lease/grant", {"TTL": 2})
             watch = json.dumps({"create_request": {"key": b64("key/"), "range_end": b64("key0")}}).encode()
             head = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(watch)
-            for request in (head + watch, _LARGE, _PAGE * 20, _EVENTS, _LARGE[:20]):
+            for request in (head + watch, _LARGE, _PAGE * 20, _EVENTS, _LARGE[:20], _grpc_calls()):
                 for _ in range(_CONNECTIONS):
                     sockets.enter_context(self._connect()).sendall(request)
             for number in range(_CONNECTIONS):

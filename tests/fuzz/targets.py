@@ -109,6 +109,7 @@ from zlayer_consensus.testing.contracts._network import ENVELOPE, REPLIES, REQUE
 from zlayer_consensus.types import declare_raft_types
 from zlayer_consensus.web import LimitedSite, SiteLimits, limited_site
 
+from ._http2 import http2_seeds, serve_http2
 from ._logs import open_log, segment_seeds
 
 __all__ = ["TARGETS", "Target"]
@@ -575,6 +576,7 @@ TARGETS = {
     "etcd-body": Target(_etcd_body, lambda: _ETCD_BODIES),
     "forwarded-error": Target(_forwarded_error, _forwarded_errors),
     "function-state": Target(_function_state, _function_states),
+    "http2": Target(serve_http2, http2_seeds, runs=2000),
     "identity": Target(lambda data: _small_file(IDENTITY_NAME, read_identity, data), _identities, _SMALL_FILE.size),
     "run_ids": Target(lambda data: _small_file(RUN_IDS_NAME, read_run_ids, data), _run_ids, _SMALL_FILE.size),
     "log": Target(open_log, segment_seeds, runs=1000),
