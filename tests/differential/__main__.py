@@ -20,6 +20,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.differential", description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--requests", type=int, default=20_000)
+    parser.add_argument("--grpc", action="store_true", help="use gRPC instead of JSON")
     options = parser.parse_args()
     if missing := Etcd.missing():
         parser.error(missing)
@@ -27,7 +28,7 @@ def main() -> int:
     differences = 0
     with (
         tempfile.TemporaryDirectory(prefix="zconsensus-differential-") as home,
-        comparison(home, options.seed) as run,
+        comparison(home, options.seed, grpc=options.grpc) as run,
     ):
         for difference in islice(run.run(options.requests), _SHOWN):
             print(difference, flush=True)

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from tests.bench._clusters import Etcd, ZLayer
 from zlayer_consensus.kv._model import MIN_TTL
 
+from ._grpc import GrpcConnection
 from ._requests import Fields, Requests, first_requests
 
 __all__ = ["Comparison", "comparison"]
@@ -23,18 +24,22 @@ _OPEN_WATCHES: Final = 8
 _IDS: Final = ("cluster_id", "member_id", "raft_term")
 _CHOSEN_ID: Final = re.compile(r"\b\d{16,19}\b")
 
+_Connection = HTTPConnection | GrpcConnection
+_Response = HTTPResponse | GrpcConnection
+
 
 class _Server:
     """A client of one server. The leases whose ids the server has chosen have other ids outside of this class."""
 
-    def __init__(self, address: tuple[str, int]) -> None:
+    def __init__(self, address: tuple[str, int], grpc: bool) -> None:
         self._address = address
+        self._grpc = grpc
         self._connection = self.connect()
         self._own_ids: dict[str, str] = {}
         self._common_ids: dict[str, str] = {}
 
-    def connect(self) -> HTTPConnection:
-        return HTTPConnection(*self._address, timeout=_TIMEOUT)
+    def connect(self) -> _Connection:
+        return (GrpcConnection if self._grpc else HTTPConnection)(*self._address, timeout=_TIMEOUT)
 
     def close(self) -> None:
         self._connection.close()
@@ -42,13 +47,13 @@ class _Server:
     def rename_lease(self, own: str, common: str) -> None:
         self._own_ids[common], self._common_ids[own] = own, common
 
-    def post(self, url: str, body: str, connection: HTTPConnection | None = None) -> HTTPResponse:
+    def post(self, url: str, body: str, connection: _Connection | None = None) -> _Response:
         connection = connection or self._connection
         connection.request("POST", url, _renamed(body, self._own_ids).encode())
         return connection.getresponse()
 
     def parse(self, text: bytes) -> Fields:
-        """Return a message without what may differ. Of an error, only the code is left."""
+        """Return a message without what may differ. Of an error in JSON, only the code is left."""
         message: Fields = json.loads(_renamed(text.decode(), self._common_ids))
         if "error" in message:
             return {"error": message["code"] if "code" in message else message["error"]["grpc_code"]}
@@ -73,7 +78,7 @@ class _Watch(NamedTuple):
 
     request: Fields
     body: str
-    streams: list[HTTPResponse]
+    streams: list[_Response]
     connections: ExitStack
 
 
@@ -83,9 +88,10 @@ class Comparison:
     :ivar outcomes: how often etcd gave each error code at each path, with 0 for success; and the number of ``events``.
     """
 
-    def __init__(self, etcd: tuple[str, int], ours: tuple[str, int], seed: int) -> None:
+    def __init__(self, etcd: tuple[str, int], ours: tuple[str, int], seed: int, grpc: bool) -> None:
         self.outcomes: Counter[str] = Counter()
-        self._servers = _Server(etcd), _Server(ours)
+        self._servers = _Server(etcd, grpc), _Server(ours, grpc)
+        self._mistakes = 0.0 if grpc else 0.06
         self._requests = Requests(seed)
         self._watches: list[_Watch] = []
         self._differences: list[str] = []
@@ -108,7 +114,7 @@ class Comparison:
         for number in range(1, count + 1):
             path, fields = self._requests.next()
             # etcd has no error code of its own for a stream that is malformed.
-            if path not in ("watch", "lease/keepalive") and self._requests.random.random() < 0.06:
+            if path not in ("watch", "lease/keepalive") and self._requests.random.random() < self._mistakes:
                 self._exchange(path, self._requests.malformed_body(fields))
             else:
                 self._step(path, fields)
@@ -211,7 +217,7 @@ class Comparison:
                 self._compare(f"the events of {watch.body}", expected, found)
                 self.outcomes["events"] += len(expected)
 
-    def _events(self, server: _Server, stream: HTTPResponse) -> list[Fields]:
+    def _events(self, server: _Server, stream: _Response) -> list[Fields]:
         """Return the events up to the present revision, each with the other fields of its message."""
         events: list[Fields] = []
         revision = 0
@@ -246,11 +252,11 @@ def _first_difference(where: str, expected: Any, found: Any) -> tuple[str, Any, 
 
 
 @contextmanager
-def comparison(directory: str, seed: int) -> Iterator[Comparison]:
+def comparison(directory: str, seed: int, *, grpc: bool = False) -> Iterator[Comparison]:
     """Start one etcd and one node, with their data in a directory, and end them afterwards."""
     with ZLayer(os.path.join(directory, "ours"), 1) as ours:
         ours.wait_ready()  # otherwise etcd may pick the same ports
         with Etcd(os.path.join(directory, "etcd"), 1) as etcd:
             etcd.wait_ready()
-            with closing(Comparison(etcd.address(0), ours.address(0), seed)) as run:
+            with closing(Comparison(etcd.address(0), ours.address(0), seed, grpc)) as run:
                 yield run

@@ -12,11 +12,17 @@ from ._comparison import comparison
 
 @pytest.mark.slow
 class DifferentialTests(SynchronousTestCase):
-    def test_random_requests_get_the_responses_of_etcd(self) -> None:
+    def test_random_requests_in_json_get_the_responses_of_etcd(self) -> None:
+        self.compare(grpc=False)
+
+    def test_random_requests_in_grpc_get_the_responses_of_etcd(self) -> None:
+        self.compare(grpc=True)
+
+    def compare(self, grpc: bool) -> None:
         if missing := Etcd.missing():
             raise SkipTest(missing)
-        with tempfile.TemporaryDirectory() as home, comparison(home, seed=1) as run:
+        with tempfile.TemporaryDirectory() as home, comparison(home, seed=1, grpc=grpc) as run:
             self.assertIsNone(next(run.run(1500), None))
         refusals = {"kv/txn 3", "kv/txn 5", "kv/txn 11", "lease/grant 9", "watch compacted", "watch refused"}
-        self.assertEqual(refusals - run.outcomes.keys(), set())
+        self.assertEqual(refusals - {outcome.partition(":")[0] for outcome in run.outcomes}, set())
         self.assertGreater(run.outcomes["events"], 500)

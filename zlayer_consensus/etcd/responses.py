@@ -16,8 +16,9 @@ from .. import kv
 if TYPE_CHECKING:
     from ..node import ConsensusNode
 
-SERVER_VERSION: Final = "3.5.1"
-"""The version of etcd whose protocol is served. Clients choose their paths by it, and need three plain numbers."""
+SERVER_VERSION: Final = "3.5.13"
+"""The version of etcd whose protocol is served. Clients choose their paths by it, and need three plain numbers.
+Kubernetes relies on requests for progress only from this version on."""
 CLUSTER_VERSION: Final = "3.5.0"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 """The reason for which a watch of no keys is refused."""

@@ -561,13 +561,13 @@ class ClusterTests(EtcdCase):
         self.assertEqual((wire.status, wire.json), (200, self.call("/version", None)))
 
     def test_version_members_and_status(self) -> None:
-        self.assertEqual(self.call("/version", None), {"etcdserver": "3.5.1", "etcdcluster": "3.5.0"})
+        self.assertEqual(self.call("/version", None), {"etcdserver": "3.5.13", "etcdcluster": "3.5.0"})
         members = self.call("cluster/member/list", {})
         self.assertNotIn("revision", members["header"])
         urls = {"peerURLs": [f"http://{self.cluster.address(2)}"], "clientURLs": ["http://client2:8000"]}
         self.assertEqual(members["members"][1], {"ID": "2", "name": "node-2", **urls})
         status = self.call("maintenance/status")
-        self.assertEqual((status["leader"], status["version"]), (str(self.lead.node_id), "3.5.1"))
+        self.assertEqual((status["leader"], status["version"]), (str(self.lead.node_id), "3.5.13"))
 
 
 class MountedKeyTests(KeyTests):

@@ -7,7 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
+from ...admission import Turns
 from ...etcd import EtcdError
+from ...etcd.responses import Responder
+from ...kv import KeyValueService
 from ...node import ConsensusNode
 from ...web import Head, LimitedSite, Route
 from ._access import Gate, Principal
@@ -27,14 +30,15 @@ class GrpcHost:
     _errors: ErrorResponses
     _max_proposal_bytes: int
 
-    def load(self) -> Callable[[LimitedSite], object]:
+    def load(self, store: KeyValueService, responder: Responder, turns: Turns) -> Callable[[LimitedSite], object]:
         """Import gRPC, and return a function that makes a site serve it, or refuse it if the extra is missing."""
         try:
             from ...etcd import grpc
         except ImportError as error:
             reason = f"gRPC needs an extra: pip install 'zlayer-consensus[grpc]', and restart the node ({error})"
             return lambda site: site.refuse_http2(reason)
-        return lambda site: grpc.GrpcServer(site, self, {})
+        methods = grpc.Services(store, responder, turns, self._gate.check_password).methods()
+        return lambda site: grpc.GrpcServer(site, self, methods)
 
     def not_ready(self) -> str:
         """Return why the node is not ready, or an empty string."""

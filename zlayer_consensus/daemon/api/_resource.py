@@ -82,7 +82,7 @@ def client_resource(
         router.add(KeyValueApi(store))
         responder = Responder(node, components.certificates.keys())
         router.add(EtcdApi(node, store, gate, errors, clock, turns, responder))
-        serve_grpc = GrpcHost(node, router, gate, errors, max_proposal_bytes).load()
+        serve_grpc = GrpcHost(node, router, gate, errors, max_proposal_bytes).load(store, responder, turns)
     else:
         for api in (KeyValueApi, EtcdApi):
             router.refuse(api, _NO_STORE)

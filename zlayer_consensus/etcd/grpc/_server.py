@@ -14,6 +14,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ...admission import Kind
+from ...errors import DomainError
 from ...web import Connection, Head, LimitedSite, RequestRefused, Route
 from .._errors import Code, EtcdError
 from ._call import Call, GrpcError, Method, Principal
@@ -128,6 +129,8 @@ class GrpcServer:
             error = self._host.explain(failure.value, call.head)
             if call.endless and error.code == Code.UNAVAILABLE:
                 _interrupt(call.finish, error.detail or error.message)
+            elif error.detail and failure.check(DomainError):  # a limit that etcd lacks, so no client knows the text
+                call.finish(error.code, f"{error.message}: {error.detail}")
             else:
                 call.finish(error.code, error.message)
         if failure is not None and failure.value is not None:

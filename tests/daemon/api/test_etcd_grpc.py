@@ -1,0 +1,264 @@
+"""etcd's gRPC methods on a simulated cluster. The differential test compares ordinary responses with etcd's."""
+
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from tests.kits.etcd_messages import RPCS
+from tests.kits.etcd_wire import EtcdCase
+from tests.kits.grpc import ClientCall, GrpcClient, framed
+from tests.kits.node_cluster import log_lines
+from zlayer_consensus.admission import Kind
+from zlayer_consensus.etcd.grpc._protobuf import message_class
+from zlayer_consensus.kv import MAX_TXN_TOTAL, Client, Right
+
+ALL = {"key": b"\0", "range_end": b"\0"}
+WATCH = RPCS["Watch"]
+PROGRESS: dict[str, Any] = {"progress_request": {}}
+
+
+class GrpcCase(EtcdCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.headers: dict[str, str] = {}
+        self.cluster.until(lambda: all(node.metrics().ready for node in self.cluster.nodes.values()))
+        self.client = GrpcClient(self.sites[self.node.node_id])
+        self.addCleanup(self.client.hang_up)
+
+    def until(self, condition: Callable[[], object]) -> None:
+        def pump() -> bool:
+            self.client.pump()
+            return bool(condition())
+
+        self.cluster.until(pump)
+
+    def wait(self, seconds: float) -> None:
+        end = self.cluster.clock.seconds() + seconds
+        self.until(lambda: self.cluster.clock.seconds() >= end)
+
+    def start(self, method: str, /, **fields: Any) -> ClientCall:
+        return self.client.call(RPCS[method].path, RPCS[method].encode(fields), headers=self.headers)
+
+    def finish(self, call: ClientCall) -> tuple[int | None, str]:
+        self.until(lambda: call.status is not None)
+        return call.status, call.message
+
+    def rpc(self, method: str, /, **fields: Any) -> Any:
+        call = self.start(method, **fields)
+        self.assertEqual(self.finish(call), (0, ""))
+        [message] = call.messages
+        self.assertEqual(call.partial, b"")
+        return RPCS[method].decode(message)
+
+    def open_stream(self) -> ClientCall:
+        return self.client.call(WATCH.path, end=False, headers=self.headers)
+
+    def exchange(self, stream: ClientCall, *requests: dict[str, Any]) -> list[Any]:
+        """Send requests to a watch stream; return the new messages, each with its revision instead of its header."""
+        stream.send_raw(b"".join(framed(WATCH.encode(request)) for request in requests))
+        self.wait(0.5)
+        messages = [WATCH.decode(each) for each in stream.messages]
+        stream.messages.clear()
+        return [{"revision": each.pop("header").get("revision", 0), **each} for each in messages]
+
+
+def create(key: bytes, **fields: Any) -> dict[str, Any]:
+    return {"create_request": {"key": key, **fields}}
+
+
+def cancel(watch_id: int) -> dict[str, Any]:
+    return {"cancel_request": {"watch_id": watch_id}}
+
+
+class KeyTests(GrpcCase):
+    def fill(self, count: int, size: int) -> None:
+        for number in range(count):
+            self.put(f"k{number}", b"%d" % number * size)
+
+    def test_a_large_range_is_streamed_at_one_revision_in_bounded_memory(self) -> None:
+        self.fill(8, 600_000)
+        self.client.opens_windows = False
+        call = self.start("Range", **ALL)
+        self.wait(1)
+        self.assertLess(0, self.sites[self.node.node_id].admission.kept)
+        self.assertLess(self.sites[self.node.node_id].admission.kept, 2 << 20)
+        self.put("k7", "changed")
+        self.put("k65", "new")
+        self.client.opens_windows = True
+        self.client.h2.acknowledge_received_data(len(call.partial), call.stream_id)
+        self.assertEqual(self.finish(call), (0, ""))
+        response = RPCS["Range"].decode(call.messages[0])
+        self.assertEqual((response["header"]["revision"], response["count"], "more" in response), (9, 8, False))
+        self.assertTrue([kv["value"] for kv in response["kvs"]] == [b"%d" % number * 600_000 for number in range(8)])
+
+    def test_a_range_that_is_compacted_while_it_is_streamed_fails(self) -> None:
+        self.fill(4, 600_000)
+        self.client.opens_windows = False
+        call = self.start("Range", **ALL)
+        self.wait(1)
+        self.call("kv/compaction", {"revision": self.put("a")})
+        self.client.opens_windows = True
+        self.client.h2.acknowledge_received_data(len(call.partial), call.stream_id)
+        self.assertEqual(self.finish(call), (11, "etcdserver: mvcc: required revision has been compacted"))
+        self.assertEqual(call.messages, [])
+
+    def test_a_page_of_large_values_ends_early_with_the_whole_count(self) -> None:
+        self.fill(8, 600_000)
+        page = self.rpc("Range", **ALL, limit=10_000)
+        self.assertEqual((page["count"], page["more"]), (8, True))
+        self.assertIn(len(page["kvs"]), range(1, 8))
+
+    def test_a_write_is_held_through_an_election(self) -> None:
+        self.cluster.isolate(self.lead)
+        self.until(lambda: self.node.leader_id != self.lead.node_id)
+        self.headers = {"grpc-timeout": "99999999H"}
+        self.assertEqual(self.rpc("Put", key=b"a")["header"]["revision"], 2)
+
+    def test_invalid_requests_get_the_codes_and_texts_of_etcd(self) -> None:
+        operations: list[Any] = [{"request_txn": {}}] * (MAX_TXN_TOTAL + 1)
+        for call, code, text in (
+            (self.start("Put", key=b"a", value=b"x" * 1_600_000), 3, "etcdserver: request is too large"),
+            (self.start("Txn", success=operations), 3, "etcdserver: too many operations in txn request"),
+            (
+                self.start("Txn", compare=[{"key": b"a", "result": 9}]),
+                3,
+                "result must be one of EQUAL, GREATER, LESS, NOT_EQUAL",
+            ),
+            (self.start("Snapshot"), 12, "Snapshot is not implemented: use zconsensus backup"),
+        ):
+            self.assertEqual(self.finish(call), (code, text))
+        self.assertEqual(self.finish(self.client.call(RPCS["Put"].path, b"\x0a\x05a"))[0], 13)
+        self.assertEqual(self.finish(self.start("Alarm", action=1))[0], 12)
+
+    def test_a_limit_that_etcd_does_not_have_is_explained(self) -> None:
+        code, text = self.finish(self.start("Put", key=b"k" * 5000))
+        self.assertEqual(code, 3)
+        self.assertEqual(text, "etcdserver: request is too large: the key has 5000 bytes, the limit is 4096")
+
+    def test_deeply_nested_transactions_are_refused(self) -> None:
+        for depth, code in ((17, 3), (45, 3), (200, 13)):
+            txn = inner = message_class(RPCS["Txn"].request)()
+            for _ in range(depth):
+                inner = getattr(inner, "success").add().request_txn  # noqa: B009
+                inner.SetInParent()
+            self.assertEqual(self.finish(self.client.call(RPCS["Txn"].path, txn.SerializeToString()))[0], code)
+
+    def test_status_names_a_leader_that_is_in_the_member_list(self) -> None:
+        status, members = self.rpc("Status"), self.rpc("MemberList")["members"]
+        self.assertEqual((status["version"], status["leader"]), ("3.5.13", self.lead.node_id))
+        self.assertEqual([member["ID"] for member in members], [1, 2, 3])
+        for method in ("Alarm", "Defragment"):
+            self.assertEqual(self.rpc(method), {"header": status["header"]})
+
+
+class LeaseTests(GrpcCase):
+    def test_keepalives_are_concurrent_and_all_answered_before_the_call_ends(self) -> None:
+        rpc, lease = RPCS["LeaseKeepAlive"], self.rpc("LeaseGrant", TTL=60)["ID"]
+        call, started = self.client.call(rpc.path, end=False), self.cluster.clock.seconds()
+        for number in range(300):
+            call.send(rpc.encode({"ID": lease + number % 2}))
+        call.close()
+        self.assertEqual(self.finish(call), (0, ""))
+        self.assertEqual([rpc.decode(each).get("TTL") for each in call.messages], [60, None] * 150)
+        self.assertLess(self.cluster.clock.seconds() - started, 1)
+
+
+class WatchTests(GrpcCase):
+    def test_requests_are_answered_in_order_with_the_next_free_id(self) -> None:
+        stream = self.open_stream()
+        requests = create(b"a"), create(b"b", watch_id=1), create(b"c", watch_id=1), create(b"b", range_end=b"a")
+        refused = {"revision": 1, "watch_id": -1, "created": True, "canceled": True}
+        self.assertEqual(
+            self.exchange(stream, *requests, cancel(9), cancel(0), create(b"a")),
+            [
+                {"revision": 1, "created": True},
+                {"revision": 1, "watch_id": 1, "created": True},
+                {**refused, "cancel_reason": "mvcc: duplicate watch ID provided on the WatchStream"},
+                {**refused, "cancel_reason": "mvcc: watcher range is empty"},
+                {"revision": 0, "canceled": True},
+                {"revision": 1, "watch_id": 2, "created": True},
+            ],
+        )
+        stream.close()  # the watches go on
+        self.put("a")
+        self.assertEqual([(each["watch_id"], len(each["events"])) for each in self.exchange(stream)], [(2, 1)])
+
+    def test_a_watch_that_is_cancelled_while_it_sends_has_no_later_event(self) -> None:
+        for _ in range(3):
+            self.put("a", b"x" * 1_100_000)
+        stream = self.open_stream()
+        messages = self.exchange(stream, create(b"a", start_revision=1), cancel(0))
+        self.put("a")
+        self.assertEqual((messages + self.exchange(stream))[-1], {"revision": 0, "canceled": True})
+        self.assertEqual(self.stores[self.node.node_id].watches, 0)
+
+    def test_progress_is_reported_only_when_every_watch_has_caught_up(self) -> None:
+        revision = max(self.put("a", b"x" * 1_100_000) for _ in range(3))
+        stream = self.open_stream()
+        messages = self.exchange(stream, create(b"b"), create(b"a", start_revision=1), PROGRESS)
+        self.assertEqual([each for each in messages if each.get("watch_id") == -1], [])
+        self.assertEqual(messages[-1]["revision"], revision)
+        revision = self.put("other")
+        self.assertEqual(self.exchange(stream, PROGRESS), [{"revision": revision, "watch_id": -1}])
+        self.assertEqual(len(self.exchange(stream, create(b"c", start_revision=revision + 2), PROGRESS)), 1)
+
+    def test_progress_notify_reports_every_five_seconds(self) -> None:
+        stream = self.open_stream()
+        self.exchange(stream, create(b"a"), create(b"a", progress_notify=True))
+        revision = self.put("other")
+        self.wait(10)
+        self.assertEqual(self.exchange(stream), [{"revision": revision, "watch_id": 1}] * 2)
+
+    def test_many_compacted_watches_end_while_another_goes_on(self) -> None:
+        self.put("a")
+        revision = self.put("a")
+        self.rpc("Compact", revision=revision)
+        stream = self.open_stream()
+        messages = self.exchange(stream, create(b"a"), *[create(b"a", start_revision=1)] * 200)
+        ended = {each["watch_id"]: each["compact_revision"] for each in messages if "canceled" in each}
+        self.assertEqual(ended, dict.fromkeys(range(1, 201), revision))
+        self.assertEqual(self.exchange(stream, PROGRESS), [{"revision": revision, "watch_id": -1}])
+
+    def test_each_watch_takes_a_slot_until_it_ends(self) -> None:
+        admission, store = self.sites[self.node.node_id].admission, self.stores[self.node.node_id]
+        slots, stream = admission.free_slots(Kind.WATCH), self.open_stream()
+        while admission.free_slots(Kind.WATCH) > 2:
+            admission.enter(Kind.WATCH)
+            slots -= 1
+        messages = self.exchange(stream, *[create(b"a")] * 4, cancel(1), create(b"a"))
+        reasons = [each.get("cancel_reason") for each in messages]
+        self.assertEqual(reasons, [None, None, None, "etcdserver: too many requests", None, None])
+        self.assertEqual(store.watches, 3)
+        stream.reset()
+        self.wait(0.1)
+        self.assertEqual((admission.free_slots(Kind.WATCH), store.watches), (slots, 0))
+
+    def test_a_node_that_stops_ends_watches_in_words_after_which_go_resumes(self) -> None:
+        stream = self.open_stream()
+        self.exchange(stream, create(b"a"), create(b"b"))
+        self.cluster.stop(self.node.node_id)
+        code, text = self.finish(stream)
+        self.assertEqual(code, 14)
+        self.assertNotIn("etcdserver: no leader", text)
+
+
+class RightsTests(GrpcCase):
+    def test_a_token_from_authenticate_gives_the_rights_of_its_client(self) -> None:
+        disabled = self.finish(self.start("Authenticate", name="alice", password="x"))
+        self.assertEqual(disabled, (9, "etcdserver: authentication is not enabled"))
+        path = Path(self.enterContext(tempfile.TemporaryDirectory())) / "token"
+        path.touch(0o600)
+        path.write_text("alice" * 8)
+        self.clients.add(Client("alice", dict.fromkeys((Right.READ, Right.WRITE), (b"alice",))), str(path))
+        self.assertEqual(self.finish(self.start("MemberList")), (3, "etcdserver: user name is empty"))
+        self.assertEqual(self.finish(self.start("Authenticate", name="bob", password="alice" * 8))[0], 3)
+        self.headers = {"token": self.rpc("Authenticate", name="alice", password="alice" * 8)["token"]}
+        self.rpc("Put", key=b"alice")
+        self.wait(11)  # so that the next refusal is logged
+        lines = log_lines(self)
+        refused, created = self.exchange(self.open_stream(), create(b"bob"), create(b"alice"))
+        self.assertEqual((refused["cancel_reason"], "canceled" in created), ("etcdserver: permission denied", False))
+        self.assertIn("alice may not read", str(lines))
+        for method in ("Put", "Range", "DeleteRange"):
+            self.assertEqual(self.finish(self.start(method, key=b"bob")), (7, "etcdserver: permission denied"))
