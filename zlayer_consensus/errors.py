@@ -790,7 +790,7 @@ class StorageLocked(StorageError):
     advice = "only one process may use a data directory"
 
     def __init__(self, path: str, holder: str) -> None:
-        super().__init__(f"{path} is locked by {holder}, or by a child process that inherited the lock through fork")
+        super().__init__(f"{path} is locked by {holder}")
         self.path = path
         self.holder = holder
 

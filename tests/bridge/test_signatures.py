@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from zlayer_consensus import aio, blocking, client
+from zlayer_consensus import ConsensusNode, Leadership, aio, blocking, client, node_service
 
 ADMINISTRATION = {
     *("add_member", "promote_member", "move_member", "replace_member", "remove_member", "members"),
@@ -17,6 +17,7 @@ CLASSES: dict[str, tuple[type, set[str]]] = {
     "Lease": (client.Lease, set()),
     "Lock": (client.Lock, set()),
     "Election": (client.Election, set()),
+    "Leadership": (Leadership, set()),
 }
 """For each class its original, and what it leaves out."""
 
@@ -44,3 +45,12 @@ def test_class_has_the_methods_and_parameters_of_its_original(module: Any, name:
 def test_client_takes_the_arguments_of_its_original(module: Any, name: str) -> None:
     original, _ = CLASSES[name]
     assert parameters(getattr(module, name)) == parameters(original, without=("reactor", "clock", "agent"))
+
+
+@pytest.mark.parametrize("module", [blocking, aio])
+def test_node_takes_the_arguments_of_its_original(module: Any) -> None:
+    assert parameters(module.Node, without=("wait",)) == parameters(node_service, without=("reactor",))
+    for name in {each for each in dir(blocking.Node) if not each.startswith("_")} - {"changes"}:
+        ours, original = getattr(module.Node, name), getattr(ConsensusNode, name)
+        if inspect.isfunction(original):
+            assert parameters(ours) == parameters(original), name

@@ -13,7 +13,6 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.demo._local_cluster import child_environment, free_ports
-from zlayer_consensus.errors import StorageLocked
 from zlayer_consensus.storage import RealFileSystem
 
 PROGRAM = """
@@ -59,13 +58,12 @@ class WorkerTests(SynchronousTestCase):
             return process.wait(60)
 
     def test_a_forked_worker(self) -> None:
-        """After an orderly stop, the node starts again. After a crash, both errors name the cause."""
+        """After an orderly stop, the node starts again. After a crash, the error names the cause."""
         self.assertEqual(self.run_until("fork", signal.SIGTERM), 0)
         self.assertEqual(self.run_until("fork", signal.SIGKILL), -signal.SIGKILL)
         self.assertEqual(self.run_until("fork", signal.SIGTERM), 3)
         self.assertRegex((self.directory / "errors").read_text(), "Address already in use.* fork")
-        error = self.assertRaises(StorageLocked, RealFileSystem().lock, str(self.directory / "data" / "LOCK"))
-        self.assertIn("fork", str(error))
+        RealFileSystem().lock(str(self.directory / "data" / "LOCK")).release()  # the worker has only the ports
 
     def test_the_recommended_start_methods_inherit_nothing(self) -> None:
         self.assertEqual(self.run_until("spawn", signal.SIGKILL), -signal.SIGKILL)

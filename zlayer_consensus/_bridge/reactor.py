@@ -44,8 +44,6 @@ class PrivateReactor(PollReactor):
         """Unlike ``getReaders``, this includes the connections that are paused."""
         super().__init__()
         install_monotonic_clock(self)
-        self.after_fork: set[Callable[[], object]] = set()
-        """Called in a forked child, to close descriptors other than sockets. They must do nothing else."""
         self._process_id = os.getpid()
         self._loop_thread: threading.Thread | None = None
         self._start_lock = threading.RLock()
@@ -191,8 +189,6 @@ class PrivateReactor(PollReactor):
             handle = getattr(transport, "socket", None)
             if isinstance(handle, socket.socket):
                 handle.close()
-        for close in list(self.after_fork):
-            close()
 
 
 class _Call:

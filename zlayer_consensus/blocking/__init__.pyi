@@ -5,3 +5,5 @@ from ._client import Election as Election
 from ._client import Lease as Lease
 from ._client import Lock as Lock
 from ._client import WatchStream as WatchStream
+from ._node import Leadership as Leadership
+from ._node import Node as Node

@@ -270,9 +270,11 @@ class _RealLock:
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._owner = os.getpid()
+        _held_locks.add(self)
 
     def release(self) -> None:
         if self._fd >= 0:
+            _held_locks.discard(self)
             fd, self._fd = self._fd, -1
             try:
                 # A forked child shares the lock. Closing alone would leave it to the child, and if the child unlocked
@@ -281,6 +283,18 @@ class _RealLock:
                     fcntl.flock(fd, fcntl.LOCK_UN)
             finally:
                 os.close(fd)
+
+
+_held_locks: set[_RealLock] = set()
+
+
+def _close_inherited_locks() -> None:
+    """Keep a forked child from holding a lock after its parent was killed."""
+    for lock in list(_held_locks):
+        lock.release()
+
+
+os.register_at_fork(after_in_child=_close_inherited_locks)
 
 
 @implementer(IFileSystem)

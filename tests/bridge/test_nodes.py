@@ -1,0 +1,326 @@
+"""The embedded nodes of ``blocking`` and ``aio``, on real sockets and files."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+from zope.interface import implementer
+
+import zlayer_consensus as zc
+from zlayer_consensus import aio, blocking
+from zlayer_consensus._bridge import node as bridge
+from zlayer_consensus.demo._local_cluster import child_environment, free_ports
+
+TIMEOUT = 60.0
+CONFIG = zc.ConsensusConfig(election_timeout_min_ms=500, election_timeout_max_ms=1000, heartbeat_interval_ms=50)
+
+
+class Refused(zc.DomainError):
+    def __init__(self, first: str, second: str) -> None:
+        super().__init__(first + second)
+
+
+@dataclass
+class Length(zc.Query[int]):
+    pass
+
+
+def append(state: list[Any], item: Any) -> list[Any]:
+    if item == "refuse":
+        raise Refused("re", "fused")
+    if item == "crash":
+        raise KeyError(item)
+    state.append(item)
+    return state
+
+
+ITEMS: zc.Application = zc.Application([], append, query=lambda state, _query: len(state))
+
+
+@implementer(zc.IStateMachine)
+class Machine:
+    def __init__(self) -> None:
+        self.items: list[Any] = []
+
+    def apply(self, command: Any, context: zc.ApplyContext) -> Any:
+        self.items.append(command)
+
+    def snapshot(self, version: int = 1) -> Iterator[bytes]:
+        yield b"not restored in these tests"
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
+        raise NotImplementedError
+
+
+def members(count: int = 1) -> list[zc.InitialMember]:
+    return [zc.InitialMember(n, f"127.0.0.1:{port}") for n, port in enumerate(free_ports(count), 1)]
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[blocking.Node]:
+    with blocking.Node(1, members(), tmp_path, ITEMS, config=CONFIG) as started:
+        yield started
+
+
+def test_node_keeps_its_data_and_starts_only_once(tmp_path: Path) -> None:
+    cluster = members()
+    for count in (1, 2):
+        node = blocking.Node(1, cluster, tmp_path, ITEMS, config=CONFIG)
+        with pytest.raises(zc.NodeNotStarted):
+            node.propose("a")
+        with node:
+            assert (node.propose("a"), node.query(Length())) == (["a"] * count, count)
+            assert (node.is_leader, node.metrics().ready) == (True, True)
+        assert node.when_stopped() is None
+        for call in (lambda: node.propose("a"), node.changes):  # noqa: B023
+            with pytest.raises(zc.NodeStopped):
+                call()
+        with pytest.raises(RuntimeError, match="only once"):
+            node.start()
+
+
+def test_start_raises_the_cause_of_its_failure(tmp_path: Path) -> None:
+    cluster = members()
+    with blocking.Node(1, cluster, tmp_path, ITEMS):
+        with pytest.raises(zc.AddressInUse):
+            blocking.Node(1, cluster, tmp_path / "other", ITEMS).start()
+        with pytest.raises(zc.StorageLocked):
+            blocking.Node(1, members(), tmp_path, ITEMS).start()
+
+
+def test_results_and_changes_are_not_parts_of_the_state(node: blocking.Node) -> None:
+    changes = node.changes()
+    node.propose([1])[0].append("from the result")
+    change = next(changes)
+    assert isinstance(change, zc.CommandApplied)
+    change.command.append("from the change")
+    node.read_state(lambda state: state).append("from the read")
+    assert node.read_state(list) == [[1]]
+
+
+def test_read_of_a_class_is_copied(tmp_path: Path) -> None:
+    application: zc.Application = zc.Application(Machine)
+    with blocking.Node(1, members(), tmp_path, application) as node:
+        node.read_state(lambda machine: machine.items).append("from the read")
+        assert node.read_state(lambda machine: len(machine.items)) == 0
+
+
+def test_blocking_call_from_a_function_that_the_node_runs_is_an_error(node: blocking.Node) -> None:
+    with pytest.raises(RuntimeError, match="cannot make a blocking call"):
+        node.read_state(lambda _: node.propose("a"))
+    assert node.query(Length()) == 0
+
+
+def test_reader_that_is_behind_is_told_to_read_the_state(node: blocking.Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bridge, "_MAX_CHANGES", 2)
+    changes = node.changes()
+    with pytest.raises(zc.DomainError):
+        node.propose("refuse")
+    for item in "abc":
+        node.propose(item)
+    refused: Any = next(changes)
+    assert refused.error.reason == "refused"
+    node.propose("d")  # there is space again, but it must not overtake the report of the gap
+    first: Any = next(changes)
+    assert (first.command, next(changes)) == ("a", zc.SnapshotRestored(first.index + 3))
+    node.propose("e")
+    node.shutdown()
+    rest: list[Any] = list(changes)
+    assert [each.command for each in rest] == ["e"]
+
+
+def test_iterator_that_is_dropped_is_unsubscribed(node: blocking.Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    copied: list[object] = []
+    monkeypatch.setattr(bridge, "_copy", copied.append)
+    node.changes()
+    node.propose("a")
+    assert copied == []
+
+
+def test_node_that_stops_by_itself_reports_the_cause_everywhere(tmp_path: Path) -> None:
+    with pytest.raises(zc.ApplyFailed), blocking.Node(1, members(), tmp_path, ITEMS) as node:
+        changes = node.changes()
+        with pytest.raises(zc.OutcomeUnknown):
+            node.propose("crash")
+        assert isinstance(node.when_stopped(), zc.ApplyFailed)
+        for call in (lambda: next(changes), lambda: node.query(Length())):
+            with pytest.raises(zc.NodeStopped, match="KeyError"):
+                call()
+
+
+def test_work_runs_in_a_thread_until_its_event_is_set(node: blocking.Node) -> None:
+    steps: SimpleQueue[object] = SimpleQueue()
+
+    def work(given: blocking.Node, leadership: blocking.Leadership) -> None:
+        steps.put((given, leadership.propose("a")))
+        assert leadership.ended.wait(TIMEOUT)
+        try:
+            leadership.propose("too late")
+        except (zc.NotLeader, zc.NodeStopped):
+            steps.put("refused")
+
+    end = node.while_leader(work)
+    assert steps.get(timeout=TIMEOUT) == (node, ["a"])
+    end()
+    assert steps.get(timeout=TIMEOUT) == "refused"
+    node.while_leader(work)
+    assert steps.get(timeout=TIMEOUT) == (node, ["a", "a"])
+    node.shutdown()
+    assert steps.get_nowait() == "refused", "the shutdown waits for the work"
+
+
+def test_work_that_raises_is_reported_and_started_again(node: blocking.Node) -> None:
+    calls = threading.Semaphore(0)
+
+    def faulty(_node: object, _leadership: object) -> None:
+        calls.release()
+        raise KeyError("mistake")
+
+    node.while_leader(faulty)
+    assert calls.acquire(timeout=TIMEOUT) and calls.acquire(timeout=TIMEOUT)
+    assert "faulty as the leader: KeyError" in str(node.metrics().problems)
+
+
+def test_aio_copies_a_command_at_the_call_and_a_cancelled_read_loses_no_change(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with aio.Node(1, members(), tmp_path, ITEMS) as node:
+            changes, command = node.changes(), [1]
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(changes), 0.01)
+            proposing = node.propose(command)
+            command.append(2)
+            assert await proposing == [[1]]
+            change: Any = await anext(changes)
+            assert (change.command, await node.query(Length()), await node.read_state(len)) == ([1], 1, 1)
+
+    asyncio.run(main())
+
+
+def test_aio_start_that_is_cancelled_stops_the_node(tmp_path: Path) -> None:
+    async def main() -> None:
+        cluster = members(2)
+        node = aio.Node(1, cluster, tmp_path, ITEMS)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(node.start(), 0.3)
+        assert await asyncio.wait_for(node.when_stopped(), TIMEOUT) is None
+        async with aio.Node(1, cluster, tmp_path, ITEMS, wait=False) as node:
+            assert not (await node.metrics()).ready
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_aio_work_is_a_task_that_is_cancelled_when_the_majority_is_lost(tmp_path: Path) -> None:
+    async def main() -> None:
+        cluster, caller = members(2), asyncio.get_running_loop()
+        steps: asyncio.Queue[Any] = asyncio.Queue()
+
+        async def work(node: aio.Node, leadership: aio.Leadership) -> None:
+            await leadership.propose(leadership.term)
+            steps.put_nowait((node, asyncio.get_running_loop()))
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                steps.put_nowait("cancelled")
+                raise
+
+        nodes = [aio.Node(n, cluster, tmp_path / str(n), ITEMS, config=CONFIG) for n in (1, 2)]
+        try:
+            for node in await asyncio.gather(*(each.start() for each in nodes)):
+                node.while_leader(work)
+            leader, loop = await steps.get()
+            assert loop is caller
+            await nodes[2 - leader.node_id].shutdown()
+            assert await steps.get() == "cancelled"
+        finally:
+            await asyncio.gather(*(each.shutdown() for each in nodes))
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+START = """
+import os, signal, sys, time
+import zlayer_consensus as zc
+from zlayer_consensus import blocking
+from zlayer_consensus.sqlite import SqliteApplication
+
+def add(db, command, context):
+    db.execute("INSERT INTO t VALUES (1)")
+    return db.execute("SELECT count(*) FROM t").fetchone()[0]
+
+members = [zc.InitialMember(1, *sys.argv[1:])]
+node = blocking.Node(1, members, "data", SqliteApplication(add, migrations={1: "CREATE TABLE t (n)"}))
+"""
+
+
+class Program:
+    """Runs programs that have the same node."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
+
+    def start(self, text: str) -> subprocess.Popen[str]:
+        command, pipe = [sys.executable, "-u", "-c", START + text, *self._addresses], subprocess.PIPE
+        options: dict[str, Any] = {"stdin": pipe, "stdout": pipe, "stderr": pipe, "env": child_environment()}
+        return subprocess.Popen(command, cwd=self._directory, text=True, **options)
+
+    def run(self, text: str) -> tuple[int, str, str]:
+        process = self.start(text)
+        try:
+            output, errors = process.communicate(timeout=TIMEOUT)
+        finally:
+            process.kill()
+        return process.returncode, output, errors
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("end", "code"), [("", 0), ("os.kill(os.getpid(), signal.SIGINT); node.when_stopped()", -2)])
+def test_program_that_ends_without_shutdown_stops_its_node_in_order(tmp_path: Path, end: str, code: int) -> None:
+    text = f"""
+signal.signal(signal.SIGINT, signal.default_int_handler)
+node.start().while_leader(lambda node, leadership: leadership.ended.wait() and print("work has ended"))
+print(node.propose(None))
+{end}
+"""
+    found, output, errors = Program(tmp_path).run(text)
+    assert (found, output) == (code, "1\nwork has ended\n")
+    assert errors.endswith("KeyboardInterrupt\n") if code else errors == ""
+
+
+@pytest.mark.slow
+def test_forked_child_cannot_use_the_node_and_keeps_neither_its_ports_nor_its_lock(tmp_path: Path) -> None:
+    text = """
+with node:
+    node.propose(None)
+    if not os.fork():
+        for call in (lambda: node.propose(None), node.changes, node.shutdown, lambda: node.is_leader):
+            try:
+                call()
+            except RuntimeError as error:
+                print("after a fork" in str(error), end=" ")
+        sys.exit()
+    os.wait()
+    print(node.propose(None))
+    if not os.fork():
+        os.kill(os.getppid(), signal.SIGKILL)
+        sys.stdin.read()
+        os._exit(0)
+    time.sleep(60)
+"""
+    program = Program(tmp_path)
+    with program.start(text) as parent:  # the second child lives until the end of this block closes its input
+        assert parent.stdout is not None
+        assert parent.stdout.readline() == "True True True True 2\n"
+        assert parent.wait(TIMEOUT) == -signal.SIGKILL
+        assert program.run("print(node.start().propose(None))") == (0, "3\n", "")

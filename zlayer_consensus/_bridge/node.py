@@ -1,0 +1,224 @@
+"""What the embedded nodes of ``blocking`` and ``aio`` have in common: a node's service on the private reactor."""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial, wraps
+from typing import Any, Final, Generic, TypeVar
+
+from twisted.internet.defer import CancelledError, Deferred, DeferredList, DeferredQueue, race
+
+from ..application import Application
+from ..client._waiting import Ending
+from ..config import ConsensusConfig
+from ..daemon import NodeService, node_service
+from ..errors import DomainError, NodeNotStarted, NodeStopped
+from ..node import Change, CommandApplied, ConsensusNode, InitialMember, Leadership, SnapshotRestored
+from ..storage import FunctionStateMachine
+from ..types import Request, Response, State
+from .methods import Attribute
+from .reactor import private_reactor
+
+_T = TypeVar("_T")
+_WORK_SECONDS: Final = 5.0
+"""How long a shutdown waits for the leader's work to end."""
+_MAX_CHANGES: Final = 10_000
+"""How many changes are kept for a reader that is behind."""
+
+Report = Callable[[BaseException | None], None]
+"""Called in any thread when the leader's work has ended, with its exception if it has raised one."""
+
+
+class BaseNode(Generic[Request, Response, State]):
+    """Creates the service at the start, and stops it at the end of the program at the latest."""
+
+    node_id = Attribute[int]()
+    """This node's id."""
+    is_leader = Attribute[bool]()
+    """Whether this node leads, as far as it knows."""
+    leader_id = Attribute[int | None]()
+    """The id of the leader that this node knows, or None."""
+
+    def __init__(
+        self,
+        node_id: int,
+        members: Sequence[InitialMember],
+        directory: str | os.PathLike[str],
+        application: Application[Request, Response, State],
+        *,
+        config: ConsensusConfig | None = None,
+        join: Sequence[str] = (),
+        listen: Mapping[str, Any] | None = None,
+        tls: Mapping[str, Mapping[str, Any]] | None = None,
+        clients: Mapping[str, Mapping[str, Any]] | None = None,
+        backup: Mapping[str, Any] | None = None,
+        transport: str = "stream",
+        wait: bool = True,
+    ) -> None:
+        tables: dict[str, Any] = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
+        self._make_service = partial(
+            node_service,
+            node_id,
+            members,
+            directory,
+            application,
+            config=config,
+            join=join,
+            transport=transport,
+            **tables,
+        )
+        self._wait = wait
+        self._reactor = private_reactor()
+        self._started: NodeService[Request, Response, State] | None = None
+        self._stopped = Ending()
+        self._working: set[Ending] = set()
+        self._exit_trigger: Any = None
+
+    @property
+    def _service(self) -> NodeService[Request, Response, State]:
+        if self._started is None:
+            raise NodeNotStarted()
+        return self._started
+
+    @property
+    def _target(self) -> ConsensusNode[Request, Response, State]:
+        return self._service.node
+
+    def _choose_reactor(self) -> None:
+        """Let a node belong to the process that starts it, which may be a child of the one that has created it."""
+        if self._started is None:
+            self._reactor = private_reactor()
+
+    async def _start(self) -> None:
+        if self._started is not None:
+            raise RuntimeError("a node starts only once: create a new one")
+        self._started = service = self._make_service(reactor=self._reactor)
+        self._exit_trigger = self._reactor.addSystemEventTrigger("before", "shutdown", self._at_exit)
+        _ = service.when_stopped().addCallback(self._has_stopped)
+        service.startService()
+        try:  # the incarnation is known once the data is loaded
+            await service.node.wait.metrics(lambda status: status.ready if self._wait else bool(status.incarnation))
+        except (CancelledError, NodeStopped):
+            await self._shutdown()
+            raise
+
+    async def _shutdown(self, raise_cause: bool = True) -> None:
+        if self._started is not None:
+            await self._started.stopService()
+            working = DeferredList([each.wait() for each in self._working], consumeErrors=True)
+            await working.addTimeout(_WORK_SECONDS, self._reactor)
+            if raise_cause and self._started.error is not None:
+                raise self._started.error
+
+    def _undo_start(self, _result: None) -> None:
+        _ = self._service.stopService()
+
+    def _at_exit(self) -> Deferred[None]:
+        self._exit_trigger = None
+        return Deferred.fromCoroutine(self._shutdown(raise_cause=False))
+
+    def _has_stopped(self, cause: BaseException | None) -> None:
+        self._stopped.happen(None if cause is None else NodeStopped(cause))
+        if self._exit_trigger is not None:  # it would keep the state in memory
+            self._reactor.removeSystemEventTrigger(self._exit_trigger)
+
+    def _read_state(self, read: Callable[[State], _T], timeout: float | None, **options: Any) -> Deferred[_T]:
+        """Read a copy. The Twisted node leaves that to ``read`` if the state machine is a class."""
+        reading = self._target.read_state(read, timeout, **options)
+        return reading if isinstance(self._target.machine, FunctionStateMachine) else reading.addCallback(deepcopy)
+
+    def _subscribe(self, subscribe: Callable[[], Callable[[], None]]) -> Callable[[], None]:
+        """Subscribe without waiting, but before all later calls; return a function that unsubscribes likewise."""
+        self._reactor.check_process()
+        if not self._service.running:
+            raise NodeStopped(self._service.error)
+        ended = Ending()
+
+        def start() -> None:
+            with suppress(NodeStopped):
+                ended.subscribe(subscribe())
+
+        self._reactor.post(start)
+        return partial(self._reactor.post, ended.happen)
+
+    def _while_leader(
+        self,
+        work: Callable[..., object],
+        start: Callable[[Leadership[Request, Response], Report], Callable[[], object]],
+    ) -> Callable[[], None]:
+        """Have work done outside the reactor. ``start`` starts it, and returns a function that tells it to stop."""
+
+        @wraps(work)  # for its name in the log
+        async def run(_node: object, leadership: Leadership[Request, Response]) -> None:
+            outcomes: DeferredQueue[BaseException | None] = DeferredQueue()
+            stop = start(leadership, lambda error: self._reactor.post(partial(outcomes.put, error)))
+            self._working.add(ended := Ending())
+            try:
+                error = await outcomes.get()
+            except CancelledError:
+                stop()
+                error = await outcomes.get()  # the work must not start again before it has ended
+            finally:
+                self._working.remove(ended)
+                ended.happen()
+            if error is not None:
+                raise error
+
+        return self._subscribe(lambda: self._target.while_leader(run))
+
+
+class BaseChanges(Generic[Request, Response]):
+    """Copies of a node's changes. The reactor's thread appends them, and one reader takes them."""
+
+    def __init__(self, node: BaseNode[Request, Response, Any]) -> None:
+        self._reactor = node._reactor
+        self._buffer = buffer = _Buffer(node._stopped)
+        # The subscription refers only to the buffer, so it can end with this object.
+        weakref.finalize(self, node._subscribe(partial(node._target.on_state_change, buffer.append)))
+
+    def _must_wait(self) -> bool:
+        self._reactor.check_process()
+        return not self._buffer.changes
+
+
+class _Buffer:
+    def __init__(self, stopped: Ending) -> None:
+        self.changes: deque[Change] = deque()
+        self._stopped = stopped
+        self._skipped = 0
+        """The index of the last change that was left out; 0 if the reader has been told about it."""
+        self._arrived = Ending()
+
+    def append(self, change: Change) -> None:
+        """Keep a copy of a change, unless the reader is too far behind."""
+        was_skipping, self._skipped = self._skipped, change.index
+        try:
+            if not was_skipping and len(self.changes) < _MAX_CHANGES:
+                self.changes.append(_copy(change))
+                self._skipped = 0
+        finally:  # a change that cannot be copied is skipped, too, and the node logs why
+            self._arrived.happen()
+
+    async def wait(self) -> None:
+        """Wait until there is a change, or the node has stopped."""
+        if not self.changes and not self._skipped:
+            self._arrived = Ending()
+            await race([self._arrived.wait(), self._stopped.wait()])
+        if self._skipped and not self.changes:
+            self.changes.append(SnapshotRestored(self._skipped))
+            self._skipped = 0
+        if not self.changes and self._stopped.error is not None:
+            self._stopped.check()
+
+
+def _copy(change: Change) -> Change:
+    if isinstance(change, CommandApplied) and (error := change.error) is not None:
+        # A subclass of the application may have a constructor that deepcopy cannot call.
+        change = replace(change, error=DomainError(error.reason, error.message, error.details))
+    return deepcopy(change)

@@ -1,0 +1,138 @@
+"""The embedded node for asyncio programs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, Generic, Self, TypeVar
+
+from .. import node as twisted
+from .._bridge.methods import Attribute, Proxy, async_method, bind
+from .._bridge.node import BaseChanges, BaseNode, Report
+from ..node import Change, ConsensusNode
+from ..status import Status
+from ..types import Query, Request, Response, State
+
+_T = TypeVar("_T")
+
+
+class Leadership(Proxy[twisted.Leadership[Request, Response]], Generic[Request, Response]):
+    """One term of this node as the leader; see :class:`zlayer_consensus.node.Leadership`."""
+
+    term = Attribute[int]()
+    """The term, which is a fencing token."""
+
+    def propose(
+        self, request: Request, *, timeout: float | None = None, frees_space: bool = False
+    ) -> Coroutine[Any, Any, Response]:
+        """Propose a command only in this term; see :meth:`zlayer_consensus.node.Leadership.propose`."""
+        return self._reactor.acall(bind(self._target.propose, request, timeout=timeout, frees_space=frees_space))
+
+
+class _Changes(BaseChanges[Request, Response]):
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Change[Request, Response]:
+        if self._must_wait():
+            await self._reactor.acall(self._buffer.wait)
+        if not self._buffer.changes:
+            raise StopAsyncIteration
+        return self._buffer.changes.popleft()
+
+
+class Node(BaseNode[Request, Response, State]):
+    """A :class:`zlayer_consensus.blocking.Node` for asyncio. ``async with`` starts it and shuts it down.
+
+    Cancelling a call ends the wait, but a command may still be applied.
+    """
+
+    register_session = async_method(ConsensusNode.register_session)
+
+    async def start(self) -> Self:
+        """Start the node; see :meth:`zlayer_consensus.blocking.Node.start`."""
+        self._choose_reactor()
+        await self._reactor.acall(self._start, undo=self._undo_start)
+        return self
+
+    async def shutdown(self) -> None:
+        """Stop the node; see :meth:`zlayer_consensus.blocking.Node.shutdown`."""
+        await self._reactor.acall(self._shutdown)
+
+    async def when_stopped(self) -> BaseException | None:
+        """Wait until the node has stopped; return the error that has stopped it, or None after :meth:`shutdown`."""
+        return await self._reactor.acall(self._service.when_stopped)
+
+    def propose(
+        self,
+        request: Request,
+        *,
+        session: int = 0,
+        sequence: int = 0,
+        timeout: float | None = None,
+        forward: bool | None = None,
+        frees_space: bool = False,
+    ) -> Coroutine[Any, Any, Response]:
+        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
+        options: dict[str, Any] = {"timeout": timeout, "forward": forward, "frees_space": frees_space}
+        return self._reactor.acall(bind(self._target.propose, request, session=session, sequence=sequence, **options))
+
+    def query(
+        self, query: Query[_T], timeout: float | None = None, *, linearizable: bool = True, forward: bool | None = None
+    ) -> Coroutine[Any, Any, _T]:
+        """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
+        return self._reactor.acall(bind(self._target.query, query, timeout, linearizable=linearizable, forward=forward))
+
+    async def read_state(
+        self,
+        read: Callable[[State], _T],
+        timeout: float | None = None,
+        *,
+        linearizable: bool = True,
+        forward: bool | None = None,
+    ) -> _T:
+        """Return a copy of ``read(state)``; see :meth:`zlayer_consensus.node.ConsensusNode.read_state`."""
+        return await self._reactor.acall(
+            lambda: self._read_state(read, timeout, linearizable=linearizable, forward=forward)
+        )
+
+    async def metrics(self) -> Status:
+        """Return the node's status at this moment, with its problems."""
+        return await self._reactor.acall(self._target.metrics)
+
+    def changes(self) -> AsyncIterator[Change[Request, Response]]:
+        """Return an iterator over the changes from now on; see :meth:`zlayer_consensus.blocking.Node.changes`."""
+        return _Changes(self)
+
+    def while_leader(
+        self, work: Callable[[Self, Leadership[Request, Response]], Awaitable[object]]
+    ) -> Callable[[], None]:
+        """Run ``work(node, leadership)`` as a task on the running loop, in each term in which this node leads.
+
+        The task is cancelled when leadership ends; see :meth:`zlayer_consensus.node.ConsensusNode.while_leader`.
+
+        :return: a function that ends this.
+        """
+        loop = asyncio.get_running_loop()
+
+        async def run(leadership: twisted.Leadership[Request, Response]) -> None:
+            await work(self, Leadership(self._reactor, leadership))
+
+        def start(leadership: twisted.Leadership[Request, Response], report: Report) -> Callable[[], object]:
+            tasks: list[asyncio.Task[None]] = []
+
+            def create_task() -> None:
+                tasks.append(loop.create_task(run(leadership)))
+                tasks[0].add_done_callback(lambda task: report(None if task.cancelled() else task.exception()))
+
+            loop.call_soon_threadsafe(create_task)
+            return lambda: loop.call_soon_threadsafe(lambda: tasks[0].cancel())
+
+        return self._while_leader(work, start)
+
+    async def __aenter__(self) -> Self:
+        return await self.start()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        if kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
+            await self._reactor.acall(lambda: self._shutdown(raise_cause=kind is None))

@@ -1,0 +1,161 @@
+"""The embedded node for programs with blocking calls."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from inspect import iscoroutinefunction
+from typing import Any, Generic, Self, TypeVar
+
+from .. import node as twisted
+from .._bridge.methods import Proxy, bind, blocking_method
+from .._bridge.node import BaseChanges, BaseNode, Report
+from .._bridge.reactor import PrivateReactor
+from ..node import Change, ConsensusNode
+from ..status import Status
+from ..types import Query, Request, Response, State
+
+_T = TypeVar("_T")
+
+
+class Leadership(Proxy[twisted.Leadership[Request, Response]], Generic[Request, Response]):
+    """One term of this node as the leader; see :class:`zlayer_consensus.node.Leadership`."""
+
+    def __init__(self, reactor: PrivateReactor, target: twisted.Leadership[Request, Response]) -> None:
+        super().__init__(reactor, target)
+        self.term = target.term
+        """The term, which is a fencing token."""
+        self.ended = threading.Event()
+        """Set when the work has to stop. To pause, call ``ended.wait(seconds)``."""
+
+    def propose(self, request: Request, *, timeout: float | None = None, frees_space: bool = False) -> Response:
+        """Propose a command only in this term; see :meth:`zlayer_consensus.node.Leadership.propose`."""
+        call = bind(self._target.propose, request, timeout=timeout, frees_space=frees_space)
+        result: Response = self._reactor.call(call)
+        return result
+
+
+class _Changes(BaseChanges[Request, Response]):
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change[Request, Response]:
+        if self._must_wait():
+            self._reactor.call(self._buffer.wait)
+        if not self._buffer.changes:
+            raise StopIteration
+        return self._buffer.changes.popleft()
+
+
+class Node(BaseNode[Request, Response, State]):
+    """A member of a cluster inside your program. ``with`` starts it and shuts it down. Threads can share it.
+
+    The parameters are those of :func:`~zlayer_consensus.node_service`, and are checked at the start. The application's
+    functions run in the library's thread, where a blocking call of a node or a client raises ``RuntimeError``.
+
+    :param wait: whether the start waits until the node is ready, which needs a majority of the members, and all of them
+        for a new cluster. Otherwise it only waits until the node has loaded its data.
+    """
+
+    register_session = blocking_method(ConsensusNode.register_session)
+
+    def start(self) -> Self:
+        """Start the node, and wait as ``wait`` says, without a time limit. If that is interrupted, the node stops.
+
+        :raises ConsensusError: if the node cannot start, such as ``ConfigError``, ``AddressInUse`` or ``StorageError``.
+        :raises RuntimeError: if it was started before.
+        """
+        self._choose_reactor()
+        self._reactor.call(self._start, undo=self._undo_start)
+        return self
+
+    def shutdown(self) -> None:
+        """Hand over leadership, stop the node, and give the leader's work five seconds to end.
+
+        :raises ConsensusError: the cause, if the node has stopped by itself.
+        """
+        self._reactor.call(self._shutdown)
+
+    def when_stopped(self) -> BaseException | None:
+        """Wait until the node has stopped; return the error that has stopped it, or None after :meth:`shutdown`."""
+        return self._reactor.call(self._service.when_stopped)
+
+    def propose(
+        self,
+        request: Request,
+        *,
+        session: int = 0,
+        sequence: int = 0,
+        timeout: float | None = None,
+        forward: bool | None = None,
+        frees_space: bool = False,
+    ) -> Response:
+        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
+        options: dict[str, Any] = {"timeout": timeout, "forward": forward, "frees_space": frees_space}
+        call = bind(self._target.propose, request, session=session, sequence=sequence, **options)
+        result: Response = self._reactor.call(call)
+        return result
+
+    def query(
+        self, query: Query[_T], timeout: float | None = None, *, linearizable: bool = True, forward: bool | None = None
+    ) -> _T:
+        """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
+        return self._reactor.call(bind(self._target.query, query, timeout, linearizable=linearizable, forward=forward))
+
+    def read_state(
+        self,
+        read: Callable[[State], _T],
+        timeout: float | None = None,
+        *,
+        linearizable: bool = True,
+        forward: bool | None = None,
+    ) -> _T:
+        """Return a copy of ``read(state)``; see :meth:`zlayer_consensus.node.ConsensusNode.read_state`."""
+        return self._reactor.call(lambda: self._read_state(read, timeout, linearizable=linearizable, forward=forward))
+
+    def metrics(self) -> Status:
+        """Return the node's status at this moment, with its problems."""
+        return self._reactor.call(self._target.metrics)
+
+    def changes(self) -> Iterator[Change[Request, Response]]:
+        """Return an iterator over copies of the changes of this node's state from now on, in log order, for one reader.
+
+        See :meth:`~zlayer_consensus.node.ConsensusNode.on_state_change`. If the reader is 10,000 changes behind, one
+        :class:`~zlayer_consensus.node.SnapshotRestored` replaces the later ones: read the state again then.
+
+        :raises NodeStopped: from the iterator, if the node stops by itself. After :meth:`shutdown`, the iteration ends.
+        """
+        return _Changes(self)
+
+    def while_leader(self, work: Callable[[Self, Leadership[Request, Response]], object]) -> Callable[[], None]:
+        """Run ``work(node, leadership)`` in a thread in each term in which this node leads.
+
+        The work has to return soon after :attr:`Leadership.ended` is set. Otherwise this is
+        :meth:`zlayer_consensus.node.ConsensusNode.while_leader`.
+
+        :return: a function that ends this.
+        """
+
+        def run(leadership: Leadership[Request, Response], report: Report) -> None:
+            try:
+                work(self, leadership)
+            except BaseException as error:  # the node logs it
+                report(error)
+            else:
+                report(None)
+
+        def start(target: twisted.Leadership[Request, Response], report: Report) -> Callable[[], None]:
+            leadership = Leadership(self._reactor, target)
+            threading.Thread(target=run, args=(leadership, report), name="while_leader", daemon=True).start()
+            return leadership.ended.set
+
+        if iscoroutinefunction(work):
+            raise TypeError(f"{work!r} is a coroutine function, which needs aio.Node")
+        return self._while_leader(work, start)
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        if kind is None or not self._reactor.is_inherited:  # a forked child may leave the block with sys.exit
+            self._reactor.call(lambda: self._shutdown(raise_cause=kind is None))
