@@ -65,8 +65,6 @@ class Cluster:
         self.silent: set[str] = set()
         self.forgetful: set[str] = set()
         """They do what they are asked, but the connection is lost before the answer arrives. The status works."""
-        self.without_store: set[str] = set()
-        """They run another application, so they do not serve ``/v3``."""
         self.asked: list[tuple[str, str]] = []
         """Address, and method and path, of the requests that are not for the status."""
 
@@ -93,8 +91,6 @@ class Cluster:
             if bodyProducer is not None:
                 bodyProducer.startProducing(Sink())
             return Deferred()
-        if address in self.without_store:
-            uri = uri.replace(b"/v3/", b"/unknown/")
         agent = self._other_agent if address in self.foreign else self._agent
         self._node.node_id = {TWO: 2, THREE: 3}.get(address, 1)
         answer: Deferred[Any] = agent.request(method, uri, headers, bodyProducer)
@@ -230,11 +226,6 @@ class FailOverTests(ClientTestCase):
         for version in (2, 3):
             self.assertEqual(self.result(self.client.put(b"a", b"")).version, version)
         self.assertEqual(self.addresses()[2:], [ONE, TWO, TWO])
-
-    def test_request_for_a_key_is_refused_at_once_by_another_application(self) -> None:
-        self.cluster.without_store = {ONE, TWO, THREE}
-        self.assertEqual(self.error(RequestRefused, self.client.get(b"a")).reason, "not_found")
-        self.assertEqual(self.addresses(), [ONE])
 
     def test_election_is_waited_for(self) -> None:
         self.node.leader_id = None
@@ -505,18 +496,6 @@ class SessionTests(ClientTestCase):
         self.node.sessions.clear()
         self.assertIn("has expired", str(self.error(OutcomeUnknown, writing, 1)))
         self.assertEqual(self.result(self.client.get(b"a")).version, 2)
-
-    def test_writes_at_the_same_time_stay_within_the_window(self) -> None:
-        self.result(self.client.put(b"a", b""))
-        self.node.hold = True
-        writes = [self.client.put(b"k%d" % each, b"") for each in range(100)]
-        self.assertEqual(len(self.cluster.asked), 2 + 64)
-        self.assertEqual(len(self.node.sessions), 1)
-        self.node.hold = False
-        self.node.release()
-        self.wait(1)
-        for each in writes:
-            self.result(each)
 
     def test_writes_that_begin_together_share_a_session(self) -> None:
         self.cluster.silent = {ONE}

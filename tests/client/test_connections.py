@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import socket
-from base64 import b64encode
 from typing import Any
 
 from twisted.internet import reactor as _reactor
@@ -16,12 +15,20 @@ from twisted.web.server import Site
 
 from tests.kits.fake_node import FakeNode
 from tests.kits.relay import Relay
+from zlayer_consensus._encoding._calls import RESULT, Reply, encode_frame
 from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus.client._batches import BATCH_BYTES
 from zlayer_consensus.client._caller import Caller, Request
 from zlayer_consensus.daemon.api._resource import client_resource
-from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, PeerUnreachable
+from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, OutcomeUnknown, PeerUnreachable
+from zlayer_consensus.kv import KeyValue, PutResult, RangeResult, Result
+from zlayer_consensus.kv._commands import dump_result
 
 reactor: Any = _reactor
+
+
+def frame_with(result: Result) -> bytes:
+    return encode_frame([Reply(0, RESULT, dump_result(result), 0)])
 
 
 class NarrowTransport(StringTransport):
@@ -66,8 +73,8 @@ class SlowLinkTests(SynchronousTestCase):
     def test_upload(self) -> None:
         writing = self.upload(60)
         self.assertGreater(self.reactor.seconds(), 10)
-        self.assertTrue(self.transport.value().endswith(b'"%b"}' % b64encode(self.VALUE)))
-        self.respond(b'{"header": {"revision": "2"}}')
+        self.assertTrue(self.VALUE in self.transport.value())
+        self.respond(frame_with(PutResult(2, 2, 1)))
         self.assertEqual(self.successResultOf(writing).revision, 2)
 
     def test_timeout_holds_although_bytes_move(self) -> None:
@@ -79,12 +86,11 @@ class SlowLinkTests(SynchronousTestCase):
     def test_download(self) -> None:
         reading: Deferred[Any] = self.client.get(b"a")
         self.accept()
-        start, end = b'{"header": {"revision": "2"}, "kvs": [{"key": "YQ==", "value": "', b'"}]}'
-        self.protocol.dataReceived(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(start + end) + 40, start))
-        for _ in range(10):
+        body = frame_with(RangeResult(2, (KeyValue(b"a", b"v" * 30, 2, 2, 1),)))
+        self.protocol.dataReceived(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body))
+        for start in range(0, len(body), 10):
             self.reactor.advance(2)
-            self.protocol.dataReceived(b64encode(b"vvv"))
-        self.protocol.dataReceived(end)
+            self.protocol.dataReceived(body[start : start + 10])
         self.assertEqual(self.successResultOf(reading).value, b"v" * 30)
 
     def test_token_function_is_called_for_each_request(self) -> None:
@@ -95,10 +101,11 @@ class SlowLinkTests(SynchronousTestCase):
         self.transport = StringTransport()
         _ = client.get(b"a")
         self.accept()
-        self.respond(b'{"header": {"revision": "2"}}')
+        self.respond(frame_with(RangeResult(2, ())))
         tokens.append("new")
         _ = client.get(b"a")
         self.assertEqual(re.findall(rb"Bearer (\w+)", self.transport.value()), [b"old", b"new"])
+        self.respond(frame_with(RangeResult(2, ())))
         tokens.append("two\nlines")
         self.failureResultOf(client.get(b"a"), ValueError)
 
@@ -107,6 +114,17 @@ class SlowLinkTests(SynchronousTestCase):
         self.accept()
         self.protocol.dataReceived(b"HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n")
         self.assertIn("302, and was not from a node", str(self.failureResultOf(reading, ClusterUnreachable).value))
+
+    def test_page_of_a_proxy_is_no_result(self) -> None:
+        for body in (b"<html>", b"\0\0\0\1\1", encode_frame([Reply(1, RESULT, b"", 0)]), b""):
+            self.setUp()
+            writing = self.client.put(b"a", b"", timeout=0.05)
+            self.accept()
+            self.respond(b'{"session": 5}')
+            while self.transport.producer is not None:
+                self.transport.producer.resumeProducing()
+            self.respond(body)
+            self.assertIn("was not from a node", str(self.failureResultOf(writing, OutcomeUnknown).value))
 
     def test_call_that_is_cancelled_while_it_connects(self) -> None:
         writing = self.client.put(b"a", b"")
@@ -137,7 +155,7 @@ class ForgottenConnectionTests(TestCase):
         relay, clock = self.relay_to(FakeNode()), Clock()
         client = ConsensusClient(reactor, [relay.address], discover=False, clock=clock)
         self.addCleanup(client.close)
-        await gatherResults([client.put(b"a", b"") for _ in range(20)])
+        await gatherResults([client.put(b"a", bytes(BATCH_BYTES)) for _ in range(20)])
         self.assertEqual(relay.accepted, 20)
         relay.forget()
         writing = client.put(b"a", b"")

@@ -143,6 +143,11 @@ class KeyTests(StoreTestCase):
             self.result(self.other.put(key, b""))
         for node in self.cluster.nodes.values():
             self.patch(node, "register_session", lambda **_: fail(OutOfSpace([1, 2])))
+
+            def only_freeing(data: bytes, propose: Any = node.propose_with_index, **options: Any) -> Any:
+                return propose(data, **options) if options["frees_space"] else fail(OutOfSpace([1, 2]))
+
+            self.patch(node, "propose_with_index", only_freeing)
         self.error(OutOfSpace, self.client.put(b"c", b""))
         self.assertEqual(self.result(self.client.delete(b"a")).deleted, 1)
         self.assertEqual(self.result(self.client.compact(4)), 4)

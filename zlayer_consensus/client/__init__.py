@@ -1,7 +1,8 @@
-"""The key-value store for Python programs: keys, transactions, watches, leases, locks and elections.
+"""Clients for Twisted programs. :class:`ApplicationClient` sends the commands and queries of your own application.
 
-:class:`KeyValueClient` is the interface. :class:`ConsensusClient` implements it over HTTP, and :class:`LocalClient` on
-a node in the same process. Requests and results have the types of :mod:`zlayer_consensus.kv`.
+:class:`KeyValueClient` is the interface of the key-value store: keys, transactions, watches, leases, locks and
+elections. :class:`ConsensusClient` implements it over HTTP, and :class:`LocalClient` on a node in the same process.
+Requests and results have the types of :mod:`zlayer_consensus.kv`.
 
 ``_base``, ``_backend``
     the interface, and the few primitives on which it is written.
@@ -15,6 +16,8 @@ a node in the same process. Requests and results have the types of :mod:`zlayer_
     the primitives over HTTP, and the administration of a cluster.
 ``_settings``
     finds the addresses and credentials in the environment.
+``_calls``, ``_batches``
+    the commands and queries of any application as bytes, and the requests that they share.
 ``_members``
     finds the leader, chooses the member for each request, and retries.
 ``_caller``, ``_responses``
@@ -23,6 +26,7 @@ a node in the same process. Requests and results have the types of :mod:`zlayer_
 
 from ..status import LogPosition, Member, Membership, Status
 from ..tls import ClientTls
+from ._application import ApplicationClient
 from ._base import KeyValueClient
 from ._client import ConsensusClient
 from ._lease import Lease
@@ -31,6 +35,7 @@ from ._lock import Election, Lock
 from ._watch import WatchStream
 
 __all__ = [
+    "ApplicationClient",
     "ClientTls",
     "ConsensusClient",
     "Election",

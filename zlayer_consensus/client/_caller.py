@@ -20,6 +20,7 @@ from twisted.web.client import Agent, ResponseDone
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IResponse
 
+from .._encoding._calls import CallKind
 from ..errors import ClientClosed, PeerUnreachable
 from ..tls import ClientTls
 from ..tls._connection import refuses_certificate
@@ -38,8 +39,10 @@ from ._waiting import Slots
 
 _T = TypeVar("_T")
 _CONNECT_TIMEOUT: Final = 5.0
-_CALLS: Final = 64
+_REQUESTS: Final = 64
 """How many requests are in progress at a time, apart from keepalives and watches."""
+_CALLS: Final = 256
+"""How many calls these requests have together. Each takes a slot at the node."""
 _KEEPALIVES: Final = 64
 _SHORT_SILENCE: Final = 1.0
 """Keepalives that allow fewer seconds of silence have slots of their own. The others could occupy all slots at a silent
@@ -49,11 +52,17 @@ _IDLE_TIMEOUT: Final = 50.0
 """Seconds. Nodes close idle connections after 75, and a request that races with that would have an unknown outcome."""
 _LONGEST_WAIT: Final = 300.0
 """The largest ``timeout`` that nodes accept, in seconds."""
+JSON: Final = {"Content-Type": "application/json"}
 
 
 def reply_margin(timeout: float) -> float:
     """Return the seconds of a timeout that are reserved for the response to arrive after the node stops waiting."""
     return min(0.3, timeout / 5)
+
+
+def node_timeout(seconds: float) -> float:
+    """Return the timeout that makes a node respond within ``seconds``."""
+    return min(max(seconds - reply_margin(seconds), 0.001), _LONGEST_WAIT)
 
 
 @attrs.frozen
@@ -66,6 +75,7 @@ class Request:
     :param silence: seconds of silence that end the first attempt, if the request is urgent, as a keepalive is.
     :param stream: for a response without an end: returns a protocol for its body, given the node's URL. The request is
         then complete with the head of a successful response.
+    :param call: the kind, the session and the sequence, if this is one call for a batch. The body is then its data.
     """
 
     method: str
@@ -76,12 +86,13 @@ class Request:
     is_long: bool = False
     silence: float | None = None
     stream: Callable[[str], Protocol] | None = None
+    call: tuple[CallKind, int, int] | None = None
 
     def limited(self, seconds: float) -> Request:
         """Return the request with a timeout that makes the node respond within ``seconds``."""
         if not self.waits:
             return self
-        timeout = min(max(seconds - reply_margin(seconds), 0.001), _LONGEST_WAIT)
+        timeout = node_timeout(seconds)
         return attrs.evolve(self, target=f"{self.target}{'&' if '?' in self.target else '?'}timeout={timeout:.3f}")
 
 
@@ -109,7 +120,7 @@ class Caller:
     ) -> None:
         self.cluster_id = cluster_id
         self.closed = False
-        self._call_slots = Slots(_CALLS)
+        self.request_slots, self._call_slots = Slots(_REQUESTS), Slots(_CALLS)
         self._short_lease_slots, self._long_lease_slots = Slots(_KEEPALIVES), Slots(_KEEPALIVES)
         self._reactor = reactor
         self._clock = clock
@@ -127,7 +138,7 @@ class Caller:
     def slots_for(self, request: Request) -> Slots:
         """Return the slots of which a request needs one."""
         if not request.silence:
-            return self._call_slots
+            return self.request_slots if request.call is None else self._call_slots
         return self._short_lease_slots if request.silence < _SHORT_SILENCE else self._long_lease_slots
 
     def call(

@@ -3,34 +3,32 @@
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from copy import copy
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import urlencode
 
+import attrs
 import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from ..errors import ProposalTooLarge, RequestRefused
-from ..kv import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
+from ..kv import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch, encode
+from ..kv._commands import APPLICATION_NAME, load_result
 from ..status import ClusterStatus, LogPosition, Membership, Status
 from ..tls import ClientTls
 from ._backend import SILENCE_TIMEOUT, OpenWatch
 from ._base import KeyValueClient
-from ._caller import Caller, Request
-from ._json import PATHS, request_of, result_of, watch_request_of
-from ._members import STATUS, Members, Retry
+from ._caller import JSON, Request
+from ._calls import Calls, connect
+from ._json import watch_request_of
+from ._members import STATUS, Retry
 from ._responses import Response
-from ._sessions import Sessions
-from ._settings import settings_from_environment
 from ._stream import HttpWatch
 from ._waiting import ReactorThread
 
-_JSON: Final = {"Content-Type": "application/json"}
-_V3: Final = {**_JSON, "X-ZLayer-Errors": "native"}
+_V3: Final = {**JSON, "X-ZLayer-Errors": "native"}
 _LOCK_WATCHES: Final = 64
 """For how many locks the client opens a watch. It polls the others."""
 
@@ -40,6 +38,9 @@ class ConsensusClient(KeyValueClient):
 
     The client finds and follows the leader, and fails over to another member when one fails. A call from another
     thread than the reactor's, or from an asyncio task, fails with ``RuntimeError`` and does nothing.
+
+    A single call is sent at once, and calls that wait meanwhile share a request. Each has its own result, error and
+    timeout. Calls that overlap in time have no order.
 
     Errors are those of :doc:`errors`, with the text and attributes that the node gave them. A request that a node
     refuses for another reason fails with :exc:`~zlayer_consensus.errors.RequestRefused`. If no member responds, the
@@ -76,19 +77,12 @@ class ConsensusClient(KeyValueClient):
         max_watches: int = 256,
         agent: IAgent | None = None,
     ) -> None:
-        if addresses is None:
-            found = settings_from_environment()
-            addresses, discover = found.addresses, discover and found.discover
-            cluster_id, tls, token = cluster_id or found.cluster_id, tls or found.tls, token or found.token
-        if not re.fullmatch("([0-9a-f]{32})?", cluster_id):
-            raise ValueError("a cluster id has 32 hexadecimal digits in lower case")
         super().__init__(IReactorTime(reactor) if clock is None else clock, timeout)
         self._backend.max_watches, self._backend.max_lock_watches = max_watches, _LOCK_WATCHES
         self._backend.check_thread = ReactorThread(reactor).check
-        self._scheme = "http" if tls is None else "https"
-        self._caller = Caller(reactor, self.clock, tls, token, cluster_id, agent)
-        self._members = Members(self._caller, self.clock, addresses, self._scheme, discover)
-        self._sessions = Sessions(self.clock, self._register)
+        self._members = connect(reactor, self.clock, addresses, discover, cluster_id, tls, token, agent)
+        self._caller = self._members.caller
+        self._calls = Calls(self._members, self.clock, APPLICATION_NAME)
 
     @property
     def cluster_id(self) -> str:
@@ -102,37 +96,23 @@ class ConsensusClient(KeyValueClient):
         """
         client = copy(self)
         client._backend = self._backend.with_primitives(client._execute, client._range, client._open_watch)
-        client._members = Members(self._caller, self.clock, [address], self._scheme, discover=False)
-        client._sessions = Sessions(self.clock, client._register)
+        client._members = self._members.only(address)
+        client._calls = Calls(client._members, self.clock, APPLICATION_NAME)
         return client
 
     # The key-value store
 
     async def _execute(self, command: Command, timeout: float, silence: float | None) -> Result:
-        path, body = PATHS[type(command)], json.dumps(request_of(command)).encode()
-
-        without_session = Retry.ALWAYS if isinstance(command, KeepAlive | TimeToLive) else Retry.UNLESS_DONE
-
-        def send(session: int, sequence: int, seconds: float) -> Coroutine[Any, Any, Response]:
-            headers = {**_V3, "X-ZLayer-Session": str(session), "X-ZLayer-Sequence": str(sequence)} if session else _V3
-            request = Request("POST", path, body, headers, waits=True, silence=silence)
-            return self._members.send(request, seconds, Retry.IN_SESSION if session else without_session)
-
-        if without_session is Retry.ALWAYS:
-            return result_of(command, (await send(0, 0, timeout)).json)
-        try:
-            return result_of(command, (await self._sessions.write(command, send, timeout)).json)
-        except RequestRefused as error:
-            if error.reason == "body_too_large":  # so far above the limit that the node has not even read it
-                raise ProposalTooLarge(len(body), error.details.get("limit", 0)) from None
-            raise
+        if isinstance(command, KeepAlive | TimeToLive):
+            return load_result((await self._calls.propose_repeatable(encode(command), timeout, silence)).body)
+        return load_result((await self._calls.propose(encode(command), timeout)).body)
 
     async def _range(self, request: Range, stale: bool, timeout: float) -> RangeResult:
-        body = json.dumps(request_of(request) | ({"serializable": True} if stale else {})).encode()
-        response = await self._members.send(Request("POST", PATHS[Range], body, _V3, waits=True), timeout, Retry.ALWAYS)
-        result = result_of(request, response.json)
-        assert isinstance(result, RangeResult)
-        return result
+        response = await self._calls.query(encode(request), timeout, not stale)
+        results = [cast("RangeResult", load_result(each)) for each in (*response.parts, response.body)]
+        if not response.parts:
+            return results[0]
+        return attrs.evolve(results[-1], kvs=tuple(kv for each in results for kv in each.kvs))
 
     async def _open_watch(self, request: Watch, timeout: float) -> OpenWatch:
         def receiver(url: str) -> HttpWatch:
@@ -271,7 +251,7 @@ class ConsensusClient(KeyValueClient):
 
         async def run() -> LogPosition:
             body = json.dumps({} if node_id is None else {"id": node_id}).encode()
-            request = Request("POST", "/v1/snapshot", body, _JSON, is_long=True)
+            request = Request("POST", "/v1/snapshot", body, JSON, is_long=True)
             found = (await self._members.send(request, self._seconds(timeout), Retry.NEVER)).json["snapshot"]
             return LogPosition(found["term"], found["index"])
 
@@ -285,7 +265,7 @@ class ConsensusClient(KeyValueClient):
         """
 
         async def run() -> int:
-            request = Request("POST", "/v1/check", b"{}", _JSON, waits=True)
+            request = Request("POST", "/v1/check", b"{}", JSON, waits=True)
             return int((await self._members.send(request, self._seconds(timeout), Retry.NEVER)).json["index"])
 
         return Deferred.fromCoroutine(run())
@@ -318,11 +298,6 @@ class ConsensusClient(KeyValueClient):
     async def _read(self, target: str, timeout: float | None) -> Response:
         return await self._members.send(Request("GET", target), self._seconds(timeout), Retry.ALWAYS)
 
-    async def _register(self, seconds: float) -> int:
-        request = Request("POST", "/v1/sessions", b"{}", _JSON, waits=True)
-        response = await self._members.send(request, seconds, Retry.ALWAYS)
-        return int(response.json["session"])
-
     def _post(
         self,
         path: str,
@@ -336,7 +311,7 @@ class ConsensusClient(KeyValueClient):
 
         async def run() -> Any:
             body = None if value is None else json.dumps(value).encode()
-            request = Request(method, path + _query(**(options or {})), body, _JSON, waits=True, is_long=True)
+            request = Request(method, path + _query(**(options or {})), body, JSON, waits=True, is_long=True)
             return (await self._members.send(request, self._seconds(timeout), Retry.UNLESS_DONE)).json
 
         return Deferred.fromCoroutine(run())

@@ -64,7 +64,7 @@ class LocalClient(KeyValueClient):
 
         if not is_write:
             return await send(0, 0, timeout)
-        return await self._sessions.write(command, send, timeout)
+        return await self._sessions.write(send, timeout)
 
     async def _range(self, request: Range, stale: bool, timeout: float) -> RangeResult:
         read = await self._retry(

@@ -14,8 +14,10 @@ from twisted.python.failure import Failure
 from ..errors import (
     ClientClosed,
     ClusterUnreachable,
+    CommandRefused,
     ConsensusError,
     DeadlineExceeded,
+    DomainError,
     NotLeader,
     OutcomeUnknown,
     PeerUnreachable,
@@ -25,27 +27,15 @@ from ..errors import (
 )
 from ..web import base_url, ready_url
 from ._backend import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
+from ._batches import BATCH_BYTES, CallQueue
 from ._caller import Caller, Request, ResponseTruncated, reply_margin
 from ._responses import Response
+from ._waiting import Slots
 
 _AVOID_SECONDS: Final = 5.0
 """Seconds for which an unresponsive member is used only as a last resort."""
 _DISCOVERY_INTERVAL: Final = 10.0
 """Seconds after which the next request triggers leader discovery again."""
-_STORE_REFUSALS: Final = frozenset(
-    {
-        "compacted",
-        "future_revision",
-        "key_not_found",
-        "lease_exists",
-        "lease_not_found",
-        "result_too_large",
-        "too_many_keys",
-        "too_many_lease_keys",
-        "too_many_leases",
-    }
-)
-"""Refusals that only applying a command produces. In a session, they are its result, whichever attempt applied it."""
 STATUS: Final = Request("GET", "/v1/status")
 
 
@@ -78,7 +68,7 @@ class Members:
     ) -> None:
         if isinstance(addresses, str):
             raise TypeError("addresses must be a list of addresses, not one string")
-        self._caller = caller
+        self.caller = caller
         self._clock = clock
         self._scheme = scheme
         self._given = [ready_url(base_url(each, scheme)).to_text().rstrip("/") for each in addresses]
@@ -92,8 +82,14 @@ class Members:
         """Seconds of silence that end a first attempt; more while the cluster is slow."""
         self._probes: dict[tuple[str, float], list[Deferred[Response]]] = {}
         """Concurrent status requests with the same member and silence timeout share one HTTP request."""
+        self._queues: dict[tuple[str, int], CallQueue] = {}
+        """By member and seconds of silence, so that a retry that gets more time does not delay first attempts."""
         self._discover = discover
         self._next_discovery = 0.0
+
+    def only(self, address: str) -> Members:
+        """Return a choice of just one member, with the same connections."""
+        return Members(self.caller, self._clock, [address], self._scheme, discover=False)
 
     async def send(
         self, request: Request, timeout: float, retry: Retry, on_chunk: Callable[[bytes], object] | None = None
@@ -110,7 +106,7 @@ class Members:
         def timed_out(_result: object, _seconds: float) -> None:
             raise DeadlineExceeded("the wait for other calls of this client", timeout)
 
-        slots = self._caller.slots_for(request)
+        slots = self.caller.slots_for(request)
         turn, left = slots.acquire(), timeout
         if not turn.called:
             end = self._clock.seconds() + timeout
@@ -132,14 +128,14 @@ class Members:
         pause = next(delays)
         tried: set[str] = set()
         while True:
-            if self._caller.closed:
+            if self.caller.closed:
                 raise attempts.error(ClientClosed())
             started = self._clock.seconds()
             url, *others = [each for each in self._order() if each not in tried] or [""]
             if not url and attempts.foreign.issuperset(self._given):
-                raise attempts.error(WrongCluster(self._caller.cluster_id))
+                raise attempts.error(WrongCluster(self.caller.cluster_id))
             if not url and retry is not Retry.NEVER and last_start - started > max(pause, attempts.wait):
-                await self._caller.pause(max(pause, attempts.wait))
+                await self.caller.pause(max(pause, attempts.wait))
                 pause = next(delays)
                 tried.clear()
                 continue
@@ -152,6 +148,8 @@ class Members:
                 response = await self._attempt(url, request, attempts, end, on_chunk)
             except ResponseTruncated:
                 raise
+            except DeadlineExceeded as error:
+                raise attempts.error(error) from None
             except PeerUnreachable as error:
                 self.avoid(url)
                 attempts.unreachable(url, error)
@@ -179,17 +177,30 @@ class Members:
         attempts.is_probing = True
         silence = attempts.silence
         # Silence during a long request does not indicate a failure, so check first that the member responds.
-        if request is STATUS or request.is_long or not self._caller.cluster_id:
+        if request is STATUS or request.is_long or not self.caller.cluster_id:
             status = await self._probe(url, silence, end - self._clock.seconds())
             if request is STATUS or status.status != 200:
                 return status
-            if not self._caller.cluster_id:
+            if not self.caller.cluster_id:
                 raise PeerUnreachable(url, "the node belongs to no cluster yet", sent=False)
             silence = math.inf if request.is_long else max(silence, 2 * SILENCE_TIMEOUT)
         attempts.is_probing = False
         left = max(0.0, end - self._clock.seconds())
+        if request.call is not None:
+            return await self._queue(url, request, silence).call(request, left)
         silence = min(silence, left)
-        return await self._caller.call(url, request.limited(silence), silence, math.inf if on_chunk else left, on_chunk)
+        return await self.caller.call(url, request.limited(silence), silence, math.inf if on_chunk else left, on_chunk)
+
+    def _queue(self, url: str, request: Request, silence: float) -> CallQueue:
+        """Return the queue for a call. A keepalive, which has a slot already, and a large call get their own."""
+        caller, key = self.caller, (url, round(silence))
+        if request.silence:
+            return CallQueue(caller, self._clock, url, silence, Slots(1))
+        if len(request.body or b"") >= BATCH_BYTES:
+            return CallQueue(caller, self._clock, url, silence, caller.request_slots)
+        if key not in self._queues:
+            self._queues[key] = CallQueue(caller, self._clock, *key, caller.request_slots)
+        return self._queues[key]
 
     def _probe(self, url: str, silence: float, timeout: float) -> Deferred[Response]:
         """Request a member's status, and take the cluster's id from it unless that is known."""
@@ -200,7 +211,7 @@ class Members:
                     found = bytes.fromhex(response.json["cluster_id"]).hex()
                 except (ValueError, LookupError, TypeError, RecursionError):
                     raise PeerUnreachable(url, "the response was not from a node", sent=False) from None
-                self._caller.cluster_id = self._caller.cluster_id or found
+                self.caller.cluster_id = self.caller.cluster_id or found
             return response
 
         def share(result: Response | Failure) -> None:
@@ -215,7 +226,7 @@ class Members:
         waiting = self._probes.setdefault((url, silence), [])
         waiting.append(status)
         if len(waiting) == 1:
-            _ = maybeDeferred(self._caller.call, url, STATUS, silence).addCallback(check).addBoth(share)
+            _ = maybeDeferred(self.caller.call, url, STATUS, silence).addCallback(check).addBoth(share)
         return status
 
     def avoid(self, url: str) -> None:
@@ -248,7 +259,7 @@ class Members:
         Every member forwards requests to the leader, so no request has to wait for this.
         """
         now = self._clock.seconds()
-        if self._discover and self._caller.cluster_id and now >= self._next_discovery:
+        if self._discover and self.caller.cluster_id and now >= self._next_discovery:
             self._next_discovery = now + _DISCOVERY_INTERVAL
             # No response, or one that comes from another kind of server.
             ignored = PeerUnreachable, ValueError, LookupError, TypeError
@@ -264,7 +275,7 @@ class Members:
             self._current = leader
 
     async def _status(self, url: str) -> Any:
-        response = await self._caller.call(url, STATUS, SILENCE_TIMEOUT, _DISCOVERY_INTERVAL)
+        response = await self.caller.call(url, STATUS, SILENCE_TIMEOUT, _DISCOVERY_INTERVAL)
         return response.json if response.status == 200 else {"members": [], "leader_client_address": "", "role": ""}
 
 
@@ -315,8 +326,8 @@ class _Attempts:
         else:
             self._last = error
         self.wait = response.retry_after if response.status == 429 else 0.0
-        is_result = isinstance(error, RequestRefused) and error.reason in _STORE_REFUSALS
-        if is_result or isinstance(error, ResultUnavailable):
+        if isinstance(error, DomainError | ResultUnavailable) and not isinstance(error, CommandRefused):
+            # This is the command's result, whichever attempt has applied it.
             raise error
         if error.may_have_happened:
             self._may_have_happened(error.reason if isinstance(error, OutcomeUnknown) else str(error))

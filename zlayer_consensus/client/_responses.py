@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any, Final
 
 import attrs
 from twisted.internet.protocol import Protocol
 from twisted.web.http_headers import Headers
 
+from .._encoding._calls import Reply, decode_error
 from ..errors import ConsensusError, NotLeader, RequestRefused, error_classes
 
 _KINDS: Final = {**{kind.code: kind for kind in error_classes()}, "no_leader": NotLeader}
+_CALL_HEADERS: Final = Headers({"Retry-After": ["1"]})
 
 
 @attrs.frozen
@@ -47,7 +50,7 @@ class Response:
     def error(self) -> ConsensusError | None:
         """Return the error that the node raised, with its text and attributes; None if this is not from a node."""
         try:
-            body = self.json
+            body = self._error_fields()
             code, message, attributes = body["code"], str(body["message"]), dict(body["attributes"])
         except (ValueError, KeyError, TypeError, RecursionError):
             return None
@@ -61,3 +64,26 @@ class Response:
                 error.args = (message,)
                 return error
         return RequestRefused(str(code), message, attributes)
+
+    def _error_fields(self) -> Any:
+        return self.json
+
+
+@attrs.frozen
+class CallResponse(Response):
+    """The reply to one call of a batch.
+
+    :param parts: the parts of a large result that came before ``body``.
+    :param log_index: the index of a command's entry.
+    """
+
+    parts: Sequence[bytes] = ()
+    log_index: int = 0
+
+    @classmethod
+    def of(cls, reply: Reply, parts: Sequence[bytes]) -> CallResponse:
+        """Return a reply as a response."""
+        return cls(reply.status, _CALL_HEADERS, reply.data, None, parts, reply.log_index)
+
+    def _error_fields(self) -> Any:
+        return decode_error(self.body)

@@ -9,13 +9,13 @@ from typing import Final, TypeVar
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from .. import kv
 from ..errors import DeadlineExceeded, OutOfSpace, SessionExpired, SessionSequenceStale
 
 _T = TypeVar("_T")
 _WINDOW: Final = 64
 """Maximum span of sequence numbers from the oldest unfinished write to the newest. The cluster keeps this
 many replies."""
+_MAX_SESSIONS: Final = 8
 
 
 class _Session:
@@ -31,7 +31,7 @@ class _Session:
 
 
 class Sessions:
-    """Registers a session when the first write needs it, and another one when that has expired.
+    """Registers a session when a write needs one: the first time, after an expiry, and when all others are full.
 
     :param register: registers a session within a number of seconds, and returns its number.
     """
@@ -40,11 +40,11 @@ class Sessions:
         self._clock = clock
         self._register = register
         self._is_registering = self._is_waking = False
-        self._session: _Session | None = None
+        self._sessions: list[_Session] = []
         self._waiting: deque[Deferred[None]] = deque()
 
-    async def write(self, command: kv.Command, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> _T:
-        """Send a write in the session.
+    async def write(self, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> _T:
+        """Send a write in a session.
 
         :param send: sends the write with a session and a sequence within some seconds, and may retry. It may raise
             :exc:`SessionExpired` or :exc:`SessionSequenceStale` only if the write was certainly not applied.
@@ -56,9 +56,7 @@ class Sessions:
             try:
                 session = await self._open(end, timeout)
             except OutOfSpace:
-                if not kv.frees_space(command):
-                    raise
-                # Full disks accept no new session, but they accept this command, which is the way out.
+                # Full disks accept no new session, but they accept a command that frees space, which is the way out.
                 return await send(0, 0, end - self._clock.seconds())
             sequence = session.last = session.last + 1
             session.unfinished[sequence] = None
@@ -66,8 +64,8 @@ class Sessions:
             try:
                 return await send(session.number, sequence, end - self._clock.seconds())
             except SessionExpired:
-                if self._session is session:
-                    self._session = None
+                if session in self._sessions:
+                    self._sessions.remove(session)
             except SessionSequenceStale:
                 pass  # the cluster's window is smaller than the default
             finally:
@@ -84,25 +82,28 @@ class Sessions:
             left = end - self._clock.seconds()
             if left <= 0:
                 timed_out(None, 0)
-            if self._must_wait:
-                turn: Deferred[None] = Deferred(self._waiting.remove)
-                self._waiting.append(turn)
-                await turn.addTimeout(left, self._clock, timed_out)
-            elif self._session is None:
+            if (session := self._with_room()) is not None:
+                return session
+            if self._may_register:
                 self._is_registering = True
                 try:
-                    session = self._session = _Session(await self._register(left))
+                    session = _Session(await self._register(left))
+                    self._sessions.append(session)
                     return session
                 finally:
                     self._is_registering = False
-                    if self._session is None:
+                    if session is None:
                         self._wake()
-            else:
-                return self._session
+            turn: Deferred[None] = Deferred(self._waiting.remove)
+            self._waiting.append(turn)
+            await turn.addTimeout(left, self._clock, timed_out)
+
+    def _with_room(self) -> _Session | None:
+        return next((each for each in self._sessions if not each.is_full), None)
 
     @property
-    def _must_wait(self) -> bool:
-        return self._is_registering or (self._session is not None and self._session.is_full)
+    def _may_register(self) -> bool:
+        return not self._is_registering and len(self._sessions) < _MAX_SESSIONS
 
     def _wake(self) -> None:
         """Wake the waiting writes in order.
@@ -112,6 +113,6 @@ class Sessions:
         if self._is_waking:
             return
         self._is_waking = True
-        while self._waiting and not self._must_wait:
+        while self._waiting and (self._may_register or self._with_room() is not None):
             self._waiting.popleft().callback(None)
         self._is_waking = False

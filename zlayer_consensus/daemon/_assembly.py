@@ -130,6 +130,7 @@ def client_root(
         max_proposal_bytes=config.consensus.max_proposal_bytes,
         allowed_hosts=[*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses if address)],
         clients=clients,
+        application=application,
         pages=application_resource(application, node, config.sources.of("node.application")),
         turns=turns,
     )

@@ -18,6 +18,7 @@ import attrs
 from ..errors import ConversionError, DomainError
 from ..types import RaftTypes, declare_raft_types
 from ._model import (
+    RECORD_HEAD,
     Command,
     Compact,
     CompactResult,
@@ -36,8 +37,10 @@ from ._model import (
     TxnResult,
     parts_of,
 )
+from ._plain import dumps, loads
 from ._validation import validate
 
+APPLICATION_NAME: Final = "kv"
 PUT, DELETE, RANGE, TXN, COMPACT, LEASE, HISTORY = 1, 2, 3, 4, 5, 6, 7
 """The first item of a result, which names its kind."""
 _COMPACT_PUT: Final = 1
@@ -147,6 +150,33 @@ def decode_result(plain: list[Any]) -> Result:
     if number == LEASE:
         return LeaseResult(revision, plain[2], plain[3], plain[4], tuple(plain[5]))
     return RangeResult(revision, _key_values(plain[2]), *plain[3:])
+
+
+def dump_result(result: Result) -> bytes:
+    """Encode a result for a client: the list that :func:`decode_result` describes, as CBOR."""
+    return dumps(_plain_result(result))
+
+
+def load_result(data: bytes) -> Result:
+    """Decode the output of :func:`dump_result`."""
+    return decode_result(loads(data))
+
+
+def _plain_result(result: Result) -> list[Any]:
+    if isinstance(result, PutResult):
+        previous = _pairs(() if result.prev_kv is None else (result.prev_kv,))
+        return [PUT, result.revision, result.create_revision, result.version, *previous]
+    if isinstance(result, RangeResult):
+        return [RANGE, result.revision, _pairs(result.kvs), result.more, result.count]
+    if isinstance(result, TxnResult):
+        return [TXN, result.revision, result.succeeded, [_plain_result(each) for each in result.results]]
+    if isinstance(result, DeleteResult):
+        return [DELETE, result.revision, result.deleted, _pairs(result.prev_kvs)]
+    return [{CompactResult: COMPACT, LeaseResult: LEASE, HistoryResult: HISTORY}[type(result)], *attrs.astuple(result)]
+
+
+def _pairs(kvs: tuple[KeyValue, ...]) -> list[list[bytes]]:
+    return [[kv.key, RECORD_HEAD.pack(*kv[2:], b"") + kv.value] for kv in kvs]
 
 
 def _key_values(pairs: list[list[bytes]]) -> tuple[KeyValue, ...]:

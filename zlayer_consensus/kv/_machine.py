@@ -16,6 +16,7 @@ from ..errors import DomainError, QuotaExceeded
 from ..storage.interfaces import ApplyContext, IStateDigest, IStateMachine, IStateTimers
 from ..types import declare_raft_types
 from ._commands import (
+    APPLICATION_NAME,
     COMPACT,
     DELETE,
     HISTORY,
@@ -108,7 +109,7 @@ class KeyValueMachine:
         the same on all members. A snapshot has its own, and :class:`~zlayer_consensus.kv.ResizeHistory` changes them.
     """
 
-    application_name = "kv"
+    application_name = APPLICATION_NAME
     """See ``name`` in :class:`~zlayer_consensus.Application`."""
     digest_kind = "zlayer kv 1"
     """See :class:`~zlayer_consensus.storage.IStateDigest`."""

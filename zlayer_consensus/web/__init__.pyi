@@ -26,6 +26,7 @@ from ._server import (
     limited_site as limited_site,
 )
 from ._site import (
+    BATCH_LABEL as BATCH_LABEL,
     LimitedSite as LimitedSite,
     Route as Route,
     SiteLimits as SiteLimits,

@@ -24,6 +24,8 @@ from .._histogram import Histogram
 from ..admission import Admission, Kind, RefusalLog, Turns
 from ._headers import Head, HttpResponse, RequestRefused, Response, header_lines
 
+BATCH_LABEL: Final = "batch"
+"""The label of requests with several calls. The route counts each call, so only a refused request is counted."""
 _PARSING_SECONDS: Final = 0.005
 """How long requests that have to wait may be parsed in one turn of the event loop."""
 _EVICTION_CANDIDATES: Final = 100
@@ -168,6 +170,8 @@ class LimitedSite(Site):
 
     def count_request(self, label: str, status: int, seconds: float) -> None:
         """Count a response. 404 is not a refusal: most of them say that there is no such key."""
+        if label == BATCH_LABEL and status == 200:
+            return
         key = label, "ok" if status < 400 or status == 404 else "refused" if status < 500 else "failed"
         if key not in self.requests:
             self.requests[key] = Histogram()

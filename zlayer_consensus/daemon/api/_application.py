@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 
 from ...admission import RefusalLog
 from ...application import Application
-from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused
+from ...errors import CommandRefused, ConsensusError, ConversionError, DomainError, RequestRefused, ResultUnavailable
 from ...kv import ANYBODY, Client, Right
 from ...kv._service import check_session
 from ...node import Applied, ConsensusNode
@@ -54,7 +54,13 @@ class ApplicationCalls:
             applied = check_session(self._node, client, session, timeout).addCallback(propose)
         else:
             applied = propose(timeout)
-        return applied.addCallback(lambda each: Applied(each.index, self._types.encode_response(each.result)))
+        return applied.addCallback(self._encode_result)
+
+    def _encode_result(self, applied: Applied[Any]) -> Applied[bytes]:
+        try:
+            return Applied(applied.index, self._types.encode_response(applied.result))
+        except Exception as error:  # any other error would tell the client that the command was not applied
+            raise ResultUnavailable(applied.index, describe(error)) from error
 
     def _check(self, client: Client, command: Any) -> bool:
         """Have the application check a command; return whether it frees space."""

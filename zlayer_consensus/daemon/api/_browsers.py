@@ -10,13 +10,12 @@ import socket
 from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import IPv4Address
-from typing import Any, Final
+from typing import Any
 
+from ..._encoding._calls import CONTENT_TYPE
 from ...node import ConsensusNode
 from ...web import Head
 from ._http import ApiError, is_etcd
-
-_JSON: Final = b"application/json"
 
 
 class BrowserRules:
@@ -62,8 +61,9 @@ class BrowserRules:
         # Clients of etcd send any content type, so there the rule applies only to those that call themselves browsers.
         if head.segments[0] != b"v1" and not (is_etcd(head) and (header(b"user-agent") or b"").startswith(b"Mozilla/")):
             return
-        if _media_type(header(b"content-type")) != _JSON:
-            message = "a POST request needs the header Content-Type: application/json, even without a body"
+        wanted = CONTENT_TYPE if head.segments == (b"v1", b"calls") else "application/json"
+        if _media_type(header(b"content-type")) != wanted.encode():
+            message = f"a POST request needs the header Content-Type: {wanted}, even without a body"
             raise ApiError(415, "unsupported_media_type", message)
 
     def _members(self) -> list[Any]:

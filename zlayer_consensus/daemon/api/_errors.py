@@ -73,7 +73,7 @@ class ErrorResponses:
 
     def reply(self, request: IRequest, error: BaseException | None) -> bytes:
         """Set up the response for an error, and return its body."""
-        return _native(self._describe(error, Head.of(request))).set_up(request)
+        return _native(self.describe(error, Head.of(request))).set_up(request)
 
     def response(self, error: BaseException | None, head: Head | None) -> HttpResponse:
         """Return the response for an error.
@@ -81,7 +81,7 @@ class ErrorResponses:
         :param head: the head of the request, with the segments below the node's root. It selects the form of the
             response, and is logged if the error is a bug.
         """
-        described = self._describe(error, head)
+        described = self.describe(error, head)
         if head is None or not is_etcd(head) or wants_native(head):
             return _native(described)
         translated = _for_etcd(described, head)
@@ -90,9 +90,10 @@ class ErrorResponses:
 
     def translate(self, error: BaseException | None, head: Head) -> EtcdError:
         """Return etcd's form of an error, for gRPC."""
-        return _for_etcd(self._describe(error, head), head)
+        return _for_etcd(self.describe(error, head), head)
 
-    def _describe(self, error: BaseException | None, head: Head | None) -> ApiError:
+    def describe(self, error: BaseException | None, head: Head | None) -> ApiError:
+        """Count an error, log it if it is a bug, and return what the client is told."""
         if isinstance(error, RequestRefused):
             headers = {b"retry-after": b"1"} if error.status == 503 else {}
             code = _SITE_CODES.get(error.status, "invalid_http")

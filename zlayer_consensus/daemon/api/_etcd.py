@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
-from functools import partial
 from typing import Any, Final
 
 from attrs import evolve
 from twisted.internet.defer import Deferred, DeferredLock, FirstError, gatherResults, succeed
 from twisted.internet.interfaces import IReactorTime
-from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ...admission import Kind, RefusalLog, Turns
+from ...admission import Kind, Turns
 from ...errors import ConsensusError, DomainError, Overloaded
 from ...etcd import json, requests, responses
 from ...kv import Changes, KeyValue, KeyValueService, PutResult, Range, RangeResult, Right, TxnResult, Watch, Watcher
@@ -23,7 +21,7 @@ from ._access import Gate, Policy, Principal
 from ._errors import ErrorResponses
 from ._http import MAX_JSON_BYTES, ApiError, read_options, to_json, wants_native, write_options
 from ._routes import ADMINISTER, HEALTH, STATUS, direct, v3
-from ._streams import JSON_HEADERS, STALL_TIMEOUT, Stream
+from ._streams import JSON_HEADERS, Stream, Streams
 
 _VERSIONS: Final = to_json({"etcdserver": responses.SERVER_VERSION, "etcdcluster": responses.CLUSTER_VERSION})
 _TINY: Final = 1 << 10
@@ -32,8 +30,6 @@ _MAX_WATCHES: Final = 20_000
 """With so many watches open at a node, a request may open only one. The others take no slot that would limit them."""
 _LEASE: Final = Policy(None, Kind.DATA, "lease", MAX_JSON_BYTES)
 _TXN: Final = Policy(None, Kind.DATA, "txn", 256 << 10, proposes_body=True, in_base64=True)
-
-_log = Logger()
 
 
 class EtcdApi:
@@ -56,20 +52,9 @@ class EtcdApi:
         self._store = store
         self._gate = gate
         self._errors = errors
-        self._clock = clock
         self._turns = turns
         self._responder = responder
-        self._aborts = RefusalLog(_log, clock.seconds)
-
-    def _stream(self, head: Head, principal: Principal, timeout: float | None = STALL_TIMEOUT) -> Stream:
-        on_start = partial(self._gate.follow_stream, head, principal)
-        return Stream(self._clock, on_start, partial(self._aborted, head), lambda: principal.is_revoked, timeout)
-
-    def _aborted(self, head: Head, error: BaseException | None) -> None:
-        if not isinstance(error, TimeoutError):
-            self._errors.response(error, head)  # counts the error, and logs a bug
-        text = "Aborted a long response to {client}, who has to ask again: {reason}"
-        self._aborts.log(text, client=head.caller, reason=str(error))
+        self._streams = Streams(gate, errors, clock)
 
     # Keys and leases
 
@@ -138,7 +123,7 @@ class EtcdApi:
         request, stale = message.translate(), message.serializable
         if request == Range(request.key) and not stale:
             return self._get(head, principal, request.key, options)
-        stream = self._stream(head, principal)
+        stream = self._streams.create(head, principal)
         stale_header: responses.Header | None = None
 
         def encode(part: RangeResult, *, is_last: bool) -> bytes:
@@ -173,7 +158,7 @@ class EtcdApi:
     def leases(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         """Serve ``lease/leases``."""
         json.decode(requests.EmptyRequest, body)
-        options, stream = read_options(head), self._stream(head, principal)
+        options, stream = read_options(head), self._streams.create(head, principal)
 
         async def write() -> bytes:
             revision, ids = await self._store.leases(**options)
@@ -193,7 +178,7 @@ class EtcdApi:
     def watch(self, head: Head, principal: Principal, body: bytes) -> Deferred[Response]:
         """Serve ``watch``, until the client disconnects or a watch fails."""
         watches, timeout = json.decode_watches(body), read_options(head).get("timeout")
-        stream = self._stream(head, principal, timeout=None)
+        stream = self._streams.create(head, principal, timeout=None)
         watching = Deferred.fromCoroutine(self._watch(head, principal, watches, timeout, stream))
         return stream.respond(watching.addErrback(principal.log_forbidden))
 

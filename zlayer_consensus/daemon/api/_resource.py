@@ -11,15 +11,19 @@ from twisted.internet.defer import Deferred
 from twisted.web.resource import IResource, Resource
 
 from ...admission import Kind, Turns
+from ...application import Application
 from ...config import ConsensusConfig
 from ...etcd.responses import Responder
 from ...kv import KeyValueMachine, KeyValueService, Right
+from ...kv._calls import KeyValueCalls
 from ...node import ConsensusNode
 from ...web import Head, LimitedSite, Response, Route
 from ..config._clients import Clients
 from ._access import Gate, Policy, Principal
 from ._admin import AdminApi
+from ._application import ApplicationCalls
 from ._backup import BackupApi
+from ._calls import CallHandler, CallsApi
 from ._components import Components
 from ._errors import DirectResource, ErrorResponses
 from ._etcd import EtcdApi
@@ -50,6 +54,7 @@ def client_resource(
     max_proposal_bytes: int = _DEFAULTS.max_proposal_bytes,
     allowed_hosts: Iterable[str] = (),
     clients: Clients | None = None,
+    application: Application | None = None,
     pages: IResource | None = None,
     turns: Turns | None = None,
 ) -> ClientResource:
@@ -63,6 +68,7 @@ def client_resource(
     :param max_proposal_bytes: the node's setting of this name, which limits the size of a value.
     :param allowed_hosts: DNS names at which clients reach this node, besides those of members and of this machine.
     :param clients: the clients that the node knows; None if everybody may do anything.
+    :param application: what the node runs, for the calls of clients. The key-value store does not need it.
     :param pages: the application's own resource, for ``/app``.
     :param turns: the event loop's time budget for the node's clients; by default the resource has its own.
     """
@@ -77,8 +83,10 @@ def client_resource(
     clients = Clients() if clients is None else clients
     gate, turns = Gate(node, clients, allowed_hosts, clock), turns or Turns(clock)
     router, store = Router(errors), components.store
+    handler: CallHandler | None = None
     if isinstance(machine, KeyValueMachine):
         store = store or KeyValueService(node, turns)
+        handler = KeyValueCalls(store)
         router.add(KeyValueApi(store))
         responder = Responder(node, components.certificates.keys())
         router.add(EtcdApi(node, store, gate, errors, clock, turns, responder))
@@ -87,6 +95,9 @@ def client_resource(
         for api in (KeyValueApi, EtcdApi):
             router.refuse(api, _NO_STORE)
         serve_grpc = partial(LimitedSite.refuse_http2, reason=_NO_STORE)
+        handler = None if application is None else ApplicationCalls(node, application)
+    if handler is not None:
+        router.add(CallsApi(node, handler, gate, errors, clock, turns, components.site))
     components = attrs.evolve(components, errors=errors, store=store)
     admin = AdminApi(node, components, clients)
     router.add(admin)

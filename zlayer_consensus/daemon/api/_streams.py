@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IPushProducer, IReactorTime
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 from zope.interface import implementer
 
-from ...web import HttpResponse, Response, header_lines
+from ...admission import RefusalLog
+from ...web import Head, HttpResponse, Response, header_lines
+from ._access import Gate, Principal
+from ._errors import ErrorResponses
 from ._http import NO_STORE
 
 STALL_TIMEOUT: Final = 60.0
 """Seconds without progress after which a client is disconnected, if its response holds resources of the node."""
 JSON_HEADERS: Final = header_lines({b"Content-Type": b"application/json"})
 _STREAM_HEADERS: Final = {
-    b"Content-Type": b"application/json",
     b"X-Accel-Buffering": b"no",  # nginx would buffer the stream
     **NO_STORE,
 }
+
+_log = Logger()
 
 
 @implementer(IPushProducer)
@@ -78,8 +84,35 @@ class Outflow:
             self._request.unregisterProducer()
 
 
+class Streams:
+    """Creates the streams of one node. They end if the client's token is revoked, and their failures are logged."""
+
+    def __init__(self, gate: Gate, errors: ErrorResponses, clock: IReactorTime) -> None:
+        self._gate = gate
+        self._errors = errors
+        self._clock = clock
+        self._aborts = RefusalLog(_log, clock.seconds)
+
+    def create(
+        self,
+        head: Head,
+        principal: Principal,
+        timeout: float | None = STALL_TIMEOUT,
+        content_type: bytes = b"application/json",
+    ) -> Stream:
+        """Return the stream for a request."""
+        on_start, on_abort = partial(self._gate.follow_stream, head, principal), partial(self._aborted, head)
+        return Stream(self._clock, on_start, on_abort, lambda: principal.is_revoked, timeout, content_type)
+
+    def _aborted(self, head: Head, error: BaseException | None) -> None:
+        if not isinstance(error, TimeoutError):
+            self._errors.response(error, head)  # counts the error, and logs a bug
+        text = "Aborted a long response to {client}, who has to ask again: {reason}"
+        self._aborts.log(text, client=head.caller, reason=str(error))
+
+
 class Stream(Resource):
-    """The JSON response of a direct route that may turn out to be long.
+    """The response of a direct route that may turn out to be long.
 
     Until :meth:`write` is called, nothing is sent, and the route can still respond as a whole, or with an error.
 
@@ -98,7 +131,8 @@ class Stream(Resource):
         on_start: Callable[[Any], object],
         on_abort: Callable[[BaseException | None], object],
         is_revoked: Callable[[], bool],
-        timeout: float | None = STALL_TIMEOUT,
+        timeout: float | None,
+        content_type: bytes,
     ) -> None:
         super().__init__()
         self.started = False
@@ -108,6 +142,7 @@ class Stream(Resource):
         self._on_abort = on_abort
         self._is_revoked = is_revoked
         self._timeout = timeout
+        self._headers = {b"Content-Type": content_type}
         self._response: Deferred[Response] = Deferred(self._cancel)
         self._task: Deferred[bytes] | None = None
         self._rendered: Deferred[None] | None = None
@@ -139,7 +174,7 @@ class Stream(Resource):
 
     def render(self, request: Any) -> int:
         """Start the response, and let the first :meth:`write` continue."""
-        for name, value in _STREAM_HEADERS.items():
+        for name, value in (self._headers | _STREAM_HEADERS).items():
             request.setHeader(name, value)
         self._request, self._outflow = request, Outflow(request, self._clock)
         request.notifyFinish().addErrback(self._cancel)
@@ -158,7 +193,7 @@ class Stream(Resource):
             if isinstance(result, Failure):
                 self._response.errback(result)
             else:
-                self._response.callback(HttpResponse(200, JSON_HEADERS, result))
+                self._response.callback(HttpResponse(200, header_lines(self._headers), result))
             return
         # The request refers to this resource. The cycle would keep the connection's buffer until a full collection.
         request, outflow, self._request, self._outflow = self._request, self._outflow, None, None

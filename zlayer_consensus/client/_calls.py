@@ -1,0 +1,88 @@
+"""An application's commands and queries over HTTP, as bytes. Each command is applied at most once."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet.interfaces import IReactorTime
+from twisted.web.iweb import IAgent
+
+from .._encoding._calls import CONTENT_TYPE, CallKind
+from ..errors import ProposalTooLarge, RequestRefused
+from ..tls import ClientTls
+from ._caller import JSON, Caller, Request
+from ._members import Members, Retry
+from ._responses import CallResponse
+from ._sessions import Sessions
+from ._settings import settings_from_environment
+
+_REGISTER: Final = Request("POST", "/v1/sessions", b"{}", JSON, waits=True)
+
+
+def connect(
+    reactor: Any,
+    clock: IReactorTime,
+    addresses: Iterable[str] | None,
+    discover: bool,
+    cluster_id: str,
+    tls: ClientTls | None,
+    token: str | Callable[[], str],
+    agent: IAgent | None,
+) -> Members:
+    """Return the members of a cluster, without sending anything. See :class:`ConsensusClient` for the parameters."""
+    if addresses is None:
+        found = settings_from_environment()
+        addresses, discover = found.addresses, discover and found.discover
+        cluster_id, tls, token = cluster_id or found.cluster_id, tls or found.tls, token or found.token
+    if not re.fullmatch("([0-9a-f]{32})?", cluster_id):
+        raise ValueError("a cluster id has 32 hexadecimal digits in lower case")
+    caller = Caller(reactor, clock, tls, token, cluster_id, agent)
+    return Members(caller, clock, addresses, "http" if tls is None else "https", discover)
+
+
+class Calls:
+    """Sends commands and queries, each with as many attempts as fit into its timeout.
+
+    :param application: the name of the application, which nodes compare with theirs.
+    """
+
+    def __init__(self, members: Members, clock: IReactorTime, application: str) -> None:
+        self._members = members
+        self._headers = {"Content-Type": CONTENT_TYPE, "X-ZLayer-Application": application}
+        self._sessions = Sessions(clock, self._register)
+
+    async def propose(self, data: bytes, timeout: float) -> CallResponse:
+        """Send a command in a session."""
+        try:
+            return await self._sessions.write(partial(self._send_command, data), timeout)
+        except RequestRefused as error:
+            if error.reason == "body_too_large":  # so far above the limit that the node has not even read it
+                raise ProposalTooLarge(len(data), error.details.get("limit", 0)) from None
+            raise
+
+    async def propose_repeatable(self, data: bytes, timeout: float, silence: float | None) -> CallResponse:
+        """Send a command that may be applied twice. With ``silence`` (see :class:`Request`), it waits for no other."""
+        return await self._send(data, (CallKind.COMMAND, 0, 0), timeout, Retry.ALWAYS, silence)
+
+    async def query(self, data: bytes, timeout: float, linearizable: bool) -> CallResponse:
+        """Send a query."""
+        kind = CallKind.QUERY if linearizable else CallKind.STALE_QUERY
+        return await self._send(data, (kind, 0, 0), timeout, Retry.ALWAYS)
+
+    async def _send_command(self, data: bytes, session: int, sequence: int, timeout: float) -> CallResponse:
+        retry = Retry.IN_SESSION if session else Retry.UNLESS_DONE
+        return await self._send(data, (CallKind.COMMAND, session, sequence), timeout, retry)
+
+    async def _send(
+        self, data: bytes, call: tuple[CallKind, int, int], timeout: float, retry: Retry, silence: float | None = None
+    ) -> CallResponse:
+        request = Request("POST", "/v1/calls", data, self._headers, waits=True, silence=silence, call=call)
+        response = await self._members.send(request, timeout, retry)
+        assert isinstance(response, CallResponse)
+        return response
+
+    async def _register(self, timeout: float) -> int:
+        return int((await self._members.send(_REGISTER, timeout, Retry.ALWAYS)).json["session"])
