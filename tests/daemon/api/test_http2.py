@@ -174,6 +174,21 @@ class CallTests(Http2Case):
         self.client.pump()
         self.assertEqual(call.messages, [b"later"])
 
+    def test_responses_statuses_and_cancellations_wait_when_the_turn_is_used_up(self) -> None:
+        other = self.connect()
+        other.call("/t/Chat", end=False)
+        calls = [self.client.call("/t/Wait", b"later"), self.client.call("/t/Chat", end=False)]
+        self.client.takes_turns = False
+        self.assertFalse(self.site.admission.turns.over)
+        self.cluster.clock.rightNow += 0.02
+        self.gate.callback(None)
+        self.served[2].finish(9)
+        other.hang_up()
+        self.client.pump()
+        self.assertEqual((calls[0].messages, calls[1].status, self.served[0].ended), ([], None, False))
+        self.assert_nothing_is_held()
+        self.assertEqual((calls[0].messages, calls[1].status, self.served[0].ended), ([b"later"], 9, True))
+
     def test_without_the_extra_the_log_says_what_to_install(self) -> None:
         self.addCleanup(sys.modules.__setitem__, grpc.__name__, grpc)
         self.addCleanup(setattr, etcd, "grpc", grpc)

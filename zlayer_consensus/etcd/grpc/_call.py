@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -25,6 +26,7 @@ _ORDINARY_MEMORY: Final = 16 << 10
 ended when memory runs out."""
 _TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_DEADLINE_EXCEEDED: Final = "context deadline exceeded"
 _AS_HTTP: Final[dict[int, int]] = {
     Code.OK: 200,
     Code.NOT_FOUND: 404,
@@ -114,9 +116,7 @@ class Call:
                 self.finish(Code.INTERNAL, "malformed grpc-timeout: it is up to 8 digits and a unit")
                 return
             seconds = int(found[1]) * _UNITS[found[2]]
-            self._deadline = self._clock.callLater(
-                seconds, self.finish, Code.DEADLINE_EXCEEDED, "context deadline exceeded"
-            )
+            self._deadline = self._after(seconds, partial(self.finish, Code.DEADLINE_EXCEEDED, _DEADLINE_EXCEEDED))
         self._check_input()
 
     @property
@@ -152,6 +152,8 @@ class Call:
 
     def data_received(self, data: bytes, is_last: bool) -> None:
         """Take a part of the request."""
+        if self.ended:
+            return
         self._input += data
         self._input_closed = is_last
         self._check_input()
@@ -195,12 +197,11 @@ class Call:
 
     async def write(self, chunk: bytes) -> None:
         """Send more of the message that :meth:`send` has started."""
-        await self._take_turn(now=True)
-        rest = self._connection.send_data(self._stream_id, memoryview(chunk))
-        timer = None
+        self._unsent, timer = len(chunk), None
         try:
+            await self._take_turn(now=self.endless)  # a watch has waited for its turn, and must not fall behind
+            rest = self._connection.send_data(self._stream_id, memoryview(chunk))
             if rest:
-                self._unsent = len(chunk)
                 self._account()
                 if not self.endless:
                     timer = self._limit_transfer(len(rest), "the client reads the response too slowly")
@@ -225,16 +226,25 @@ class Call:
     async def _take_turn(self, now: bool = False) -> None:
         """Wait for a later turn if this one is used up, unless ``now``. Then check that the call may go on."""
         if not now and self._admission.turns.over:
+            self._account()
             await self._admission.turns.wait(self._connection.network)
         if self.principal.is_revoked:
             self.revoke()
+        if self._connection.closed:
+            self.cancel()
         if self.ended:
             raise CancelledError
 
     def _limit_transfer(self, size: int, reason: str) -> IDelayedCall:
         limits = self._site.limits
         seconds = limits.body_timeout + size / limits.body_rate
-        timer: IDelayedCall = self._clock.callLater(seconds, self._refuse, Code.DEADLINE_EXCEEDED, reason)
+        return self._after(seconds, partial(self._refuse, Code.DEADLINE_EXCEEDED, reason))
+
+    def _after(self, seconds: float, work: Callable[[], None]) -> IDelayedCall:
+        """Start a timer whose work waits for a turn, since a client can let thousands of them end at once."""
+        timer: IDelayedCall = self._clock.callLater(
+            seconds, self._admission.turns.later, work, caller=self._connection.network
+        )
         return timer
 
     def _account(self) -> None:
@@ -280,10 +290,12 @@ class Call:
             seconds = self._clock.seconds() - self._started_at
             self._site.count_request(self._route.label, _AS_HTTP.get(code, 400), seconds)
             self.cancel()
-            self._connection.send_status(self._stream_id, code, message)
+            self._connection.end_call(self._stream_id, code, message)
 
     def cancel(self) -> None:
-        """End the call without a status."""
+        """End the call without a status, unless it has ended."""
+        if self.ended:
+            return
         self.ended = True
         self._input.clear()
         self._account()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
@@ -103,6 +104,8 @@ class Http2Connection(protocol.Protocol):
         self.network = link.network
         self.calls: dict[int, _Call] = {}
         """The open calls, by the ids of their streams."""
+        self.closed = False
+        """Whether nothing more can be sent. The calls are cancelled within the next turns."""
         self._link = link
         self._on_request = on_request
         self._turns = self.site.admission.turns
@@ -116,7 +119,6 @@ class Http2Connection(protocol.Protocol):
         self._blocked = False
         """Whether the transport's buffer is full."""
         self._unsent = 0
-        self._closed = False
         self._uploading: set[int] = set()
         """The streams on which the client may send more."""
         self._responding: set[int] = set()
@@ -163,12 +165,20 @@ class Http2Connection(protocol.Protocol):
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
         """Cancel all calls."""
-        self._closed = True
+        self.closed = True
         self._input.clear()
-        for stream_id in list(self.calls):
-            self._cancel(stream_id)
+        self._uploading.clear()
         if self._linger is not None and self._linger.active():
             self._linger.cancel()
+        if self.calls:
+            self._turns.later(self._cancel_all, caller=self.network)
+
+    def _cancel_all(self) -> None:
+        for stream_id in list(self.calls):
+            self._cancel(stream_id)
+            if self._turns.over:
+                self._turns.later(self._cancel_all, caller=self.network)
+                return
 
     # Receiving
 
@@ -283,7 +293,7 @@ class Http2Connection(protocol.Protocol):
     # Sending
 
     def _room(self, stream_id: int) -> int:
-        return 0 if self._blocked else max(0, self._h2.local_flow_control_window(stream_id))
+        return 0 if self._blocked or self.closed else max(0, self._h2.local_flow_control_window(stream_id))
 
     async def wait_for_room(self, stream_id: int) -> None:
         """Wait until the client accepts data on an open stream. If the stream ends first, this waits for ever."""
@@ -309,6 +319,15 @@ class Http2Connection(protocol.Protocol):
         self._credit += size / _SENT_BYTES_PER_CREDIT + (_CREDIT_PER_RESPONSE if size == len(data) else 0)
         self._flush()
         return data[size:]
+
+    def end_call(self, stream_id: int, code: int, message: str, has_time: bool = False) -> None:
+        """Send a call's status when the event loop has time for it. Thousands of calls may fail at once."""
+        if self.closed or stream_id not in self.calls:
+            return
+        if has_time or not self._turns.over:
+            self.send_status(stream_id, code, message)
+        else:
+            self._turns.later(partial(self.end_call, stream_id, code, message, True), caller=self.network)
 
     def send_status(self, stream_id: int, code: int, message: str) -> None:
         """End an open stream with a status of gRPC."""
@@ -337,7 +356,7 @@ class Http2Connection(protocol.Protocol):
         self._write(self._h2.data_to_send())
 
     def _write(self, data: bytes) -> None:
-        if data and not self._closed:
+        if data and not self.closed:
             self._link.write(data)
             if self._blocked:
                 self._unsent += len(data)
@@ -345,7 +364,7 @@ class Http2Connection(protocol.Protocol):
 
     def _account(self) -> None:
         """Report the memory that the connection takes, and read only a little ahead."""
-        if self._closed:
+        if self.closed:
             return
         pause = len(self._input) > _READ_AHEAD_BYTES
         if pause != self._reading_paused:
@@ -374,7 +393,7 @@ class Http2Connection(protocol.Protocol):
         if call is not None and call.has_slot:
             self._slots -= 1
             self._link.set_busy(self._slots > 0)
-        if len(self._h2.streams) > 2 * len(self.calls) + _MAX_CALLS_WITHOUT_SLOT:
+        if not self.closed and len(self._h2.streams) > 2 * len(self.calls) + _MAX_CALLS_WITHOUT_SLOT:
             _ = self._h2.open_inbound_streams  # h2 drops closed streams only when it counts the open ones
         self._close_when_done()
         return call
@@ -399,5 +418,5 @@ class Http2Connection(protocol.Protocol):
 
     def _close_when_done(self) -> None:
         """Give the client time to close first. Its late frames would reset the connection, and it could lose data."""
-        if self._last_stream_id is not None and not (self.calls or self._closed or self._linger):
+        if self._last_stream_id is not None and not (self.calls or self.closed or self._linger):
             self._linger = self._clock.callLater(self.site.limits.linger_timeout, self._link.close)
