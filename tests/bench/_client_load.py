@@ -102,9 +102,13 @@ def main(name: str, host: str, port: str) -> None:
         case "ConsensusClient":
             _with_twisted(address)
         case "aio.Client":
-            _with_asyncio(lambda: import_module("zlayer_consensus.aio").Client([address]))
+            from zlayer_consensus import aio
+
+            _with_asyncio(lambda: aio.Client([address]))
         case "blocking.Client":
-            _with_threads(import_module("zlayer_consensus.blocking").Client([address]))
+            from zlayer_consensus import blocking
+
+            _with_threads(blocking.Client([address]))
         case "aetcd":
             _with_asyncio(lambda: import_module("aetcd").Client(host, int(port)))
         case "etcd3":

@@ -71,7 +71,9 @@ def measure_clients(directory: str, rounds: int, seconds: float) -> Iterator[Row
     with ExitStack() as stack:
         ours = stack.enter_context(ZLayer(os.path.join(directory, "here")))
         ours.wait_ready()  # otherwise the next cluster may pick the same ports
-        pairs: list[tuple[str, str, HttpCluster]] = [("ConsensusClient", OURS, ours)]
+        pairs: list[tuple[str, str, HttpCluster]] = [
+            (client, OURS, ours) for client in ("ConsensusClient", "aio.Client", "blocking.Client")
+        ]
         if not Etcd.missing():
             etcd = stack.enter_context(Etcd(os.path.join(directory, "etcd")))
             etcd.wait_ready()
