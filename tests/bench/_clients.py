@@ -74,6 +74,7 @@ def measure_clients(directory: str, rounds: int, seconds: float) -> Iterator[Row
         pairs: list[tuple[str, str, HttpCluster]] = [
             (client, OURS, ours) for client in ("ConsensusClient", "aio.Client", "blocking.Client")
         ]
+        pairs.append(("aetcd", f"{OURS}, gRPC", ours))
         if not Etcd.missing():
             etcd = stack.enter_context(Etcd(os.path.join(directory, "etcd")))
             etcd.wait_ready()
