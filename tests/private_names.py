@@ -21,7 +21,7 @@ _LIBRARIES = ("twisted", "klein", "treq")
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 _CAMEL_CASE = re.compile(r"_[a-z]+[A-Z]\w*")
 _OF_NAMED_TUPLES = frozenset({"_asdict", "_fields", "_make", "_replace"})
-_LOOKS_INTO_THE_NODE = "zlayer_consensus.testing._inside"
+_LOOKS_INTO_THE_NODE = "zlayer_consensus.testing._node_internals"
 """It uses the node's private names, some of which Twisted has, too. It handles no object of Twisted."""
 _LOOKS_INTO_AIOQUIC = "zlayer_consensus.network.quic._aioquic"
 """The same for aioquic's private names."""

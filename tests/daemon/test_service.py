@@ -39,7 +39,7 @@ from zlayer_consensus.daemon.process._exit import explain
 from zlayer_consensus.daemon.process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
 from zlayer_consensus.daemon.service import Options
 from zlayer_consensus.node._background import BackgroundTasks
-from zlayer_consensus.node._upgrades import Release
+from zlayer_consensus.node._upgrades import ApplicationVersion
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite, Member, Membership
 from zlayer_consensus.storage import FileLogStore, InlineExecutor
 
@@ -136,7 +136,7 @@ class OptionsTests(SynchronousTestCase):
         )
         path = self.write(application=f"{module}:same")
         same = application_named(f"{module}:same", path)
-        release = Release(same.name, same.version, None, same.types, same.make_machine())
+        release = ApplicationVersion(same.name, same.version, None, same.types, same.make_machine())
         recorded = Membership.initial([Member(1, bytes(16), "127.0.0.1:7001")], release.levels, release.schema)
         log = FileLogStore(load_config(path).data_dir, node_id=1, executor=InlineExecutor(), segment_bytes=1 << 20)
         self.successResultOf(log.open())

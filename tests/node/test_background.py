@@ -50,7 +50,7 @@ class BackgroundTests(NodeTestCase):
     def test_timer_of_a_part_stops_the_node(self) -> None:
         """Without its timer, the node would run on, and never be ready again."""
         node = self.follower
-        self.patch(parts(node).announcements, "check_quorum", defect)
+        self.patch(parts(node).event_log, "check_quorum", defect)
         self.assertIsInstance(self.cluster.result(node.when_stopped()), InvariantBroken)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 

@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.config import ConsensusConfig
 from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
-from zlayer_consensus.node._upgrades import Release
+from zlayer_consensus.node._upgrades import ApplicationVersion
 from zlayer_consensus.raft import (
     NO_LOG,
     AppendReply,
@@ -134,7 +134,7 @@ class UpgradeTests(SynchronousTestCase):
         self.assertGreater(outcome.counts["ok new put"], 0)
 
     def test_a_node_that_accepts_new_commands_too_early_is_found(self) -> None:
-        self.patch(Release, "check_command", lambda *_: None)
+        self.patch(ApplicationVersion, "check_command", lambda *_: None)
         outcome = self.run_with(seed=4)
         self.assertEqual((outcome.verdict, outcome.invariant), ("safety", "versions"), str(outcome))
 

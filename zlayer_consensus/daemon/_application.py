@@ -11,7 +11,7 @@ from twisted.logger import Logger
 from twisted.web.resource import IResource
 
 from ..application import Application
-from ..node._upgrades import Release
+from ..node._upgrades import ApplicationVersion
 from ..node.state._digests import digest_kind_of
 from ..offline.inspect_membership import newest_membership
 from ..storage import RealFileSystem
@@ -40,8 +40,10 @@ def check_application(application: Application, config: NodeConfig) -> None:
     release.check_cluster(newest_membership(RealFileSystem(), config.data_dir))
 
 
-def _release(application: Application, machine: object) -> Release:
-    return Release(application.name, application.version, application.command_version, application.types, machine)
+def _release(application: Application, machine: object) -> ApplicationVersion:
+    return ApplicationVersion(
+        application.name, application.version, application.command_version, application.types, machine
+    )
 
 
 def application_named(name: str, source: str) -> Application:

@@ -1,9 +1,9 @@
 """The public names. Each is loaded when it is first used."""
 
-from ._changes import Change as Change
-from ._changes import CommandApplied as CommandApplied
-from ._changes import SnapshotRestored as SnapshotRestored
-from ._changes import TimerFired as TimerFired
+from ._state_changes import Change as Change
+from ._state_changes import CommandApplied as CommandApplied
+from ._state_changes import SnapshotRestored as SnapshotRestored
+from ._state_changes import TimerFired as TimerFired
 from ._context import ChunkSizes as ChunkSizes
 from ._initial_members import InitialMember as InitialMember
 from ._initial_members import decode_members as decode_members

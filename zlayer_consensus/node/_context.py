@@ -13,7 +13,7 @@ from ..config import ConsensusConfig
 from ._events import EventLog
 from ._lifecycle import Lifecycle
 from ._local_member import LocalMember
-from ._upgrades import Release
+from ._upgrades import ApplicationVersion
 
 
 @attrs.frozen(kw_only=True)
@@ -58,7 +58,7 @@ class NodeContext:
     log: Logger
     events: EventLog
     chunk_sizes: ChunkSizes
-    release: Release
+    release: ApplicationVersion
     check_command: Callable[[Any], None] | None = None
 
 

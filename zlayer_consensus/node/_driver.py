@@ -43,7 +43,7 @@ from ._lifecycle import end_all
 
 
 @attrs.frozen(kw_only=True)
-class Outlets:
+class EffectCallbacks:
     """The receivers of the core's effects. They are made after the driver, so ``Parts`` connects them.
 
     :param send: ``Peers.send`` sends a message to a peer; the reply comes back through :meth:`Driver.replied`.
@@ -85,7 +85,7 @@ class Driver(Part):
     :class:`~zlayer_consensus.errors.NodeStopped`.
     """
 
-    _outlets: Outlets
+    _callbacks: EffectCallbacks
 
     def __init__(self, node: NodeContext, core: RaftCore, log_store: ILogStore) -> None:
         super().__init__(node)
@@ -103,9 +103,9 @@ class Driver(Part):
         self._timer = Timer(node.clock, self._wake)
         self._until_durable: list[tuple[int, Deferred[None]]] = []
 
-    def connect(self, outlets: Outlets) -> None:
+    def connect(self, callbacks: EffectCallbacks) -> None:
         """Set the receivers of the effects, before the first input."""
-        self._outlets = outlets
+        self._callbacks = callbacks
 
     def start(self) -> None:
         """Announce the initial state, and start the core's timer."""
@@ -114,7 +114,7 @@ class Driver(Part):
     # Inputs.
 
     def request(self, token: Deferred[Reply], sender: int, message: Request) -> None:
-        """A peer has sent a message. The token fires through :attr:`Outlets.reply`, or fails if it is malformed."""
+        """Handle a peer's message. The token fires through :attr:`EffectCallbacks.reply`, or fails if it is invalid."""
         self._input(self._request, token, sender, message, token=token)
 
     def _request(self, token: Deferred[Reply], sender: int, message: Request, now: float) -> Effects | None:
@@ -277,8 +277,8 @@ class Driver(Part):
         finally:
             self._running = False
         if not self._halted:
-            self._outlets.apply()
-            self._outlets.idle()
+            self._callbacks.apply()
+            self._callbacks.idle()
         if not self._halted and (wake := self._core.next_wake) is not None:
             self._timer.start_by(wake)
 
@@ -294,34 +294,34 @@ class Driver(Part):
     # Effects.
 
     def _execute(self, effects: Effects) -> None:
-        outlets = self._outlets
+        callbacks = self._callbacks
         if effects.fatal is not None:
             self._lifecycle.fail(effects.fatal)
             return
         for send in effects.send:
-            outlets.send(send)
+            callbacks.send(send)
         for reply in effects.replies:
-            outlets.reply(reply)
+            callbacks.reply(reply)
         for persist in effects.persist:
             self._persist(persist)
         for request in effects.log_reads:
             self._read_log(request)
         for transfer in effects.snapshots:
-            outlets.send_snapshot(transfer)
+            callbacks.send_snapshot(transfer)
         if effects.commit_index is not None:
-            outlets.committed(effects.commit_index)
+            callbacks.committed(effects.commit_index)
         if effects.committed_membership is not None:
-            outlets.committed_membership(effects.committed_membership)
+            callbacks.committed_membership(effects.committed_membership)
         if effects.purge is not None:
             _ = self._log_store.purge(effects.purge).addErrback(self._lifecycle.fail_with)
         if effects.reads or effects.done or effects.refused:
             self._settle(effects)
         if effects.change is not None:
-            outlets.changed(effects.change)
+            callbacks.changed(effects.change)
         if effects.stepped_down is not None:
-            outlets.stepped_down(effects.stepped_down)
+            callbacks.stepped_down(effects.stepped_down)
         for alarm in effects.alarms:
-            outlets.fell_back(alarm)
+            callbacks.fell_back(alarm)
         if effects.removed:
             # Others may still wait for this node's replies (H-47).
             self._lifecycle.fail_later(self._grace, NodeRemoved(self._me.node_id))
@@ -337,14 +337,14 @@ class Driver(Part):
         for refused in effects.refused:
             if not (token := _waiting(refused.token)).called:
                 error = refused.error
-                token.errback(self._outlets.not_leader(error.leader_id) if isinstance(error, NotLeader) else error)
+                token.errback(self._callbacks.not_leader(error.leader_id) if isinstance(error, NotLeader) else error)
 
     def _persist(self, persist: Persist) -> None:
         write = persist.write
         if write.reset is not None:
-            self._outlets.truncated(write.reset.index)
+            self._callbacks.truncated(write.reset.index)
         elif write.truncate_after is not None:
-            self._outlets.truncated(write.truncate_after)
+            self._callbacks.truncated(write.truncate_after)
         _ = self._log_store.write(write).addCallbacks(
             self._persisted, self._lifecycle.fail_with, callbackArgs=(persist.seq, persist.last)
         )
@@ -355,7 +355,7 @@ class Driver(Part):
             durable, waits = self._core.durable, self._until_durable
             self._until_durable = [wait for wait in waits if wait[0] > durable and not wait[1].called]
             end_all((waiter for index, waiter in waits if index <= durable), None)
-        self._outlets.written()
+        self._callbacks.written()
 
     def _read_log(self, request: LogRead) -> None:
         def read(entries: list[Entry]) -> None:
@@ -389,7 +389,7 @@ class Driver(Part):
             self._log.failure("The core did not stop cleanly")
         else:
             for reply in effects.replies:
-                self._outlets.reply(reply)
+                self._callbacks.reply(reply)
             self._settle(effects)
         self._fail_dropped()
 

@@ -32,7 +32,6 @@ from ..types import Query, RaftTypes, Request, Response, State, declare_raft_typ
 from . import _operations as ops
 from ._admin import membership_of
 from ._background import name_of
-from ._changes import Change
 from ._context import ChunkSizes, NodeContext
 from ._deadlines import check_timeout
 from ._events import EventLog
@@ -42,7 +41,8 @@ from ._local_member import LocalMember
 from ._observers import Observers
 from ._parts import Parts
 from ._problems import Check
-from ._upgrades import Release
+from ._state_changes import Change
+from ._upgrades import ApplicationVersion
 from ._wait import Wait, wait_at_most
 from .commands._leader_work import Leadership, LeaderWork
 from .commands._proposal import Applied, Proposal, check_session
@@ -146,7 +146,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
             raise ValueError(f"name {rule}, not {name!r}")
         digest_kind_of(state_machine.machine)
         self._types = types or declare_raft_types()
-        release = Release(application_name, version, command_version, self._types, state_machine.machine)
+        release = ApplicationVersion(application_name, version, command_version, self._types, state_machine.machine)
         self.name = name
         config = config or ConsensusConfig()
         release.check_config(config)

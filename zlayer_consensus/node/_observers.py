@@ -14,9 +14,9 @@ from ..errors import NodeStopped
 from ..raft import Role, StateChange
 from ..status import Status
 from ._background import name_of
-from ._changes import Change
 from ._context import NodeContext, Part
 from ._lifecycle import end_all
+from ._state_changes import Change
 
 _HUGE_JUMP = 1_000_000
 """A larger increase of the term than elections can explain. Such a jump is legal, but a peer may be faulty (H-15)."""

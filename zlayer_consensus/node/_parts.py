@@ -20,15 +20,16 @@ from ..status import LogPosition, PeerStatus, Status
 from ..storage.interfaces import ILogStore, IStateMachineStore, IStateTimers
 from ..types import RaftTypes
 from ._admin import Admin
-from ._changes import SnapshotRestored
 from ._context import NodeContext
 from ._deadlines import Deadlines
-from ._driver import Driver, Outlets
+from ._driver import Driver, EffectCallbacks
+from ._forward_server import ForwardServer
 from ._lifecycle import end_all
 from ._observers import Observers
-from ._peer_requests import ForwardServer, PeerRequests
+from ._peer_requests import PeerRequests
 from ._replies import Replies
 from ._snapshot_transfer import SnapshotReceiver, SnapshotSenders
+from ._state_changes import SnapshotRestored
 from .commands._appended import AppendedProposals
 from .commands._applier import Applier
 from .commands._command_check import CommandCheck
@@ -37,8 +38,8 @@ from .commands._leader_work import LeaderWork
 from .commands._proposals import Proposals
 from .commands._reads import Reads
 from .commands._timers import Timers
-from .health._announcements import Announcements
 from .health._checks import Checks
+from .health._event_log import EventLog
 from .health._readiness import Readiness
 from .health._status import StatusReports, members_of
 from .members._address_book import AddressBook
@@ -188,20 +189,18 @@ class Parts:
         )
 
         # Health.
-        self.announcements = Announcements(node, core, self.book, self.peers)
-        self.readiness = Readiness(
-            node, core, self.driver, applied, self.snapshot_receiver, self.book, self.announcements
-        )
-        self.checks = Checks(node, self.book, self.announcements)
+        self.event_log = EventLog(node, core, self.book, self.peers)
+        self.readiness = Readiness(node, core, self.driver, applied, self.snapshot_receiver, self.book, self.event_log)
+        self.checks = Checks(node, self.book, self.event_log)
         self.self_check = SelfCheck(node, self.book)
 
         # Subscriptions.
         applied_entries = self.snapshots.consider, self.space.entries_applied, self.digests.entries_applied
         for callback in (observers.notify, *applied_entries, observers.check_state, self._update_leader_duties):
             self.applier.subscribe(callback)
-        self.applier.subscribe(self.forwards.deliver_due)
+        self.applier.subscribe(self.forwards.withheld.deliver_due)
         self.driver.connect(
-            Outlets(
+            EffectCallbacks(
                 send=self.peers.send,
                 reply=self.requests.reply,
                 send_snapshot=self.snapshot_senders.start,
@@ -209,8 +208,8 @@ class Parts:
                 committed=self.applier.committed,
                 committed_membership=self._committed_membership,
                 changed=self._changed,
-                stepped_down=self.announcements.stepped_down,
-                fell_back=self.announcements.fell_back,
+                stepped_down=self.event_log.stepped_down,
+                fell_back=self.event_log.fell_back,
                 written=self.space.log_written,
                 apply=self.applier.pump,
                 idle=observers.notify,
@@ -221,7 +220,7 @@ class Parts:
         self.book.members_changed(core.membership)
         run_ids.members_changed(core.membership)
 
-    # Announcements.
+    # Notifications.
 
     def _changed(self, change: StateChange) -> None:
         self.book.members_changed(change.membership)  # first, because the others look up addresses there
@@ -247,7 +246,7 @@ class Parts:
         except (TypesChanged, WrongApplication) as error:
             self._node.lifecycle.fail(error)  # before any entry is applied with the wrong types
         else:
-            self.announcements.members(membership)
+            self.event_log.members(membership)
 
     # Starting and stopping.
 
@@ -258,7 +257,7 @@ class Parts:
         if self.applied.index:
             self.observers.publish(SnapshotRestored(self.applied.index))
         self.observers.check_state()
-        self.announcements.members(self.core.committed_membership)  # so that the very next change is logged as one
+        self.event_log.members(self.core.committed_membership)  # so that the very next change is logged as one
         self.driver.start()
         if not self._node.lifecycle.running:  # an entry has failed, or a callback has stopped the node
             return

@@ -19,7 +19,7 @@ _MAX_SCHEMA_BYTES = 64 << 10
 """The limit for the encoded types of an application. Each configuration entry and each snapshot has a copy."""
 
 
-class Release:
+class ApplicationVersion:
     """The application that this node runs: its name, its version and its declared types.
 
     :param name: see :class:`~zlayer_consensus.Application`.

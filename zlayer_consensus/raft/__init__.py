@@ -25,7 +25,8 @@ campaigns. A leader keeps a ``Progress`` for each peer, in one of three states::
     snapshot          --- the transfer ends or fails -->  probe
 
 ``_core`` checks each input and passes it to a function in ``_election``, ``_follower``, ``_leader``, ``_reads`` or
-``_changes``. ``docs/internals/raft.rst`` lists the differences from the paper; ``tests/raft/transcripts`` has examples.
+``_reconfiguration``. ``docs/internals/raft.rst`` lists the differences from the paper, and
+``tests/raft/transcripts`` has examples.
 """
 
 from lazy_loader import attach_stub

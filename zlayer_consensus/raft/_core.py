@@ -12,7 +12,7 @@ from typing import TypeVarTuple
 
 from ..config import ConsensusConfig
 from ..errors import InvalidMessage, InvariantBroken, NodeStopped, OutOfSpace, TransferInProgress, VersionTooOld
-from . import _changes, _election, _failover, _follower, _leader, _non_members, _reads, _replication
+from . import _election, _failover, _follower, _leader, _non_members, _reads, _reconfiguration, _replication
 from ._effects import Effects, LogRead, Proposed, RecoveredState, Refused, SendSnapshot, SnapshotPoint, Token
 from ._elapsed import advance_time
 from ._membership import Member, Membership, MembershipChange
@@ -198,7 +198,7 @@ class RaftCore:
     @property
     def holding_back(self) -> tuple[int, ...]:
         """On a leader, the members that keep the cluster's feature levels below its own."""
-        return _changes.holding_back(self._s, self._s.leader) if self._s.leader is not None else ()
+        return _reconfiguration.holding_back(self._s, self._s.leader) if self._s.leader is not None else ()
 
     @property
     def rise_waits_since(self) -> int | None:
@@ -404,7 +404,7 @@ class RaftCore:
         elif isinstance(request, ReadIndexRequest):
             _reads.on_read_index_lost(s, request)
         else:
-            _changes.on_timeout_now_lost(s, peer, request)
+            _reconfiguration.on_timeout_now_lost(s, peer, request)
 
     def propose(self, new_entries: Sequence[NewEntry], time_ms: int, now: float) -> Effects:
         """Append a batch at the leader, at the position in ``proposed``, or refuse it with ``Refused(None, …)``.
@@ -468,7 +468,7 @@ class RaftCore:
 
     def change_membership(self, token: Token, change: MembershipChange, time_ms: int, now: float) -> Effects:
         """Change the membership; ``Done(token, position of the final configuration)`` follows once it is committed."""
-        return self._step(now, _changes.change_membership, self._s, token, change, time_ms)
+        return self._step(now, _reconfiguration.change_membership, self._s, token, change, time_ms)
 
     def read(self, token: Token, now: float, *, lazy: bool = False) -> Effects:
         """Start a linearizable read, at any member; ``ReadReady`` or ``Refused`` follows.
@@ -480,7 +480,7 @@ class RaftCore:
 
     def transfer(self, token: Token, target: int | None, now: float) -> Effects:
         """Transfer leadership to a voter (None: to the most up-to-date one); ``Done`` or ``Refused`` follows."""
-        return self._step(now, _changes.transfer, self._s, token, target)
+        return self._step(now, _reconfiguration.transfer, self._s, token, target)
 
     def campaign(self, now: float) -> Effects:
         """Start an election now, pre-vote included. Does nothing at a leader or at a member without a vote."""
@@ -515,7 +515,7 @@ class RaftCore:
             if s.leader is not None:
                 _leader.advance_commit(s)
             if s.leader is not None and s.leader.transfer is not None:
-                _changes.tick_transfer(s, s.leader, s.leader.transfer)
+                _reconfiguration.tick_transfer(s, s.leader, s.leader.transfer)
 
         return self._step(now, run)
 
@@ -600,7 +600,7 @@ class RaftCore:
             s.full = full
             if s.leader is not None:
                 _replication.check_space(s, s.leader)
-                _changes.hand_over_if_full(s, s.leader)
+                _reconfiguration.hand_over_if_full(s, s.leader)
                 _replication.replicate_all(s)
 
         return self._step(now, run)

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from functools import partial
 
 from ..errors import InvalidMessage
-from ._changes import check_committed_membership
 from ._effects import SnapshotPoint, Token
 from ._membership import Membership
 from ._messages import AppendRequest, HeartbeatReply, HeartbeatRequest
 from ._non_members import is_member, note_leader
+from ._reconfiguration import check_committed_membership
 from ._state import State
 from ._types import MAX_ELAPSED_MS, MAX_INDEX, Entry, EntryKind, Role
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from . import _changes, _reads
-from ._changes import check_committed_membership
+from . import _reads, _reconfiguration
 from ._effects import LogRead, PeerAlarm, SendSnapshot
 from ._elapsed import advance_time
 from ._messages import AppendReply, AppendRequest, HeartbeatReply, HeartbeatRequest
 from ._progress import LeaderState, Progress, ProgressState
 from ._quorum import agreed_index, has_quorum
+from ._reconfiguration import check_committed_membership
 from ._replication import (
     append_local,
     check_space,
@@ -59,7 +59,7 @@ def tick_leader(s: State, leader: LeaderState) -> None:
     """Run the leader's timers: heartbeats, quorum and disk checks, commit notices, leadership transfer."""
     advance_time(s, leader)
     if leader.transfer is not None:
-        _changes.tick_transfer(s, leader, leader.transfer)
+        _reconfiguration.tick_transfer(s, leader, leader.transfer)
     _end_bursts(s, leader)
     if s.now >= leader.commit_notice_due:
         leader.commit_notice_due = math.inf
@@ -82,12 +82,12 @@ def tick_leader(s: State, leader: LeaderState) -> None:
         s.no_campaign_until = s.now + limit
         s.become_follower(s.term, None, "no_progress")
         return
-    _changes.drop_departed(s, leader)
+    _reconfiguration.drop_departed(s, leader)
     send_round(s, leader)
     _reads.assign(s, leader)
-    _changes.promote_ready(s, leader)
-    _changes.raise_levels(s, leader)
-    _changes.hand_over_if_full(s, leader)
+    _reconfiguration.promote_ready(s, leader)
+    _reconfiguration.raise_levels(s, leader)
+    _reconfiguration.hand_over_if_full(s, leader)
 
 
 def _cannot_replicate(s: State, leader: LeaderState, since: float) -> bool:
@@ -187,7 +187,7 @@ def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendRe
     if s.leader is leader:  # otherwise the entry just committed has removed this member, and it has stepped down
         replicate(s, peer, p)
         if leader.transfer is not None:
-            _changes.tick_transfer(s, leader, leader.transfer)
+            _reconfiguration.tick_transfer(s, leader, leader.transfer)
 
 
 def _distrust(s: State, peer: int, p: Progress, last_index: int) -> None:
@@ -262,5 +262,5 @@ def advance_commit(s: State) -> None:
         leader.ready = True
         _reads.open_waiting(s, leader)
     if s.unsettled or leader.departing:
-        _changes.on_commit(s, leader)
+        _reconfiguration.on_commit(s, leader)
         check_committed_membership(s)

@@ -1,6 +1,6 @@
 """Cluster configurations, and the changes from one to the next (§6, dissertation §4).
 
-This module has no state. The leader decides whether a change may be made now (``_changes``).
+This module has no state. The leader decides whether a change may be made now (``_reconfiguration``).
 """
 
 from __future__ import annotations

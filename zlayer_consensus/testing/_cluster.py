@@ -21,8 +21,8 @@ from ..node import ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine, InlineExecutor
 from ..types import Query, Request, Response, State
 from ._in_place import InPlaceCheck
-from ._inside import Inside
 from ._memory_network import MemoryNetwork
+from ._node_internals import NodeInternals
 from ._simfs import SimulatedFileSystem
 
 T = TypeVar("T")
@@ -176,7 +176,7 @@ class Cluster(Generic[Request, Response, State]):
         """
         leader = self.node()
         self._epoch += _duration(seconds)
-        Inside(leader).age(seconds)
+        NodeInternals(leader).age(seconds)
         self.wait(leader.check_writes())  # time that no entry records would be lost with this leader
         self.advance(1)
 
@@ -264,7 +264,7 @@ class Cluster(Generic[Request, Response, State]):
         if node is not None:
             self._disks[node_id] = self._disks[node_id].crash()
             self._network.detach(_address(node_id))
-            Inside(node).abort()
+            NodeInternals(node).abort()
             self.clock.advance(0)
 
     def restart(self, node_id: int, application: Application[Any, Any, Any] | None = None) -> None:
@@ -334,7 +334,7 @@ class Cluster(Generic[Request, Response, State]):
         except BaseException:  # pytest's failures are not of the class Exception
             if not node.metrics().stopped:  # otherwise the node reports the real cause when it stops
                 self._failures.append(Failure())
-                Inside(node).abort()
+                NodeInternals(node).abort()
 
     def _stopped(self, cause: BaseException | None, node: ConsensusNode[Any, Any, Any], work: Deferred[None]) -> None:
         work.cancel()

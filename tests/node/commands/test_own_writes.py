@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from tests.kits.node_cluster import NodeTestCase
 from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.errors import DomainError
-from zlayer_consensus.testing._inside import Inside
+from zlayer_consensus.testing._node_internals import NodeInternals
 
 
 class OwnWriteTests(NodeTestCase):
@@ -55,6 +55,6 @@ class OwnWriteTests(NodeTestCase):
 
     def test_result_arrives_when_the_node_stops(self) -> None:
         write = self.waiting_write()
-        Inside(self.follower).abort()
+        NodeInternals(self.follower).abort()
         self.cluster.clock.advance(0)
         self.assertEqual(self.successResultOf(write), 7)

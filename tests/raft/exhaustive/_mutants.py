@@ -17,11 +17,11 @@ from zlayer_consensus.raft import (
     MembershipChange,
     Role,
     VoteRequest,
-    _changes,
     _election,
     _leader,
     _log,
     _quorum,
+    _reconfiguration,
 )
 from zlayer_consensus.raft._state import State
 
@@ -89,7 +89,7 @@ def _incoming_only(membership: Membership) -> tuple[frozenset[int], ...]:
 def _leave_at_once(s: State, token: Any, change: MembershipChange, time_ms: int) -> None:
     _CHANGE_MEMBERSHIP(s, token, change, time_ms)
     if s.membership.joint and s.leader is not None:
-        _changes._append_config(s, s.membership.left_joint())
+        _reconfiguration._append_config(s, s.membership.left_joint())
 
 
 def _ignore(s: State, value: Membership) -> None:
@@ -109,11 +109,11 @@ def _count_own_entries(s: State) -> None:
     s.log.durable = min(durable, s.log.last.index)
 
 
-_CHECKED = _changes._checked
+_CHECKED = _reconfiguration._checked
 _ON_VOTE_REQUEST = _election.on_vote_request
 _SET_TERM = State.set_term
 _ADVANCE_COMMIT = _leader.advance_commit
-_CHANGE_MEMBERSHIP = _changes.change_membership
+_CHANGE_MEMBERSHIP = _reconfiguration.change_membership
 _TRUNCATE = _log.LogView.truncate
 
 _SINGLE: Patch = (Membership, "_towards", _without_joint)
@@ -131,9 +131,9 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "single-server changes": (_SINGLE,),
     "single-server changes without a commit of the own term": (
         _SINGLE,
-        (_changes, "_checked", _checked_without_own_commit),
+        (_reconfiguration, "_checked", _checked_without_own_commit),
     ),
-    "several changes at once": (_SINGLE, (_changes, "_checked", _checked_without_waiting)),
+    "several changes at once": (_SINGLE, (_reconfiguration, "_checked", _checked_without_waiting)),
     "a second vote in a term": ((_election, "on_vote_request", _vote_again),),
     "a vote for an older log": ((_election, "on_vote_request", _older_log_will_do),),
     "a vote that leaves before it is durable": ((State, "when_vote_persisted", _at_once),),
@@ -142,7 +142,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "entries that count at the leader before they are durable": ((_leader, "advance_commit", _count_own_entries),),
     "commit of an old term by counting": ((_leader, "advance_commit", _count_any_term),),
     "a majority of the new voters only": ((_quorum, "_halves", _incoming_only),),
-    "a joint configuration left before it is committed": ((_changes, "change_membership", _leave_at_once),),
+    "a joint configuration left before it is committed": ((_reconfiguration, "change_membership", _leave_at_once),),
     "a configuration that takes effect at commit": (_AT_COMMIT,),
     "a configuration that takes effect when it is applied": (_AT_APPLY,),
     "a configuration that outlives its entry": (

@@ -23,13 +23,13 @@ from ...errors import (
 from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership, RaftCore
 from ...storage.interfaces import ApplyContext, ILogStore, IStateMachineStore
 from ...types import RaftTypes
-from .._changes import Change, CommandApplied, SnapshotRestored, TimerFired
 from .._clock import Timer
 from .._context import NodeContext, Part
 from .._lifecycle import end_all
 from .._observers import Observers
 from .._replies import KeptReply, Replies, describe, refusal_for
 from .._slow_functions import SlowFunctions
+from .._state_changes import Change, CommandApplied, SnapshotRestored, TimerFired
 from ..state._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
 from ..state._digests import Digests
 from ._appended import AppendedProposals

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
@@ -55,6 +55,9 @@ from ._proposal import Proposal
 _LARGE_BYTES = 64 << 10
 """On a slow link, a transport may see no progress of a larger batch for seconds."""
 
+_Outcome: TypeAlias = ForwardedOutcome | ConsensusError
+_T = TypeVar("_T")
+
 
 @attrs.define(eq=False)
 class _Sent:
@@ -78,9 +81,63 @@ class _Sent:
 class _Withheld(NamedTuple):
     """An outcome that the caller gets once this node has applied the entry ``commit``, or at the time ``until``."""
 
-    outcome: ForwardedOutcome | ConsensusError
+    outcome: _Outcome
     commit: int
     until: float
+
+
+class _WithheldOutcomes:
+    """Outcomes that wait until this node has applied their entries, so that callers see their own writes."""
+
+    def __init__(self, node: NodeContext, state: AppliedState, settle: Callable[[Proposal, _Outcome], None]) -> None:
+        self._node = node
+        self._state = state
+        self._settle = settle
+        self._outcomes: OrderedDict[Proposal, _Withheld] = OrderedDict()
+        self._timer = Timer(node.clock, self.deliver_due)
+
+    def add(self, proposal: Proposal, outcome: _Outcome, commit: int) -> None:
+        """Withhold an outcome for a heartbeat interval at most, and not beyond the proposal's timeout."""
+        until = self._node.clock.seconds() + self._node.config.heartbeat_interval
+        self._outcomes[proposal] = _Withheld(outcome, commit, until)
+        proposal.on_expiry = self._deliver
+
+    def deliver_due(self) -> None:
+        """Deliver the outcomes whose entries are applied, or that have waited long enough."""
+        while self._outcomes:
+            proposal, (_, commit, until) = next(iter(self._outcomes.items()))
+            if self._state.index < commit and self._node.clock.seconds() < until:
+                self._timer.start_by(until)
+                return
+            self._deliver(proposal)
+
+    def deliver_all(self) -> None:
+        """Deliver every outcome now."""
+        while self._outcomes:
+            self._deliver(next(iter(self._outcomes)))
+
+    def _deliver(self, proposal: Proposal) -> None:
+        self._settle(proposal, self._outcomes.pop(proposal).outcome)
+
+
+class _RequestNumbers:
+    """Numbers the forwarded requests, so that the leader can put them in order and recognise duplicates."""
+
+    def __init__(self) -> None:
+        self._last = 0
+        self._unanswered: dict[int, int] = {}
+        """The terms of the requests that have no reply yet, by number, oldest first."""
+
+    def take(self, term: int) -> tuple[int, int]:
+        """Return the number of this term's oldest request that waits for its reply, and the number of a new one."""
+        self._last += 1
+        self._unanswered[self._last] = term
+        return next(number for number, each in self._unanswered.items() if each == term), self._last
+
+    def answered(self, result: _T, number: int) -> _T:
+        """Record that a request has ended, and pass its result on."""
+        del self._unanswered[number]
+        return result
 
 
 class ForwardClient(Part):
@@ -112,22 +169,18 @@ class ForwardClient(Part):
         super().__init__(node)
         self._core = core
         self._driver = driver
-        self._state = state
         self._types = types
         self._book = book
         self._peers = peers
         self._has_become_leader = has_become_leader
-        self._number = 0
-        """Number of the last request."""
-        self._awaited: dict[int, int] = {}
-        """The numbers of the requests that have no reply yet, oldest first, with their terms."""
+        self._numbers = _RequestNumbers()
+        # A proposal is first queued, then in flight, and then its outcome is withheld.
         self._waiting: deque[Proposal] = deque()
-        self._under_way: dict[_Sent, None] = {}
+        self._in_flight: dict[_Sent, None] = {}
+        self.withheld = _WithheldOutcomes(node, state, self._settle)
         self._pipeline: list[_Sent] = []
-        """The batches in flight to one leader, oldest first, after which nothing else can have been appended."""
+        """The newest batches in flight, to one leader, oldest first. Nothing can have been appended after them."""
         self._timer = Timer(node.clock, self._send_next)
-        self._withheld: OrderedDict[Proposal, _Withheld] = OrderedDict()
-        self._withheld_timer = Timer(node.clock, self.deliver_due)
         self._retry_interval = node.config.heartbeat_interval / 4
         self._not_before = -math.inf
         """When the leader is tried again, after it has refused a batch."""
@@ -237,7 +290,7 @@ class ForwardClient(Part):
         return batch
 
     def _send(self, sent: _Sent) -> None:
-        self._under_way[sent] = None
+        self._in_flight[sent] = None
         self._pipeline = [*self._pipeline, sent] if self._pipeline_has_room() else [sent]
         now = sent.moved_at
         forwarded = []
@@ -248,7 +301,7 @@ class ForwardClient(Part):
             longest = max(longest, remaining)
             proposal.sent, proposal.refusal = True, None
             forwarded.append(ForwardedProposal(payload, int(kind), session, sequence, _milliseconds(remaining), frees))
-        request = ProposeRequest(sent.term, *self._next_numbers(), tuple(forwarded))
+        request = ProposeRequest(sent.term, *self._numbers.take(sent.term), tuple(forwarded))
 
         def moved(_size: int) -> None:
             sent.moved_at = self._clock.seconds()
@@ -257,18 +310,16 @@ class ForwardClient(Part):
             self._replied, self._failed, callbackArgs=(sent,), errbackArgs=(sent,)
         )
 
-    def _end(
-        self, sent: _Sent, outcomes: Sequence[ForwardedOutcome | ConsensusError], term: int = 0, commit: int = 0
-    ) -> None:
+    def _end(self, sent: _Sent, outcomes: Sequence[_Outcome], term: int = 0, commit: int = 0) -> None:
         """Settle the proposals of a batch, and let the next one go. Those that may wait for a leader do so.
 
         :param term, commit: from the reply. This node should apply ``commit`` before the callers get their outcomes.
         """
-        if sent not in self._under_way:
+        if sent not in self._in_flight:
             return
-        del self._under_way[sent]
+        del self._in_flight[sent]
         newest = sent in self._pipeline
-        ended: list[tuple[Proposal, ForwardedOutcome | ConsensusError]] = [
+        ended: list[tuple[Proposal, _Outcome]] = [
             *((each, each.refusal or self._book.not_leader()) for each in sent.carried),
             *zip(sent.proposals, outcomes, strict=True),
         ]
@@ -283,29 +334,15 @@ class ForwardClient(Part):
             following.carried[:0] = refused
         else:
             self._waiting.extendleft(reversed(refused))
-        until = self._clock.seconds() + self._config.heartbeat_interval
         for proposal, outcome in ended:
             if commit:
-                self._withheld[proposal] = _Withheld(outcome, commit, until)
-                proposal.on_expiry = self._deliver
+                self.withheld.add(proposal, outcome, commit)
             else:
                 self._settle(proposal, outcome)
         if commit:
             self._driver.reported_commit(sent.leader_id, term, commit)
-            self.deliver_due()
+            self.withheld.deliver_due()
         self._send_in(0)  # last, so that callers who propose again at once get into the next batch
-
-    def deliver_due(self) -> None:
-        """Deliver the withheld outcomes whose entries are applied, or that have waited long enough."""
-        while self._withheld:
-            proposal, (_, commit, until) = next(iter(self._withheld.items()))
-            if self._state.index < commit and self._clock.seconds() < until:
-                self._withheld_timer.start_by(until)
-                return
-            self._deliver(proposal)
-
-    def _deliver(self, proposal: Proposal) -> None:
-        self._settle(proposal, self._withheld.pop(proposal).outcome)
 
     def _leave_pipeline(self, sent: _Sent, *, all_refused: bool) -> _Sent | None:
         """Remove a batch, and return the next one. If any of it may be in the log, the earlier batches leave, too."""
@@ -325,7 +362,7 @@ class ForwardClient(Part):
                 reply.commit,
             )
 
-    def _settle(self, proposal: Proposal, outcome: ForwardedOutcome | ConsensusError) -> None:
+    def _settle(self, proposal: Proposal, outcome: _Outcome) -> None:
         if not isinstance(outcome, ForwardedOutcome):
             proposal.fail(self._book.not_leader() if isinstance(outcome, TransferInProgress) else outcome)
             return
@@ -346,8 +383,9 @@ class ForwardClient(Part):
         leader = self._book.leader()
         if leader is None:
             raise self._book.not_leader()
+        term = self._core.term
         request = OperateRequest(
-            self._core.term, *self._next_numbers(), operation.name, operation.encode(), _milliseconds(timeout)
+            term, *self._numbers.take(term), operation.name, operation.encode(), _milliseconds(timeout)
         )
         try:
             # The network's timeout starts anew while earlier requests are arriving; the caller's must not.
@@ -368,22 +406,12 @@ class ForwardClient(Part):
         except _cbor.CborError as error:
             raise OutcomeUnknown(f"the operation was done, but the leader's reply cannot be read ({error})") from error
 
-    def _next_numbers(self) -> tuple[int, int]:
-        """Return the number of this term's oldest request that waits for its reply, and the number of a new one."""
-        self._number += 1
-        term = self._awaited[self._number] = self._core.term
-        return next(number for number, each in self._awaited.items() if each == term), self._number
-
     def _call(
         self, leader_id: int, request: ProposeRequest | OperateRequest, timeout: float, progress: Progress | None = None
     ) -> Deferred[RpcReply]:
         # Wait a little longer than the leader itself does, so that its reply can still arrive.
         limit = min(timeout, MAX_TIMEOUT_MS / 1000) + self._config.control_timeout
-        return self._peers.call(leader_id, request, limit, progress).addBoth(self._answered, request.number)
-
-    def _answered(self, result: Any, number: int) -> Any:
-        del self._awaited[number]
-        return result
+        return self._peers.call(leader_id, request, limit, progress).addBoth(self._numbers.answered, request.number)
 
     def _meaning(self, failure: Failure) -> ConsensusError:
         """Return the error for the caller of a forwarded request that got no reply."""
@@ -403,11 +431,10 @@ class ForwardClient(Part):
 
     def stop(self) -> None:
         """Deliver the known outcomes. Other proposals have an unknown outcome if they were sent, else did nothing."""
-        while self._withheld:
-            self._deliver(next(iter(self._withheld)))
-        under_way, self._under_way = self._under_way, {}
-        waiting = [*(each for sent in under_way for each in sent.carried), *self.take_back()]
-        for proposal in [each for sent in under_way for each in sent.proposals]:
+        self.withheld.deliver_all()
+        in_flight, self._in_flight = self._in_flight, {}
+        waiting = [*(each for sent in in_flight for each in sent.carried), *self.take_back()]
+        for proposal in [each for sent in in_flight for each in sent.proposals]:
             proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
         for proposal in waiting:
             proposal.fail(NodeStopped(self._lifecycle.cause))

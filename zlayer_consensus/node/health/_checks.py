@@ -9,16 +9,16 @@ from .. import _problems as kinds
 from .._context import NodeContext, Part
 from .._problems import Found
 from ..members._address_book import AddressBook
-from ._announcements import Announcements
+from ._event_log import EventLog
 
 
 class Checks(Part):
     """Adds the node's own checks to its registry of problems."""
 
-    def __init__(self, node: NodeContext, book: AddressBook, announcements: Announcements) -> None:
+    def __init__(self, node: NodeContext, book: AddressBook, event_log: EventLog) -> None:
         super().__init__(node)
         self._book = book
-        self._announcements = announcements
+        self._event_log = event_log
         for check in (self._readiness, self._disk, self._loop, self._other_members):
             self._problems.add_check(check)
 
@@ -31,7 +31,7 @@ class Checks(Part):
         elif sought_at := self._book.sought_at():
             text = f"is at {me.address}, but its cluster looks for it at {sought_at}"
             yield Found(kinds.WRONG_ADDRESS, text, remedy=self._book.remedy())
-        elif reason := self._announcements.commit_problem():
+        elif reason := self._event_log.commit_problem():
             yield Found(kinds.NO_COMMITS, f"leads, but {reason}")
         elif not (
             status.ready or status.full or any(map(self._problems.has, (kinds.NO_QUORUM, kinds.RELEASE_DIFFERS)))
@@ -61,7 +61,7 @@ class Checks(Part):
 
     def _other_members(self, status: Status) -> Iterator[Found]:
         """Yield what only the leader knows."""
-        config, who = self._config, self._announcements.who
+        config, who = self._config, self._event_log.who
         for node_id, peer in status.replication.items():
             if peer.alarmed:
                 text = f"finds that {who(node_id)} has lost entries that it had acknowledged"

@@ -12,7 +12,7 @@ from .._driver import Driver
 from .._snapshot_transfer import SnapshotReceiver
 from ..members._address_book import AddressBook
 from ..state._applied import AppliedState
-from ._announcements import Announcements
+from ._event_log import EventLog
 
 _FASTER = 4
 """Barriers start this many times as often while the node is not ready."""
@@ -33,7 +33,7 @@ class Readiness(Part):
         state: AppliedState,
         receiver: SnapshotReceiver,
         book: AddressBook,
-        announcements: Announcements,
+        event_log: EventLog,
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -41,7 +41,7 @@ class Readiness(Part):
         self._state = state
         self._receiver = receiver
         self._book = book
-        self._announcements = announcements
+        self._event_log = event_log
         longest = node.config.election_timeout_max
         self._valid = 2 * longest
         self._interval = min(node.config.barrier_interval_ms / 1000, longest / 3)
@@ -59,7 +59,7 @@ class Readiness(Part):
         self._clock.callLater(pause, self.start)
         if not self._asking:
             self._ask()
-        self._announcements.check_quorum(self._valid)
+        self._event_log.check_quorum(self._valid)
 
     def _ask(self) -> None:
         self._asking = True
@@ -70,7 +70,7 @@ class Readiness(Part):
 
     def _asked(self, index: int, started: float) -> None:
         self._open.append((started, index))
-        self._announcements.confirmed()
+        self._event_log.confirmed()
 
     def _ask_ended(self, _: None) -> None:
         self._asking = False
@@ -94,9 +94,7 @@ class Readiness(Part):
         if self._state.replacing:
             return "a snapshot from the leader is replacing its state"
         becomes_voter = core.membership.auto_promote | core.membership.voters - core.committed_membership.all_voters
-        return (
-            lag or self._announcements.commit_problem() or ("it is being made a voter" if me in becomes_voter else "")
-        )
+        return lag or self._event_log.commit_problem() or ("it is being made a voter" if me in becomes_voter else "")
 
     def has_passed_barrier(self) -> bool:
         """Return whether any barrier was completed since the start."""

@@ -35,7 +35,7 @@ from .._initial_members import InitialMember, cluster_id_of, decode_members, enc
 from .._log_limit import LogLimit
 from .._observers import Observers
 from .._problems import RELEASE_DIFFERS, Found
-from .._upgrades import Release
+from .._upgrades import ApplicationVersion
 from ._address_book import AddressBook
 
 
@@ -418,7 +418,7 @@ class Bootstrap(Part):
         return reasons
 
 
-def _difference(reply: IdentifyReply, release: Release) -> str:
+def _difference(reply: IdentifyReply, release: ApplicationVersion) -> str:
     """Return how the release of another node differs from this node's; an empty string if it does not."""
     if reply.application != release.name:
         return f"runs {reply.application}, and this node runs {release.name}"

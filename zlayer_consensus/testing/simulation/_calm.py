@@ -38,7 +38,7 @@ from ...raft._non_members import MAX_TERM_JUMP
 from ...status import Status
 from .._memory_network import MemoryNetwork
 from ._checker import Checker
-from ._cluster import Cluster
+from ._cluster import SimulatedCluster
 from ._context import Context
 from ._evidence import quorum
 from ._host import LATENESS, Host, Process
@@ -71,7 +71,7 @@ class Calm:
     def __init__(
         self,
         context: Context,
-        cluster: Cluster,
+        cluster: SimulatedCluster,
         network: MemoryNetwork,
         traffic: Traffic,
         quorums: Quorums,
@@ -219,10 +219,10 @@ class Calm:
         step = 2 * (2 * knobs.delay[1] + disk)
         logs, snapshots = [0], 0
         for process in self._processes():
-            core = process.inside.core
+            core = process.internals.core
             if core is not None:
                 logs.append(core.last.index)
-                manifest = process.inside.newest_snapshot()
+                manifest = process.internals.newest_snapshot()
                 size = sum(size for size, _ in manifest.parts) if manifest is not None else 0
                 parts = len(manifest.parts) if manifest is not None else 0
                 snapshots = max(snapshots, -(-size // config.snapshot_chunk_bytes) + parts + 1)
@@ -332,7 +332,7 @@ class Calm:
         """
         timeline, leader_id = self._timeline, self._leader()[0]
         leader = next(p for p in self._processes() if p.host.node_id == leader_id)
-        core = leader.inside.core
+        core = leader.internals.core
         # If timers are new in an upgrade, none fires before the cluster's version has risen.
         if core is None or not shapes_in(core.settled_membership.schema)["timers"]:
             return False
@@ -342,9 +342,9 @@ class Calm:
         remaining = max(0.0, (due_ms - now_ms) / 1000)
         skipped = max(0.0, remaining - 1)
         self._working.skip(skipped)
-        leader.inside.age(skipped)
+        leader.internals.age(skipped)
         self._context.timers_held = False
-        leader.clock.enter(leader.inside.check_timers)
+        leader.clock.enter(leader.internals.check_timers)
 
         def waiting() -> list[int]:
             members = {m.node_id for m in self._metrics()}
@@ -384,7 +384,9 @@ class Calm:
         timeline, limit = self._timeline, self._limit()
         end, error = timeline.now + limit, "there is no leader"
         while timeline.now < end:
-            process = next((p for p in self._processes() if p.inside.core and p.inside.core.role is Role.LEADER), None)
+            process = next(
+                (p for p in self._processes() if p.internals.core and p.internals.core.role is Role.LEADER), None
+            )
             if process is not None:
                 done: list[Any] = []
                 process.clock.enter(_ask, call, process.node, limit, done)
@@ -427,7 +429,7 @@ class Calm:
         does not know that. It refuses its vote to candidates with older logs, and does not campaign itself.
         """
         processes = [process for process in self._processes() if not process.stopped]
-        cores = {each.host.node_id: core for each in processes if (core := each.inside.core) is not None}
+        cores = {each.host.node_id: core for each in processes if (core := each.internals.core) is not None}
         # A voter that is leaving has to campaign until its removal is committed.
         voters = {
             i for i, core in cores.items() if i in core.membership.all_voters | core.committed_membership.all_voters
@@ -448,7 +450,7 @@ class Calm:
         """
         members = self._quorums.committed().members
         processes = [each for each in self._processes() if not each.stopped and each.host.node_id in members]
-        cores = {each.host.node_id: core for each in processes if (core := each.inside.core) is not None}
+        cores = {each.host.node_id: core for each in processes if (core := each.internals.core) is not None}
         for behind in cores.values():
             known = behind.membership
             for node_id, ahead in cores.items():

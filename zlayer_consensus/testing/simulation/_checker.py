@@ -26,7 +26,7 @@ from ...raft import (
     VoteReply,
     VoteRequest,
 )
-from .._inside import Inside
+from .._node_internals import NodeInternals
 from ._evidence import Evidence, quorum
 from ._mirror import Copy, Mark, Mirror, mark
 
@@ -329,15 +329,15 @@ class Checker:
         observed = self._observed.get(node_id)
         return observed.commit if observed else 0
 
-    def observe(self, node_id: int, inside: Inside) -> None:
+    def observe(self, node_id: int, internals: NodeInternals) -> None:
         """Check the state of a node after a step."""
-        core = inside.core
-        if core is None or not inside.running:
+        core = internals.core
+        if core is None or not internals.running:
             return  # a stopped core still takes input, but none of its output is written or sent
         observed = self._observed[node_id]
-        if inside.diverged:
+        if internals.diverged:
             raise self.violated("digests", f"node {node_id} says that the members' states differ, and they do not")
-        term, commit, applied, role = core.term, core.commit_index, inside.applied, core.role
+        term, commit, applied, role = core.term, core.commit_index, internals.applied, core.role
         if term < observed.term or commit < observed.commit or applied < observed.applied:
             before = (observed.term, observed.commit, observed.applied)
             raise self.violated("monotone", f"node {node_id} fell from {before} to {(term, commit, applied)}")
@@ -368,8 +368,8 @@ class Checker:
             self.mirrors[node_id].purged(observed.purging)
             observed.purging = None
         observed.term, observed.commit, observed.applied, observed.role = term, commit, applied, role
-        self._order(node_id, core, applied, inside.installing)
-        if transfer := inside.transfer():
+        self._order(node_id, core, applied, internals.installing)
+        if transfer := internals.transfer():
             self._transfer(node_id, observed, core, *transfer)
 
     def _transfer(

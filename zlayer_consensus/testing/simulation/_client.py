@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, fail
 
 from ...errors import CommandTooNew
 from ._actions import Action, Propose, Query
-from ._cluster import Cluster
+from ._cluster import SimulatedCluster
 from ._context import Context
 from ._host import Host, Process
 from ._time import Timer
@@ -160,7 +160,7 @@ class Client:
         self,
         number: int,
         context: Context,
-        cluster: Cluster,
+        cluster: SimulatedCluster,
         tracker: Tracker,
         actions: Callable[[Random, int], Action],
         encode: Callable[[Any], bytes],

@@ -15,7 +15,7 @@ from ._context import Context
 from ._host import Host, Process
 
 
-class Cluster:
+class SimulatedCluster:
     """All machines.
 
     :param hosts: the machines by node id. It starts empty, and only this class adds to it.
@@ -55,7 +55,9 @@ class Cluster:
         found = [
             (-core.term, host.node_id, host)
             for host in self.hosts.values()
-            if host.process is not None and (core := host.process.inside.core) is not None and core.role is Role.LEADER
+            if host.process is not None
+            and (core := host.process.internals.core) is not None
+            and core.role is Role.LEADER
         ]
         return [host for _, _, host in sorted(found)]
 

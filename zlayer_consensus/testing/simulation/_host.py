@@ -17,8 +17,8 @@ from ...errors import DomainError
 from ...kv._machine import KeyValueMachine
 from ...node import Change, ChunkSizes, ConsensusNode, InitialMember, SnapshotRestored
 from ...storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor
-from .._inside import Inside
 from .._memory_network import MemoryNetwork
+from .._node_internals import NodeInternals
 from .._simfs import Interrupted, Keep, SimulatedFileSystem
 from ._actions import ask
 from ._checker import Checker
@@ -426,12 +426,12 @@ class Process:
             machine.block_items = context.knobs.block_items
         self.replica = Replica(machine, self.version, host.node_id, ledger, checker, self._applied, self._timers_hidden)
         self.node = self._make(application)
-        self.inside = Inside(self.node)
+        self.internals = NodeInternals(self.node)
         self.node.on_state_change(self._state_changed)
 
     def _timers_hidden(self) -> bool:
         """Return whether to hide the machine's timers: from the leader while they are held, but never during apply."""
-        return self._context.timers_held and not self.inside.applying
+        return self._context.timers_held and not self.internals.applying
 
     def _executor(self, latency: Callable[[], float] | None = None) -> IExecutor:
         if self._context.knobs.inline_disk:
@@ -520,7 +520,7 @@ class Process:
             value = ask(read, self.replica.machine if state is self.replica.watched else state)
             if isinstance(value, DomainError):
                 refusals.append(value)
-            return self._ledger.last_change(self.inside.applied), None if refusals else value
+            return self._ledger.last_change(self.internals.applied), None if refusals else value
 
         found = self.node.read_state(call, timeout, linearizable=linearizable, forward=forward)
         return found.addCallback(lambda pair: (pair[0], *refusals) if refusals else pair)

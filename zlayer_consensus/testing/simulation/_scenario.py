@@ -10,7 +10,7 @@ from typing import Any
 
 from ...application import Application
 from ...errors import CommandTooNew
-from ...node._upgrades import Release
+from ...node._upgrades import ApplicationVersion
 from ...raft import Membership
 from ...storage import FunctionStateMachine, IStateMachine
 from ..linearizability import Model
@@ -153,9 +153,9 @@ class Version:
         self._later = later
 
     @cached_property
-    def release(self) -> Release:
+    def release(self) -> ApplicationVersion:
         """The version as a node describes it."""
-        return Release(self.application.name, self.number, None, self.types, self.application.make_machine())
+        return ApplicationVersion(self.application.name, self.number, None, self.types, self.application.make_machine())
 
     def client_command(self, command: Any) -> Any:
         """Return a command of this version in the classes that the clients use."""

@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 
 from ...network import SnapshotChunk
 from ...raft import AppendReply, AppendRequest, Entry, LogId, VoteReply
-from .._inside import Inside
+from .._node_internals import NodeInternals
 from .._simfs import SimulatedFileSystem
 from ._time import Timeline
 
@@ -55,7 +55,7 @@ class Recorder:
         self._timeline = timeline
         self._disk = disk
         self._codes: dict[tuple[str, type], int] = {}
-        self._states: dict[Inside, tuple[Any, ...]] = {}
+        self._states: dict[NodeInternals, tuple[Any, ...]] = {}
         self._files: dict[SimulatedFileSystem, int] = {}
 
     def event(self, what: str, fields: tuple[object, ...]) -> None:
@@ -65,7 +65,7 @@ class Recorder:
         if self.write is not None:
             self._line(self._timeline.node_id, "event", text)
 
-    def step(self, node_id: int, inside: Inside, files: SimulatedFileSystem) -> None:
+    def step(self, node_id: int, internals: NodeInternals, files: SimulatedFileSystem) -> None:
         """Record the end of an event in a node's process."""
         timeline = self._timeline
         data = _EVENT.pack(timeline.now, node_id, timeline.events)
@@ -73,7 +73,7 @@ class Recorder:
         if self.write is not None:
             if self._disk:
                 self._operations(node_id, files)
-            self._state(node_id, inside)
+            self._state(node_id, internals)
 
     def message(self, kind: str, sender: int, target: int, message: Any) -> None:
         """Record that a request is sent or arrives, or that its response is sent."""
@@ -104,16 +104,16 @@ class Recorder:
             self._line(node_id, "disk", f"{operation} {path}")
         self._files[files] = len(files.operations)
 
-    def _state(self, node_id: int, inside: Inside) -> None:
-        core = inside.core
+    def _state(self, node_id: int, internals: NodeInternals) -> None:
+        core = internals.core
         if core is None:
             return
-        applied = inside.applied
+        applied = internals.applied
         state = (core.role.value, core.term, core.leader_id, core.last, core.durable, core.commit_index, applied)
-        before = self._states.get(inside, (None,) * len(state))
+        before = self._states.get(internals, (None,) * len(state))
         if before == state:
             return
-        self._states[inside] = state
+        self._states[internals] = state
         role, term, leader = state[:3]
         if state[:3] != before[:3]:
             led = "" if role == "leader" else f", led by {leader}" if leader else ", without a leader"

@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 from ...errors import ConsensusError
 from .._memory_network import MemoryNetwork
 from ._checker import Checker
-from ._cluster import Cluster
+from ._cluster import SimulatedCluster
 from ._context import Context
 from ._host import Host
 from ._quorums import Quorums
@@ -35,14 +35,14 @@ _WRITE_BYTES = 16 << 10
 
 
 def _applied(host: Host) -> int:
-    return 0 if host.process is None else host.process.inside.applied
+    return 0 if host.process is None else host.process.internals.applied
 
 
 class Trials:
     """Runs the trial of a plan. A trial that the cluster or its settings are not fit for does nothing."""
 
     def __init__(
-        self, context: Context, cluster: Cluster, network: MemoryNetwork, quorums: Quorums, checker: Checker
+        self, context: Context, cluster: SimulatedCluster, network: MemoryNetwork, quorums: Quorums, checker: Checker
     ) -> None:
         self.kinds: dict[str, Callable[[], None]] = {
             "failover": self._failover,
@@ -277,7 +277,7 @@ class Trials:
     def _leader(self) -> tuple[Host, int] | None:
         """Return the leader with the highest term, and that term."""
         for host in self._cluster.leaders():
-            if host.process is not None and (core := host.process.inside.core) is not None:
+            if host.process is not None and (core := host.process.internals.core) is not None:
                 return host, core.term
         return None
 

@@ -54,7 +54,7 @@ class WorkingTime:
     def answered(self, host: Host, voter: int, reply: HeartbeatReply) -> None:
         """Record that a member replies to a heartbeat of the leader on ``host``, in the leader's term."""
         leader = host.node_id
-        core = host.process.inside.core if host.process is not None else None
+        core = host.process.internals.core if host.process is not None else None
         if core is None or (reply.term, leader) < self._leads:
             return
         if (reply.term, leader) != self._leads:
@@ -77,7 +77,7 @@ class WorkingTime:
 
     def observe(self, process: Process) -> None:
         """Count working time if the node is the leader and forms a majority by itself."""
-        core = process.inside.core
+        core = process.internals.core
         if core is not None and core.role is Role.LEADER and quorum(core.membership, {process.host.node_id}):
             self._works()
 

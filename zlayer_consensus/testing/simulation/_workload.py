@@ -28,7 +28,7 @@ from .._in_place import RULE
 from ._actions import Query
 from ._checker import Checker
 from ._client import Attempt, Client, Focus, Task
-from ._cluster import Cluster
+from ._cluster import SimulatedCluster
 from ._context import Context
 from ._history import RunHistory
 from ._host import Host, Process
@@ -58,7 +58,7 @@ class Workload:
         self,
         context: Context,
         scenario: Scenario,
-        cluster: Cluster,
+        cluster: SimulatedCluster,
         ledger: Ledger,
         checker: Checker,
         working: WorkingTime,

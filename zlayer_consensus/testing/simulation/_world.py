@@ -9,7 +9,7 @@ from random import Random
 from .._memory_network import MemoryNetwork
 from ._calm import Calm
 from ._checker import Checker
-from ._cluster import Cluster
+from ._cluster import SimulatedCluster
 from ._context import Context
 from ._host import Host, Process
 from ._ledger import Ledger
@@ -25,11 +25,11 @@ from ._workload import Workload
 from .coordination._coordination import Coordination
 from .faults._application import ApplicationFaults
 from .faults._catalogue import Faults
-from .faults._changes import ChangeFaults
 from .faults._copies import CopyFaults
 from .faults._disk import DiskFaults
 from .faults._forwarding import ForwardingFaults
 from .faults._members import MemberFaults
+from .faults._membership_changes import ChangeFaults
 from .faults._network import NetworkFaults
 from .faults._non_members import NonMemberFaults
 from .faults._process import ProcessFaults
@@ -81,7 +81,7 @@ class World:
             stopped=self._node_stopped,
         )
         make = partial(Host, context=context, checker=checker, quorums=quorums, launch=launch)
-        cluster = Cluster(context, hosts, make)
+        cluster = SimulatedCluster(context, hosts, make)
         traffic = Traffic(context, hosts, network, recorder, checker, working)
         workload = Workload(context, scenario, cluster, ledger, checker, working)
         self._coordination = Coordination(context, cluster, ledger, checker, working) if scenario.coordinates else None
@@ -125,9 +125,9 @@ class World:
         host = self._cluster.hosts.get(clock.node_id)
         process = None if clock.dead or host is None else host.process
         if process is not None:
-            self.recorder.step(clock.node_id, process.inside, process.host.files)
+            self.recorder.step(clock.node_id, process.internals, process.host.files)
             if not process.impostor:
-                self.checker.observe(clock.node_id, process.inside)
+                self.checker.observe(clock.node_id, process.internals)
                 self._working.observe(process)
         self.check()
 

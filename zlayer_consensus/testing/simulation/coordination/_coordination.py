@@ -14,7 +14,7 @@ from ....errors import ConsensusError
 from ....kv import MIN_TTL, TYPES, Command, Compact, Delete, Grant, KeepAlive, Put, Revoke, TimeToLive, Txn
 from ....storage import ApplyContext
 from .._checker import Checker
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._ledger import Ledger
 from .._time import ProcessClock
@@ -41,7 +41,7 @@ class Coordination:
     """
 
     def __init__(
-        self, context: Context, cluster: Cluster, ledger: Ledger, checker: Checker, working: WorkingTime
+        self, context: Context, cluster: SimulatedCluster, ledger: Ledger, checker: Checker, working: WorkingTime
     ) -> None:
         self._context = context
         self._cluster = cluster

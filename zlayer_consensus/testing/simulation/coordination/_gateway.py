@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from ....errors import ConsensusError, DomainError, NotLeader, OutcomeUnknown
 from ....kv import ANYBODY, TYPES, Command, Grant, KeepAlive, KeyValueService, LeaseResult, Result, encode
 from ....node import Applied
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import Host, Process
 from .._ledger import Ledger
@@ -30,7 +30,7 @@ class Gateway:
     that a node's can have, and they jump whenever the nodes may count time that is not simulated.
     """
 
-    def __init__(self, context: Context, cluster: Cluster, ledger: Ledger, working: WorkingTime) -> None:
+    def __init__(self, context: Context, cluster: SimulatedCluster, ledger: Ledger, working: WorkingTime) -> None:
         self.context = context
         self.cluster = cluster
         self.ledger = ledger

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import Host
 from .._scenario import Scenario
@@ -21,7 +21,7 @@ class ApplicationFaults:
     """
 
     def __init__(
-        self, context: Context, cluster: Cluster, scenario: Scenario, workload: Workload, working: WorkingTime
+        self, context: Context, cluster: SimulatedCluster, scenario: Scenario, workload: Workload, working: WorkingTime
     ) -> None:
         self._context = context
         self._cluster = cluster
@@ -55,7 +55,7 @@ class ApplicationFaults:
         for host in self._cluster.leaders()[:1]:
             assert host.process is not None
             self._working.skip(skipped)
-            host.process.inside.age(skipped)
+            host.process.internals.age(skipped)
 
     def upgrade(self, random: Random) -> None:
         """Upgrade the nodes one at a time. Some may hold their feature levels, or return to the old release."""

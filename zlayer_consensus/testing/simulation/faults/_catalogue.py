@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._plan import STAGED_KINDS, Fault
 from ._application import ApplicationFaults
-from ._changes import ChangeFaults
 from ._copies import CopyFaults
 from ._disk import DiskFaults
 from ._forwarding import ForwardingFaults
 from ._members import MemberFaults
+from ._membership_changes import ChangeFaults
 from ._network import NetworkFaults
 from ._non_members import NonMemberFaults
 from ._process import ProcessFaults
@@ -27,7 +27,7 @@ class Faults:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: SimulatedCluster,
         processes: ProcessFaults,
         links: NetworkFaults,
         disks: DiskFaults,

@@ -6,7 +6,7 @@ from random import Random
 
 from ....storage.log.run_ids import read_run_ids
 from ..._simfs import SimulatedFileSystem
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import LOG, Host
 from .._quorums import Quorums
@@ -21,7 +21,7 @@ class CopyFaults:
     :param disks: chooses the nodes, and restores or discards their disks.
     """
 
-    def __init__(self, context: Context, cluster: Cluster, quorums: Quorums, disks: DiskFaults) -> None:
+    def __init__(self, context: Context, cluster: SimulatedCluster, quorums: Quorums, disks: DiskFaults) -> None:
         self._context = context
         self._cluster = cluster
         self._quorums = quorums

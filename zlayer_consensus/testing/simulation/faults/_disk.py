@@ -9,7 +9,7 @@ from ....errors import StorageFailed
 from ..._memory_network import MemoryNetwork
 from ..._simfs import SimulatedFileSystem
 from .._checker import Checker
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import Host
 from .._quorums import Quorums
@@ -19,7 +19,7 @@ class DiskFaults:
     """Faults of disks."""
 
     def __init__(
-        self, context: Context, cluster: Cluster, network: MemoryNetwork, checker: Checker, quorums: Quorums
+        self, context: Context, cluster: SimulatedCluster, network: MemoryNetwork, checker: Checker, quorums: Quorums
     ) -> None:
         self._context = context
         self._cluster = cluster

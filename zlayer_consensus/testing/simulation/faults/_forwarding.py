@@ -7,7 +7,7 @@ from random import Random
 
 from ....network import Envelope, ProposeRequest, RpcRequest
 from ..._memory_network import MemoryNetwork
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import Host
 from .._workload import Workload
@@ -18,7 +18,12 @@ class ForwardingFaults:
     """Faults between a follower that forwards the proposals of all clients, and the leader."""
 
     def __init__(
-        self, context: Context, cluster: Cluster, network: MemoryNetwork, members: MemberFaults, workload: Workload
+        self,
+        context: Context,
+        cluster: SimulatedCluster,
+        network: MemoryNetwork,
+        members: MemberFaults,
+        workload: Workload,
     ) -> None:
         self._context = context
         self._cluster = cluster
@@ -71,7 +76,8 @@ class ForwardingFaults:
             leader.restart(0.0)
             network.reconnect([(pair[1], pair[0])])
             self._when(
-                lambda: leader.process is not None and leader.process.inside.running, lambda: network.reset_link(*pair)
+                lambda: leader.process is not None and leader.process.internals.running,
+                lambda: network.reset_link(*pair),
             )
 
         network.tap = tap
@@ -79,7 +85,7 @@ class ForwardingFaults:
     def _choose(self, random: Random) -> tuple[Host | None, list[Host]]:
         """Return the leader, and the other voters that run, in random order. All clients turn to the first of those."""
         leader = next(iter(self._cluster.leaders()), None)
-        core = None if leader is None or leader.process is None else leader.process.inside.core
+        core = None if leader is None or leader.process is None else leader.process.internals.core
         voters = core.membership.voters if core is not None else frozenset()
         hosts = [host for host in self._cluster.hosts.values() if host.awake and host.node_id in voters]
         followers = [host for host in hosts if host is not leader]

@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 
 from ....errors import MembershipRefused, NotLeader, TransferInProgress
 from ....node import ConsensusNode
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import Host
 from .._quorums import Change, Quorums
@@ -23,7 +23,7 @@ _MOST_HOSTS = 9
 class MemberFaults:
     """Administrative operations."""
 
-    def __init__(self, context: Context, cluster: Cluster, quorums: Quorums) -> None:
+    def __init__(self, context: Context, cluster: SimulatedCluster, quorums: Quorums) -> None:
         self._context = context
         self._cluster = cluster
         self._quorums = quorums

@@ -7,7 +7,7 @@ from random import Random
 
 from ..._connections import PACKET_BYTES
 from ..._memory_network import MemoryNetwork
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 
 Pair = tuple[str, str]
@@ -16,7 +16,7 @@ Pair = tuple[str, str]
 class NetworkFaults:
     """Faults of the links between the machines."""
 
-    def __init__(self, context: Context, cluster: Cluster, network: MemoryNetwork) -> None:
+    def __init__(self, context: Context, cluster: SimulatedCluster, network: MemoryNetwork) -> None:
         self._context = context
         self._cluster = cluster
         self._network = network

@@ -23,7 +23,7 @@ from ....raft import (
 )
 from ..._memory_network import MemoryNetwork
 from .._checker import Checker
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import Process
 
@@ -36,7 +36,7 @@ _LEFT = 100_000
 class NonMemberFaults:
     """Delivers messages directly to running nodes, bypassing the network. The replies are discarded."""
 
-    def __init__(self, context: Context, cluster: Cluster, network: MemoryNetwork, checker: Checker) -> None:
+    def __init__(self, context: Context, cluster: SimulatedCluster, network: MemoryNetwork, checker: Checker) -> None:
         self._context = context
         self._cluster = cluster
         self._network = network
@@ -54,7 +54,7 @@ class NonMemberFaults:
                 )
 
     def _ask(self, process: Process, random: Random) -> None:
-        core = process.inside.core
+        core = process.internals.core
         if core is None or not core.membership.members:
             return
         term = core.term + random.choice((1, 1, 2, 5))
@@ -63,7 +63,7 @@ class NonMemberFaults:
 
     def _pretend(self, process: Process, random: Random) -> None:
         """Claim leadership of a term whose leader is not elected yet, or not known here."""
-        core = process.inside.core
+        core = process.internals.core
         if core is not None and core.term and core.membership.members and core.leader_id is None:
             self._send(process, self._envelope(process, random), HeartbeatRequest(core.term, 0, 1))
 
@@ -75,8 +75,8 @@ class NonMemberFaults:
                 self._context.later(self._context.long_span(random), process.clock.enter, self._offend, process, random)
 
     def _offend(self, process: Process, random: Random) -> None:
-        core = process.inside.core
-        if core is None or not core.membership.members or not process.inside.running:
+        core = process.internals.core
+        if core is None or not core.membership.members or not process.internals.running:
             return
         envelope = self._envelope(process, random)
         changes, request = random.choice(list(_offences(process, core, random)))
@@ -127,7 +127,7 @@ class NonMemberFaults:
     def _processes(self) -> list[Process]:
         """Return the nodes that run as members on their own disks."""
         processes = [host.process for host in self._cluster.hosts.values() if host.own_disk is None]
-        return [process for process in processes if process is not None and process.ready and process.inside.core]
+        return [process for process in processes if process is not None and process.ready and process.internals.core]
 
     def _envelope(self, process: Process, random: Random) -> Envelope:
         mine, run_id = process.log_store.identity, RunId(1, random.randbytes(8))

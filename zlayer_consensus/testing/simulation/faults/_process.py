@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import OPERATIONS, Host
 from .._traffic import Traffic
@@ -21,7 +21,7 @@ class ProcessFaults:
     :param working: is notified of clock jumps.
     """
 
-    def __init__(self, context: Context, cluster: Cluster, traffic: Traffic, working: WorkingTime) -> None:
+    def __init__(self, context: Context, cluster: SimulatedCluster, traffic: Traffic, working: WorkingTime) -> None:
         self._context = context
         self._cluster = cluster
         self._traffic = traffic

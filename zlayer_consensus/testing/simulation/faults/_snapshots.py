@@ -9,7 +9,7 @@ from random import Random
 from twisted.internet.defer import Deferred, succeed
 
 from ..._memory_network import MemoryNetwork
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import Host, Process
 from .._quorums import Quorums
@@ -28,7 +28,7 @@ class SnapshotFaults:
     def __init__(
         self,
         context: Context,
-        cluster: Cluster,
+        cluster: SimulatedCluster,
         network: MemoryNetwork,
         quorums: Quorums,
         processes: ProcessFaults,
@@ -105,7 +105,7 @@ class SnapshotFaults:
 
         def arm(host: Host) -> None:
             def busy() -> bool:
-                return _installing(host) or (host.process is not None and host.process.inside.receiving)
+                return _installing(host) or (host.process is not None and host.process.internals.receiving)
 
             host.watch(busy, random.randint(1, _INSTALL_OPERATIONS), lambda *_: fire(host))
 
@@ -127,7 +127,7 @@ class SnapshotFaults:
         """Let a leader append many entries while it is cut off, and kill it while or after it truncates them."""
 
         def overtaken(old: Process, _new: Process) -> Deferred[None]:
-            core = old.inside.core
+            core = old.internals.core
             if core is None or not old.alive:
                 return succeed(None)
             last = core.last
@@ -159,7 +159,7 @@ class SnapshotFaults:
             return
         host = random.choice(followers)
         assert host.process is not None
-        core = host.process.inside.core
+        core = host.process.internals.core
 
         then(host)
         self._cut_off_until_behind([host], core.last.index + 1 if core else 0, partial(self._snapshot, purge=True))
@@ -178,7 +178,7 @@ class SnapshotFaults:
         assert old is not None
         others = [host for host in self._cluster.hosts.values() if host.node_id in voters and host is not old.host]
         group = [old.host, *random.sample(others, (len(voters) - 1) // 2 - 1)]
-        self._cut_off_until_behind(group, old.inside.applied, lambda new: then(old, new))
+        self._cut_off_until_behind(group, old.internals.applied, lambda new: then(old, new))
         self._workload.register_sessions(old, count)  # clients wait for responses, so they rarely add enough
 
     def _cut_off_until_behind(self, group: list[Host], index: int, then: Callable[[Process], Deferred[None]]) -> None:
@@ -192,7 +192,7 @@ class SnapshotFaults:
 
         def poll() -> None:
             leader = next((host.process for host in self._cluster.leaders() if host not in group), None)
-            if leader is not None and leader.inside.applied > index:
+            if leader is not None and leader.internals.applied > index:
                 _ = then(leader).addCallback(lambda _: context.later(0.0, self._network.reconnect, pairs))
             elif context.timeline.now < end:
                 context.later(timeout / 20, poll)
@@ -214,4 +214,4 @@ class SnapshotFaults:
 
 
 def _installing(host: Host) -> bool:
-    return host.process is not None and host.process.inside.installing
+    return host.process is not None and host.process.internals.installing

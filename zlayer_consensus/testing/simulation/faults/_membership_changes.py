@@ -8,7 +8,7 @@ from random import Random
 
 from ....raft import Membership
 from ..._memory_network import MemoryNetwork
-from .._cluster import Cluster
+from .._cluster import SimulatedCluster
 from .._context import Context
 from .._host import Host
 from .._quorums import Quorums
@@ -25,7 +25,7 @@ class ChangeFaults:
     def __init__(
         self,
         context: Context,
-        cluster: Cluster,
+        cluster: SimulatedCluster,
         network: MemoryNetwork,
         quorums: Quorums,
         members: MemberFaults,
@@ -71,7 +71,7 @@ class ChangeFaults:
         host, interruption = self._cluster.hosts.get(node_id), self._interruption
         if interruption is None or host is None or host.process is None or self._context.calm:
             return
-        core = host.process.inside.core
+        core = host.process.internals.core
         if core is not None and interruption(host, core.membership):
             self._interruption = None
 

@@ -26,7 +26,7 @@ _REASONS = {
 }
 
 
-class Announcements(Part):
+class EventLog(Part):
     """Logs each event once, and reports the loss of the quorum as a problem."""
 
     def __init__(self, node: NodeContext, core: RaftCore, book: AddressBook, peers: Peers) -> None:

@@ -7,7 +7,7 @@ from ..raft import RaftCore
 from ..storage import Manifest
 
 
-class Inside:
+class NodeInternals:
     """A view of a running node. Only :meth:`age`, :meth:`check_timers` and :meth:`abort` change it.
 
     :param node: the node to inspect.
