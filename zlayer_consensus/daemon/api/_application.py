@@ -92,11 +92,12 @@ class ApplicationCalls:
 
     def _failed(self, code: str, what: str, client: Client, call: object, failure: Failure) -> RequestRefused:
         """Log an exception of the application, and return the error for the client."""
+        assert failure.value is not None
         message = f"{what} {type(call).__qualname__} has failed with {describe(failure.value)}"
         self._failures.log(
-            "A call of client {client} is refused, because {message}",
+            "A call of client {client} is refused, because {problem}",
             client=client.name,
-            message=message,
+            problem=message,
             log_failure=failure,
         )
         return RequestRefused(code, message)
