@@ -1,10 +1,7 @@
 """Seat reservations in SQLite, at version 2. Start it three times, with the arguments 1, 2 and 3."""
 
-import json
 import sys
 from dataclasses import dataclass
-
-from klein import Klein
 
 import zlayer_consensus as zc
 from zlayer_consensus.sqlite import SqliteApplication
@@ -29,6 +26,11 @@ class Hold:
 class Buy:
     seat: str
     customer: str
+
+
+@dataclass(frozen=True)
+class Customer(zc.Query[str | None]):
+    seat: str
 
 
 def customer_column(db):
@@ -56,33 +58,19 @@ def release_seats(db, context):
     db.execute("DELETE FROM seats WHERE held_until <= ?", [context.elapsed_ms])
 
 
-def customer_of(db, seat):
-    row = db.execute(f"SELECT {customer_column(db)} FROM seats WHERE seat = ?", [seat]).fetchone()
+def customer_of(db, query):
+    row = db.execute(f"SELECT {customer_column(db)} FROM seats WHERE seat = ?", [query.seat]).fetchone()
     return row and row[0]
-
-
-def pages(node):
-    app = Klein()
-
-    @app.route("/<seat>/<any(hold, buy):action>/<customer>", methods=["POST"])
-    async def change(request, seat, action, customer):
-        return json.dumps(await node.propose((Hold if action == "hold" else Buy)(seat, customer)))
-
-    @app.route("/<seat>")
-    async def read(request, seat):
-        return json.dumps(await node.read_state(lambda db: customer_of(db, seat)))
-
-    return app.resource()
 
 
 seats = SqliteApplication(
     apply,
     name="seats",
     migrations=MIGRATIONS,
-    types=zc.declare_raft_types(Hold | Buy, str),
+    types=zc.declare_raft_types(Hold | Buy, str, client_commands=Hold | Buy, client_queries=Customer),
+    query=customer_of,
     next_timer=next_expiry,
     on_timer=release_seats,
-    resource=pages,
 )
 
 if __name__ == "__main__":

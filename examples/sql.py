@@ -1,11 +1,8 @@
 """SQLite, the same at every member of a cluster. Start it three times, with the arguments 1, 2 and 3."""
 
-import json
-import sqlite3
 import sys
 from dataclasses import dataclass
-
-from klein import Klein
+from typing import Any
 
 import zlayer_consensus as zc
 from zlayer_consensus.sqlite import SqliteApplication
@@ -25,27 +22,8 @@ def select(db, query):
     return db.execute(query.sql).fetchall()
 
 
-def pages(node):
-    app = Klein()
-
-    @app.route("/", methods=["POST"])
-    async def change(request):
-        return json.dumps(await node.propose(json.load(request.content)), default=bytes.hex)
-
-    @app.route("/", methods=["GET"])
-    async def read(request):
-        sql = request.args[b"sql"][0].decode()
-        return json.dumps(await node.query(Select(sql)), default=bytes.hex)
-
-    @app.handle_errors(KeyError, ValueError, sqlite3.Error)
-    def refuse(request, failure):
-        request.setResponseCode(400)
-        return f'{failure.value}\nPOST statements, such as [["INSERT INTO t VALUES (?)", [1]]], or GET ?sql=SELECT...\n'
-
-    return app.resource()
-
-
-database = SqliteApplication(apply, name="sql", query=select, exceptions_are_results=True, resource=pages)
+TYPES = zc.declare_raft_types(client_commands=Any, client_queries=Select)
+database = SqliteApplication(apply, name="sql", types=TYPES, query=select, exceptions_are_results=True)
 
 if __name__ == "__main__":
     members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -268,18 +269,9 @@ class SqlTests(SynchronousTestCase):
             self.assertRaises(zc.DomainError, self.cluster.propose, [["INSERT INTO t VALUES (?)", [1]], wrong])
         self.assertEqual(self.cluster.propose([["SELECT count(*) FROM t", []]]), [[(0,)]])
 
-    def test_queries_return_json_and_bad_requests_get_400(self) -> None:
-        browser: Any = StubTreq(self.program.pages(self.cluster.node()))
-
-        def request(method: str, path: str, body: bytes = b"") -> Any:
-            responses: list[Any] = []
-            browser.request(method, f"http://sql{path}", data=body).addCallback(responses.append)
-            return self.cluster.wait_until(lambda: browser.flush() or responses)[0]
-
-        self.assertEqual(self.successResultOf(request("GET", "/?sql=SELECT+1,x'00ff'").json()), [[1, "00ff"]])
-        for path in ("/", "/?sql=%ff", "/?sql=CREATE+TABLE+t(id)"):
-            self.assertEqual(request("GET", path).code, 400, path)
-        self.assertEqual(request("POST", "/", b"{").code, 400)
+    def test_query_returns_rows_and_cannot_write(self) -> None:
+        self.assertEqual(self.cluster.query(self.program.Select("SELECT 1, x'00ff'")), [(1, b"\0\xff")])
+        self.assertRaises(sqlite3.Error, self.cluster.query, self.program.Select("CREATE TABLE t (id)"))
 
 
 class SeatsTests(SynchronousTestCase):
@@ -290,6 +282,7 @@ class SeatsTests(SynchronousTestCase):
             name="seats",
             migrations={1: program.MIGRATIONS[1]},
             types=program.seats.types,
+            query=program.customer_of,
             next_timer=program.next_expiry,
             on_timer=program.release_seats,
         )
@@ -305,7 +298,7 @@ class SeatsTests(SynchronousTestCase):
                     self.assertRaises(zc.DomainError, cluster.propose, command("A3", "bert")).reason, reason
                 )
             cluster.skip(601)
-            customers = cluster.read(lambda db: [program.customer_of(db, seat) for seat in ("A1", "A2", "A3")])
+            customers = [cluster.query(program.Customer(seat)) for seat in ("A1", "A2", "A3")]
         self.assertEqual(customers, ["anna", "anna", None])
 
 

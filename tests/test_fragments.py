@@ -64,6 +64,8 @@ class Anything:
     def __getitem__(self, _: object) -> Anything:
         return Anything()
 
+    __or__ = __getitem__
+
     def __iter__(self) -> Iterator[Anything]:
         return iter((Anything(), Anything()))
 

@@ -293,7 +293,7 @@ class OptionsTests(SynchronousTestCase):
             commands = [" ".join(each.split()) for each in re.findall(r"``((?:zconsensus|make) [^`]+)``", text)]
             commands += [line for command, _ in examples(page) for line in command.replace("\\\n", "").splitlines()]
             for command in commands:
-                for arguments in re.findall(r"(?<!chgrp )\bzconsensus ([a-z]+(?=\s|$)[^|>;&)]*)", command):
+                for arguments in re.findall(r"(?<!chgrp )\bzconsensus ([a-z]+(?=\s|$)(?:'[^']*'|[^|>;&)])*)", command):
                     # The help is shown before anything is done, but after unknown commands and options are refused.
                     # In the text, the last option may lack its value.
                     words = shlex.split(arguments.partition(" -- ")[0], comments=True)

@@ -9,10 +9,13 @@ import json
 import math
 import os
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
 from typing import Any, TextIO
+from uuid import UUID
 
 import attrs
 import click
@@ -76,8 +79,10 @@ def plain(value: Any) -> Any:
         if all(isinstance(key, str) for key in value):
             return {key: plain(item) for key, item in value.items()}
         return {"items": [[plain(key), plain(item)] for key, item in value.items()]}
-    if isinstance(value, list | tuple | set | frozenset):
+    if isinstance(value, list | tuple | set | frozenset | deque):
         return [plain(item) for item in value]
+    if isinstance(value, Decimal | UUID | date | time | timedelta):
+        return value.total_seconds() if isinstance(value, timedelta) else str(value)
     kind = type(value)
     if attrs.has(kind):
         names = [field.name for field in attrs.fields(kind)]

@@ -27,6 +27,8 @@ _COMMANDS: Final = {
     "history": ("cluster._keys", "Show or set how many past changes the store keeps."),
     "lease": ("cluster._lease", "Grant, renew, show and revoke leases."),
     "lock": ("cluster._lock", "Run a command while holding a lock."),
+    "propose": ("cluster._calls", "Propose a command of your application."),
+    "query": ("cluster._calls", "Send a query to your application."),
     "backup": ("_backup", "Save a running cluster, or the data of a stopped node, in a file."),
     "restore": ("_restore", "Create a new cluster from backups."),
     "log": ("log._group", "Inspect the log and the snapshots of a node."),

@@ -28,7 +28,8 @@ class ApplicationClient(Generic[Request, Response]):
     Deferred stops waiting, but a command may still be applied.
 
     :param name: the name of the :class:`~zlayer_consensus.Application`. A cluster that runs another one refuses every
-        call with :exc:`~zlayer_consensus.errors.RequestRefused` and the reason ``other_application``.
+        call with :exc:`~zlayer_consensus.errors.RequestRefused` and the reason ``other_application``. ``*`` stands
+        for any application.
     :param types: the application's types, with ``client_commands`` or ``client_queries``.
     :raises ValueError: if the name, an address, the cluster's id or the token is invalid.
     """
@@ -90,7 +91,8 @@ class ApplicationClient(Generic[Request, Response]):
 
         :param linearizable: whether the result has to reflect every command that was acknowledged before this call.
             Otherwise a member uses its own state, which needs no leader.
-        :raises DomainError: if the application's function raised an exception.
+        :raises DomainError: if the application's function raised it. Any other exception of that function is a
+            ``RequestRefused`` with the reason ``query_failed``.
         :raises ConversionError: if the query or its result does not fit the client's or the node's types.
         """
 

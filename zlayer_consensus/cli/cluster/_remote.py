@@ -8,7 +8,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import attrs
 import click
@@ -20,11 +20,13 @@ from twisted.python.failure import Failure
 from zope.interface import provider
 
 from ..._clock import install_monotonic_clock
-from ...client import ConsensusClient
+from ...client import ApplicationClient, ConsensusClient
 from ...client._settings import DEFAULT_ENDPOINT, Settings, find_settings
 from ...errors import (
     ClusterUnreachable,
     ConsensusError,
+    ConversionError,
+    ExitCode,
     MembershipRefused,
     NotLeader,
     OutcomeUnknown,
@@ -35,7 +37,11 @@ from .._exit import CommandFailed
 from .._options import FILE, common_options
 from .._output import Output
 
+if TYPE_CHECKING:
+    from ...types import RaftTypes
+
 _T = TypeVar("_T")
+_Client = TypeVar("_Client", ConsensusClient, ApplicationClient)
 _TIMEOUT = 10.0
 _LONG_TIMEOUT = 300.0
 """The timeout for long operations in seconds, which is also the longest that a node accepts."""
@@ -148,9 +154,17 @@ class Remote(Settings):
 
     def ask_with_reactor(self, action: Callable[[ConsensusClient, Any], Awaitable[_T]]) -> _T:
         """Like :meth:`ask`, but the function gets the reactor, too."""
+        return self._ask(self.client, action)
 
+    def ask_application(self, types: RaftTypes, action: Callable[[ApplicationClient], Awaitable[_T]]) -> _T:
+        """Like :meth:`ask`, with a client of whichever application the cluster runs."""
+        return self._ask(
+            lambda reactor: self._connect(ApplicationClient, reactor, "*", types), lambda client, _: action(client)
+        )
+
+    def _ask(self, connect: Callable[[Any], _Client], action: Callable[[_Client, Any], Awaitable[_T]]) -> _T:
         async def ask(reactor: Any) -> _T:
-            client = self.client(reactor)
+            client = connect(reactor)
             try:
                 return await action(client, reactor)
             finally:
@@ -159,17 +173,23 @@ class Remote(Settings):
         try:
             return run(ask)
         except ConsensusError as error:
-            raise CommandFailed(f"{error}{self._advice(error)}", error.exit_code) from error
+            # Here the value that does not convert is an argument, and not a node's state.
+            code = ExitCode.CONFIGURATION if isinstance(error, ConversionError) else error.exit_code
+            raise CommandFailed(f"{error}{self._advice(error)}", code) from error
 
     def client(self, reactor: Any) -> ConsensusClient:
         """Return a new client.
 
         :raises click.UsageError: if an address is invalid.
         """
+        return self._connect(ConsensusClient, reactor)
+
+    def _connect(self, kind: Callable[..., _T], reactor: Any, *arguments: object) -> _T:
         try:
-            return ConsensusClient(
+            return kind(
                 reactor,
                 self.addresses,
+                *arguments,
                 discover=self.discover,
                 cluster_id=self.cluster_id,
                 tls=self.tls,

@@ -88,7 +88,7 @@ class CallsApi:
         if b"?" in head.target:
             Options(head.target, ())
         wanted, name = head.header(b"x-zlayer-application") or b"", self._handler.name
-        if wanted != name.encode():
+        if wanted not in (name.encode(), b"*"):
             message = f"this client is for the application {text_of(wanted)}, but the cluster runs {name!r}"
             raise ApiError(409, "other_application", message, application=name)
         try:

@@ -1,0 +1,83 @@
+"""Clients of an application that are older or newer than its cluster."""
+
+from __future__ import annotations
+
+from dataclasses import field, make_dataclass
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import zlayer_consensus as zc
+from tests.kits.served_node import served
+from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.daemon.api._application import ApplicationCalls
+from zlayer_consensus.kv import ANYBODY
+from zlayer_consensus.testing import Cluster
+
+
+def release(version: int) -> Any:
+    """Return a counter and its classes. Version 2 adds a field to each, which its results have from a count of 2 on."""
+
+    def declare(name: str, *fields: Any, **options: Any) -> Any:
+        return make_dataclass(name, [*fields, *[("new", bool, field(default=False))] * (version - 1)], **options)
+
+    def total(state: list[None], query: object = None) -> Any:
+        return result(len(state), *[len(state) >= 2] * (version - 1))
+
+    def count(state: list[None], command: object) -> Any:
+        state.append(None)
+        return total(state)
+
+    query_base: Any = zc.Query
+    result = declare("Total", ("count", int))
+    add, get = declare("Add"), declare("Get", bases=(query_base[result],))
+    types = zc.declare_raft_types(add, result, client_commands=add, client_queries=get)
+    counter: Any = zc.Application([], count, types=types, query=total, version=version)
+    return SimpleNamespace(Add=add, Get=get, types=types, application=counter)
+
+
+OLD, NEW = release(1), release(2)
+
+
+def call(address: str, own: Any, value: Any) -> Any:
+    """Send a command or a query from a client with the types of a release."""
+    reactor = private_reactor()
+
+    async def send() -> Any:
+        client = ApplicationClient(reactor, [address], "app", own.types)
+        try:
+            return await (client.query(value) if isinstance(value, zc.Query) else client.propose(value))
+        finally:
+            await client.close()
+
+    return reactor.call(send)
+
+
+def test_older_client_learns_that_a_command_with_an_unknown_result_was_applied() -> None:
+    with served(NEW.application) as address:
+        assert call(address, OLD, OLD.Add()).count == call(address, OLD, OLD.Get()).count == 1
+        with pytest.raises(zc.ResultUnavailable, match="unknown field 'new'"):
+            call(address, OLD, OLD.Add())
+        with pytest.raises(zc.ConversionError, match="unknown field 'new'"):
+            call(address, OLD, OLD.Get())
+        assert call(address, NEW, NEW.Get()).count == 2
+
+
+def test_newer_client_is_refused_only_what_the_node_does_not_know() -> None:
+    with served(OLD.application) as address:
+        for value in (NEW.Add(new=True), NEW.Get(new=True)):
+            with pytest.raises(zc.ConversionError, match="unknown field 'new'"):
+                call(address, NEW, value)
+        assert call(address, NEW, NEW.Add()).count == call(address, NEW, NEW.Get()).count == 1
+
+
+def test_upgraded_node_answers_a_new_query_at_once_but_refuses_a_new_command() -> None:
+    with Cluster(OLD.application) as cluster:
+        cluster.restart(1, NEW.application)
+        calls = ApplicationCalls(cluster.node(1), NEW.application)
+        assert cluster.wait(calls.query(ANYBODY, NEW.types.client_query_codec.encode(NEW.Get(new=True)), timeout=5))
+        command = NEW.types.client_command_codec.encode(NEW.Add(new=True))
+        with pytest.raises(zc.CommandTooNew):
+            cluster.wait(calls.propose(ANYBODY, command, session=0, sequence=0, timeout=5))
