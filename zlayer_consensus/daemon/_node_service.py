@@ -31,6 +31,7 @@ from ..node import ConsensusNode, InitialMember
 from ..storage import RealFileSystem, ThreadExecutor
 from ..storage.log.identity import read_identity
 from ..types import Request, Response, State
+from ..web import LimitedSite
 from ._assembly import Recovering, build_node, client_root, client_site, initial_members, make_stores
 from ._backups import ScheduledBackups
 from ._client_address import check_client_address
@@ -120,10 +121,12 @@ class OwnedProcess(NamedTuple):
 
     :param descriptors: how many file descriptors it may use.
     :param collector_stats: the statistics of the garbage collector, for the status and the metrics.
+    :param sites: the node adds its clients' site, so that the process can tell why its memory grows.
     """
 
     descriptors: int
     collector_stats: CollectorStats
+    sites: list[LimitedSite]
 
 
 class NodeService(Service, Generic[Request, Response, State]):
@@ -166,6 +169,8 @@ class NodeService(Service, Generic[Request, Response, State]):
         if config.client_endpoint:
             site = client_site(config, reactor, limits.clients, turns, errors)
             self._listener = SiteListener(reactor, "listen.client", config.client_endpoint, site, config.client_tls)
+            if owned is not None:
+                owned.sites.append(site)
         self._backups: ScheduledBackups | None = None
         if config.backup is not None:
             executor = ThreadExecutor(reactor, "backups")

@@ -48,7 +48,7 @@ class ProcessService(MultiService):
         self._reactor = reactor
         self._process = process
         self._twistd = twistd
-        self._owned = OwnedProcess(raise_descriptor_limit(reactor), CollectorStats())
+        self._owned = OwnedProcess(raise_descriptor_limit(reactor), CollectorStats(), [])
         self._service = NodeService(config, application, reactor, self._owned)
         self._service.setServiceParent(self)
         _ = self._service.when_stopped().addCallback(self._exit)
@@ -85,7 +85,8 @@ class ProcessService(MultiService):
         super().startService()
 
     def _connections(self) -> int:
-        return len(self._reactor.getReaders())
+        """Count a call of gRPC as a connection: it has as many objects, and a client can open thousands."""
+        return len(self._reactor.getReaders()) + sum(site.calls for site in self._owned.sites)
 
     def _exit(self, error: BaseException | None) -> None:
         if error is not None:

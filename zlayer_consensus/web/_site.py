@@ -138,6 +138,8 @@ class LimitedSite(Site):
         self.refusals = RefusalLog(_log, reactor.seconds)
         self.requests: dict[tuple[str, ...], Histogram] = {}
         """How long requests took, by label and outcome: ``ok``, ``refused`` or ``failed``."""
+        self.calls = 0
+        """The number of gRPC calls in progress."""
         self.received = 0
         """Bytes that clients have sent."""
         self.sent = 0

@@ -67,6 +67,7 @@ class Http2Case(EtcdCase):
     def assert_nothing_is_held(self) -> None:
         self.run_for(0.01)
         self.assertEqual((self.site.admission.free_slots(Kind.DATA), self.site.admission.kept), (self.free, 0))
+        self.assertEqual(self.site.calls, 0)
 
     def logged(self, text: str) -> int:
         return sum(text in line for line in self.lines)
@@ -154,6 +155,7 @@ class CallTests(Http2Case):
         self.client.takes_turns = False
         self.client.call("/t/Wait", b"").reset()
         self.assertEqual(self.site.admission.free_slots(Kind.DATA), self.free - 1)
+        self.assertEqual(self.site.calls, 1)
         self.assert_nothing_is_held()
 
     def test_incomplete_message_times_out_but_a_silent_stream_does_not(self) -> None:

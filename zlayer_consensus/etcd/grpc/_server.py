@@ -112,6 +112,7 @@ class GrpcServer:
             return
         call = Call(connection, stream_id, head, principal, route)
         connection.add(stream_id, call)
+        self._site.calls += 1
         unfollow = self._host.follow(head, principal, call.revoke)
         call.task = task = Deferred.fromCoroutine(_run(call, method))
         _ = task.addErrback(principal.log_forbidden).addBoth(self._call_ended, call, unfollow)
@@ -121,6 +122,7 @@ class GrpcServer:
     def _call_ended(self, failure: Failure | None, call: Call, unfollow: Callable[[], object]) -> None:
         unfollow()
         call.release()
+        self._site.calls -= 1
         if failure is None:
             call.finish(Code.OK)
         elif isinstance(failure.value, GrpcError):
