@@ -23,6 +23,7 @@ from typing import Any, get_args
 from unittest import mock
 from zlib import crc32
 
+import msgspec
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
@@ -35,6 +36,7 @@ from zope.interface import implementer
 from tests.daemon.test_config import BOOTSTRAP, JOIN, parse
 from tests.kits.backups import Directory, real_snapshot
 from tests.kits.disasters import back_up_directory
+from tests.kits.etcd_messages import RPCS
 from tests.kits.fake_node import FakeNode
 from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
@@ -57,6 +59,7 @@ from zlayer_consensus.errors import (
 )
 from zlayer_consensus.etcd import json as etcd_json
 from zlayer_consensus.etcd import requests
+from zlayer_consensus.etcd.grpc import GrpcError, _protobuf
 from zlayer_consensus.kv import (
     Command,
     Compact,
@@ -318,6 +321,23 @@ def _etcd_body(data: bytes) -> None:
             kv.validate(watch)
 
 
+def _etcd_messages() -> list[bytes]:
+    txn = msgspec.to_builtins(etcd_json.decode(requests.TxnRequest, _ETCD_TXN), builtin_types=(bytes,))
+    watch = {"create_request": {"key": b"k", "start_revision": 2, "filters": [0, 1]}}
+    return [RPCS["Txn"].encode(txn), RPCS["Watch"].encode(watch), RPCS["Authenticate"].encode({"name": "a"})]
+
+
+def _etcd_message(data: bytes) -> None:
+    """The same for the messages of gRPC."""
+    for rpc in RPCS.values():
+        with suppress(GrpcError, errors.RequestRefused, errors.DomainError):
+            request = _protobuf.decode(rpc.request, data)
+            if isinstance(request, requests.RangeRequest | requests.CommandRequest):
+                assert kv.decode(kv.encode(request.translate())) == request.translate()
+            elif create := getattr(request, "create_request", None):
+                kv.validate(create.translate(1.0))
+
+
 def _client_requests() -> list[bytes]:
     json = b"Content-Type: application/json\r\n"
     bodies = {
@@ -574,6 +594,7 @@ TARGETS = {
     "command": Target(_command, lambda: [encode(command) for command in _COMMANDS], 0),
     "config": Target(_config, _configs),
     "etcd-body": Target(_etcd_body, lambda: _ETCD_BODIES),
+    "etcd-message": Target(_etcd_message, _etcd_messages),
     "forwarded-error": Target(_forwarded_error, _forwarded_errors),
     "function-state": Target(_function_state, _function_states),
     "http2": Target(serve_http2, http2_seeds, runs=2000),

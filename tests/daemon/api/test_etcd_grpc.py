@@ -111,9 +111,14 @@ class KeyTests(GrpcCase):
 
     def test_a_write_is_held_through_an_election(self) -> None:
         self.cluster.isolate(self.lead)
-        self.until(lambda: self.node.leader_id != self.lead.node_id)
+        self.cluster.isolate(self.node)
+        self.until(lambda: self.node.leader_id is None)
         self.headers = {"grpc-timeout": "99999999H"}
-        self.assertEqual(self.rpc("Put", key=b"a")["header"]["revision"], 2)
+        call = self.start("Put", key=b"a")
+        self.wait(0.1)
+        self.assertIsNone(call.status)
+        self.cluster.network.heal()
+        self.assertEqual(self.finish(call), (0, ""))
 
     def test_invalid_requests_get_the_codes_and_texts_of_etcd(self) -> None:
         operations: list[Any] = [{"request_txn": {}}] * (MAX_TXN_TOTAL + 1)
