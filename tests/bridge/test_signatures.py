@@ -12,6 +12,7 @@ ADMINISTRATION = {
     *("at", "backup", "check_writes", "cluster", "snapshot", "status", "transfer"),
 }
 CLASSES: dict[str, tuple[type, set[str]]] = {
+    "ApplicationClient": (client.ApplicationClient, set()),
     "Client": (client.ConsensusClient, ADMINISTRATION),
     "WatchStream": (client.WatchStream, set()),
     "Lease": (client.Lease, set()),

@@ -57,7 +57,7 @@ class BaseClient(PerProcess[ConsensusClient]):
         super().__init__(
             partial(
                 ConsensusClient,
-                addresses=_reusable(addresses),
+                addresses=copy_addresses(addresses),
                 discover=discover,
                 cluster_id=cluster_id,
                 tls=tls,
@@ -68,7 +68,7 @@ class BaseClient(PerProcess[ConsensusClient]):
         )
 
 
-def _reusable(addresses: Iterable[str] | None) -> Iterable[str] | None:
+def copy_addresses(addresses: Iterable[str] | None) -> Iterable[str] | None:
     """Copy the addresses, which a forked child needs again. A string is left for the client to refuse."""
     return addresses if addresses is None or isinstance(addresses, str) else tuple(addresses)
 

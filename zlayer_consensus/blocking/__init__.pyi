@@ -1,5 +1,6 @@
 """The public names. Each is loaded when it is first used."""
 
+from ._application import ApplicationClient as ApplicationClient
 from ._client import Client as Client
 from ._client import Election as Election
 from ._client import Lease as Lease

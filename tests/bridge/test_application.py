@@ -1,0 +1,48 @@
+"""The clients of an application, with a real node. mypy checks the types that are asserted here."""
+
+import asyncio
+from dataclasses import dataclass
+from typing import assert_type
+
+import pytest
+
+from tests.kits.served_node import served
+from zlayer_consensus import Application, ApplyContext, DomainError, Query, aio, blocking, declare_raft_types
+
+
+@dataclass
+class Add:
+    items: list[str]
+
+
+@dataclass
+class Items(Query[list[str]]):
+    pass
+
+
+def add(state: list[str], command: Add, context: ApplyContext) -> int:
+    if not command.items:
+        raise DomainError("empty")
+    state += command.items
+    return len(state)
+
+
+TYPES = declare_raft_types(Add, int, client_commands=Add, client_queries=Items)
+
+
+def test_commands_and_queries_are_sent_as_they_were_at_the_call() -> None:
+    async def main() -> None:
+        async with aio.ApplicationClient([address], "list", TYPES, timeout=60) as client:
+            command = Add(["b"])
+            proposing = asyncio.create_task(client.propose(command))
+            command.items.append("too late")
+            assert assert_type(await proposing, int) == 2
+            assert assert_type(await client.query(Items()), list[str]) == ["a", "b"]
+
+    application = Application(list[str](), add, types=TYPES, name="list", query=lambda state, _: state)
+    with served(application) as address, blocking.ApplicationClient([address], "list", TYPES, timeout=60) as client:
+        assert assert_type(client.propose(Add(["a"])), int) == 1
+        asyncio.run(main())
+        assert assert_type(client.query(Items()), list[str]) == ["a", "b"]
+        with pytest.raises(DomainError, match="empty"):
+            client.propose(Add([]))
