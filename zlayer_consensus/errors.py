@@ -363,7 +363,7 @@ class DomainError(ConsensusError):
 
 
 class CommandRefused(DomainError):
-    """The leader's ``check_command`` function refused the command, which did not get into the log.
+    """``check_command`` or ``check_client`` refused the command, which did not get into the log.
 
     It has the attributes of the :class:`DomainError` that the function raised. It is not a result of the command: an
     earlier attempt with an unknown outcome may still be applied.
