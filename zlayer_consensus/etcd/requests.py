@@ -234,17 +234,6 @@ class CompactionRequest(Struct):
         return kv.Compact(max(1, self.revision))
 
 
-class HistoryRequest(Struct):
-    """Set the limits of the history. etcd does not have this request."""
-
-    changes: int = 0
-    size: int = 0
-
-    def translate(self) -> kv.ResizeHistory:
-        """Return the store's command."""
-        return kv.ResizeHistory(self.changes, self.size)
-
-
 # Leases
 
 
@@ -295,7 +284,6 @@ CommandRequest = (
     | DeleteRangeRequest
     | TxnRequest
     | CompactionRequest
-    | HistoryRequest
     | LeaseGrantRequest
     | LeaseKeepAliveRequest
     | LeaseRevokeRequest

@@ -90,14 +90,6 @@ class TxnResponse(Response):
     responses: list[_ResponseOp]
 
 
-class HistoryResponse(Response):
-    """The limits of the history."""
-
-    changes: int
-    size: int
-    compact_revision: int
-
-
 def _key_value(pair: kv.KeyValue) -> _KeyValue:
     key, value, create_revision, mod_revision, version, lease = pair
     return {
@@ -139,11 +131,6 @@ def _operation(result: kv.OperationResult) -> _ResponseOp:
     if isinstance(result, kv.DeleteResult):
         return {"response_delete_range": of_delete(header, result)}
     return {"response_txn": of_txn({}, result)}
-
-
-def of_history(header: Header, result: kv.HistoryResult) -> HistoryResponse:
-    """Return the response to a change of the history's limits."""
-    return {"header": header, "changes": result.changes, "size": result.size, "compact_revision": result.compacted}
 
 
 def header_only(header: Header, _result: object) -> Response:

@@ -174,7 +174,7 @@ class EveryRouteTests(AccessCase):
     def test_users_do_not_administer(self) -> None:
         self.add("user", read=ALL, write=ALL)
         for method, path in self.routes():
-            ours = "/members/" in path or path in ("/v1/transfer", "/v1/snapshot", "/v3/kv/history")
+            ours = "/members/" in path or path in ("/v1/transfer", "/v1/snapshot")
             if ours or (method, path) == ("POST", "/v1/members"):
                 answer = self.ask(method, path, "user")
                 self.assertEqual(answer.code, 403, (method, path))

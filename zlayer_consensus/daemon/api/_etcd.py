@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 from ...admission import Kind, Turns
 from ...errors import ConsensusError, DomainError, Overloaded
 from ...etcd import json, requests, responses
-from ...kv import Changes, KeyValue, KeyValueService, PutResult, Range, RangeResult, Right, TxnResult, Watch, Watcher
+from ...kv import Changes, KeyValue, KeyValueService, Range, RangeResult, Right, Watch, Watcher
 from ...node import Applied, ConsensusNode
 from ...web import Head, HttpResponse, Response
 from ._access import Gate, Policy, Principal
@@ -74,10 +74,6 @@ class EtcdApi:
     def _compact(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.CompactionRequest, responses.header_only)
 
-    @v3("kv/history", ADMINISTER)
-    def _resize_history(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
-        return self._execute(head, principal, body, requests.HistoryRequest, responses.of_history)
-
     @v3("lease/grant", _LEASE)
     def _grant(self, head: Head, principal: Principal, body: bytes) -> Deferred[HttpResponse]:
         return self._execute(head, principal, body, requests.LeaseGrantRequest, responses.of_lease)
@@ -109,8 +105,6 @@ class EtcdApi:
 
         def respond(applied: Applied[Any]) -> HttpResponse:
             response = response_of(self._responder.header(applied.result.revision), applied.result)
-            if wants_native(head):
-                _extend(response, applied.result)
             return HttpResponse(200, JSON_HEADERS, encode(response))
 
         executing = self._store.execute(principal.client, json.decode(kind, body).translate(), **write_options(head))
@@ -280,14 +274,3 @@ def _first_error(failure: Failure) -> Failure:
 
 def _response(response: Mapping[str, object]) -> HttpResponse:
     return HttpResponse(200, JSON_HEADERS, json.encode(response))
-
-
-def _extend(response: Any, result: object) -> None:
-    """Add the fields that etcd does not have."""
-    if isinstance(result, PutResult):
-        response.update(create_revision=result.create_revision, version=result.version)
-    elif isinstance(result, TxnResult):
-        for operation, each in zip(response["responses"], result.results, strict=True):
-            _extend(next(iter(operation.values())), each)
-    else:
-        response["deleted"] = getattr(result, "deleted", 0)
