@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Collection
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import attrs
@@ -117,11 +116,6 @@ class Client:
         """Make a write, once, however often it has to be sent and to whom."""
         self.sequence += 1
         return await self.insist(method, path, body, {**headers, **self.headers()})
-
-    async def post(self, path: str, value: Any) -> Answer:
-        """Make a write that is JSON."""
-        headers = {"Content-Type": "application/json", "X-ZLayer-Errors": "native"}
-        return await self.write("POST", path, json.dumps(value).encode(), **headers)
 
     async def put(self, register: Register, size: int = 100) -> None:
         """Set a key to its next content."""

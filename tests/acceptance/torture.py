@@ -1,10 +1,11 @@
 """Nodes are killed, frozen, stopped, restarted, added and removed at random, and leadership is handed around.
 
-Clients work meanwhile. Every key has one writer, which counts it up within a session. So each linearizable read has a
-least value that it may show, the last that was acknowledged or shown to anybody before the read was asked for, and a
-greatest, the last that was sent; and a key's version says whether a write was ever doubled. Pairs of keys are written
-in transactions, and must be equal in every range. All statuses together must show one leader per term, and one content
-per index.
+Clients work meanwhile. The writers and some readers share one ``ConsensusClient``, which batches their calls. The other
+readers ask any node directly. Every key has one writer, which counts it up. So each linearizable read has a least value
+that it may show, the last that was acknowledged or shown to anybody before the read was asked for, and a greatest, the
+last that was sent; and a key's version says whether a write was ever doubled. Pairs of keys are written in
+transactions, and must be equal in every range. All statuses together must show one leader per term, and one content per
+index.
 
 ``python -m tests.acceptance.torture --seconds 120 --seed 1``
 
@@ -17,15 +18,17 @@ import argparse
 import os
 import sys
 import time
-from base64 import b64decode, b64encode
+from base64 import b64decode
 from collections import Counter
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from functools import partial
 from typing import Any
 
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
+from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon.config._tables import TRANSPORTS
 from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus.kv import Put
 
 from ._clients import AGAIN, Client, Register, content, number_in
 from ._members import Members
@@ -78,15 +81,18 @@ class Torture:
         scene = self._scene
         await scene.start(len(self._members.ids))
         self._last_ack = time.monotonic()
+        client = scene.cluster.client()
         await together(
             [
                 self._suffer(),
                 self._look(),
-                *map(self._write, self._keys),
-                *map(self._write_pairs, self._pairs),
+                *(self._write(client, each) for each in self._keys),
+                *(self._write_pairs(client, each) for each in self._pairs),
+                *(self._read_in_batches(client) for _ in range(self._readers)),
                 *(self._read() for _ in range(self._readers)),
             ]
         )
+        await client.close()
         await scene.cluster.wait_ready(self._members.ids, timeout=PATIENCE)
         registers = [register for keys in (*self._keys, *self._pairs) for register in keys]
         for node_id in scene.running:
@@ -102,40 +108,45 @@ class Torture:
 
     # Clients.
 
-    def _acknowledged(self) -> None:
+    def _acknowledged(self, registers: Sequence[Register], results: Sequence[Any]) -> None:
+        for register, result in zip(registers, results, strict=True):
+            if result.version != register.issued:
+                raise Violation(f"{register.key} was set to {register.issued}, and has the version {result.version}")
+            register.acknowledged = register.issued
         now = time.monotonic()
         self._longest = max(self._longest, now - self._last_ack)
         self._last_ack = now
         self._done["write"] += 1
 
     def _size(self) -> int:
-        return self._scene.random.choice([50, 500, 5_000, 20_000])
+        return self._scene.random.choice([50, 500, 5_000, 20_000, 70_000])
 
-    async def _write(self, registers: list[Register]) -> None:
-        client = Client(self._scene, patience=3)
-        await client.open()
+    async def _write(self, client: ConsensusClient, registers: list[Register]) -> None:
         while not self._scene.over:
-            await client.put(self._scene.random.choice(registers), self._size())
-            self._acknowledged()
-        self._done["write again"] += client.retries
+            register = self._scene.random.choice(registers)
+            put = self._next_put(register, self._size())
+            self._acknowledged([register], [await client.execute(put, timeout=PATIENCE)])
 
-    async def _write_pairs(self, pair: tuple[Register, Register]) -> None:
-        client = Client(self._scene, patience=3)
-        await client.open()
+    async def _write_pairs(self, client: ConsensusClient, pair: tuple[Register, Register]) -> None:
         while not self._scene.over:
-            puts, size = [], self._size()
-            for register in pair:
-                register.issued += 1
-                value = content(register.key, register.issued, size)
-                puts.append({"request_put": {"key": _text(register.key.encode()), "value": _text(value)}})
-            answer = await client.post("/v3/kv/txn", {"success": puts})
-            versions = [int(each["response_put"]["version"]) for each in answer.value["responses"]]
-            if versions != [register.issued for register in pair]:
-                raise Violation(f"{pair[0].key} and its other were set to {pair[0].issued}, and are {versions}")
-            for register in pair:
-                register.acknowledged = register.issued
-            self._acknowledged()
-        self._done["write again"] += client.retries
+            size = self._size()
+            result = await client.txn(success=[self._next_put(each, size) for each in pair], timeout=PATIENCE)
+            self._acknowledged(pair, result.results)
+
+    def _next_put(self, register: Register, size: int) -> Put:
+        register.issued += 1
+        return Put(register.key.encode(), content(register.key, register.issued, size))
+
+    async def _read_in_batches(self, client: ConsensusClient) -> None:
+        scene = self._scene
+        while not scene.over:
+            register = scene.random.choice(scene.random.choice(self._keys))
+            floor = register.floor
+            found = await client.get(register.key, timeout=PATIENCE)
+            value, version = (found.value, found.version) if found else (b"0", 0)
+            register.judge(number_in(value), version, value, floor, "ConsensusClient")
+            self._done["read in a batch"] += 1
+            await scene.sleep(0.02)
 
     async def _read(self) -> None:
         scene, client = self._scene, Client(self._scene)
@@ -301,10 +312,6 @@ class Torture:
 
     def _tell(self, text: str) -> None:
         self._scene.say(f"{text} (term {self._scene.watch.terms}, {self._done['write']} writes)")
-
-
-def _text(value: bytes) -> str:
-    return b64encode(value).decode()
 
 
 def main() -> int:
