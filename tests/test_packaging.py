@@ -109,7 +109,7 @@ class LoadingTests(SynchronousTestCase):
         )
         loaded = set(printed.splitlines()[-1].split())
         self.assertIn("client", loaded)
-        light = {"cli", "client", "errors", "kv", "status", "tls", "web"}  # the types of kv, but not its state machine
+        light = {"cli", "client", "errors", "kv", "status", "tls", "types", "web"}  # of kv, not the state machine
         self.assertEqual({name for name in loaded if name[0] != "_"} - light, set())
 
     def test_no_command_loads_what_only_a_running_node_needs(self) -> None:

@@ -42,6 +42,7 @@ from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
 from zlayer_consensus import errors, kv
+from zlayer_consensus._encoding._calls import Call, CallKind, decode_calls, encode_calls, take_frames
 from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus.admission import Turns
 from zlayer_consensus.daemon._assembly import client_site
@@ -338,6 +339,31 @@ def _etcd_message(data: bytes) -> None:
                 kv.validate(create.translate(1.0))
 
 
+def _batches() -> list[bytes]:
+    commands = [Call(CallKind.COMMAND, encode(command), 1000, 0, 0) for command in _COMMANDS]
+    queries = [Call(kind, encode(Range(b"a", b"z")), 1000, 0, 0) for kind in (CallKind.QUERY, CallKind.STALE_QUERY)]
+    queries.append(Call(CallKind.QUERY, b"\0a", 1000, 0, 0))
+    return [encode_calls(each) for each in (commands + queries, queries, [commands[0]._replace(session=1, sequence=1)])]
+
+
+def _calls(data: bytes) -> None:
+    """A body is refused as a whole, or each of its calls gets one reply, which is never an internal error."""
+    clock, wire = Clock(), StringTransport()
+    site = limited_site(Resource(), limits=SiteLimits(), reactor=clock)
+    _serve_clients(site, clock)
+    channel = site.buildProtocol(None)
+    channel.makeConnection(wire)
+    head = b"POST /v1/calls HTTP/1.0\r\nContent-Type: application/cbor\r\nX-ZLayer-Application: kv\r\n"
+    channel.dataReceived(b"%bContent-Length: %d\r\n\r\n%b" % (head, len(data), data))
+    clock.pump([0.1] * 10)
+    status, body = int(wire.value().split()[1]), wire.value().partition(b"\r\n\r\n")[2]
+    assert status in (200, 400), status
+    if status == 200:
+        replies = take_frames(bytearray(body))
+        assert sorted(each.position for each in replies) == list(range(len(decode_calls(data)))), replies
+        assert all(each.status < 500 for each in replies), replies
+
+
 def _client_requests() -> list[bytes]:
     json = b"Content-Type: application/json\r\n"
     bodies = {
@@ -590,6 +616,7 @@ def _configs() -> list[bytes]:
 TARGETS = {
     "answer": Target(_answer, _answers, 2),
     "backup": Target(_backup, lambda: [real_snapshot().file(), back_up_directory(Directory(1, (1, 4)).disk, "/log")]),
+    "calls": Target(_calls, _batches, 0, runs=2000),
     "client-http": Target(_http("client", _serve_clients), _client_requests, runs=2000),
     "command": Target(_command, lambda: [encode(command) for command in _COMMANDS], 0),
     "config": Target(_config, _configs),

@@ -129,15 +129,16 @@ class EtcdCase(SynchronousTestCase):
         clock, errors = self.cluster.clock, ErrorResponses(node)
         turns = Turns(clock)
         store = self.stores[node.node_id] = KeyValueService(node, turns)
-        components = Components(errors=errors, store=store)
+        site = None if self.mounted else client_site(parse(BOOTSTRAP), clock, self.connections, turns, errors)
+        components = Components(errors=errors, store=store, site=site)
         root = client_resource(node, node.machine, clock, components, clients=self.clients, turns=turns)
-        if self.mounted:
+        if site is None:
             host: Any = Resource()
             host.putChild(b"store", MountedResource(root, errors))
             self.sites[node.node_id] = Site(host, reactor=clock)
         else:
-            self.sites[node.node_id] = client_site(parse(BOOTSTRAP), clock, self.connections, turns, errors)
-            root.serve_at(self.sites[node.node_id])
+            self.sites[node.node_id] = site
+            root.serve_at(site)
 
     def send(
         self, path: str, body: Any = b"", headers: dict[str, str] | None = None, node: ConsensusNode | None = None

@@ -15,7 +15,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
 from ..kv import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch, encode
-from ..kv._commands import APPLICATION_NAME, load_result
+from ..kv._commands import APPLICATION_NAME, encode_query, load_result
 from ..status import ClusterStatus, LogPosition, Membership, Status
 from ..tls import ClientTls
 from ._backend import SILENCE_TIMEOUT, OpenWatch
@@ -108,7 +108,7 @@ class ConsensusClient(KeyValueClient):
         return load_result((await self._calls.propose(encode(command), timeout)).body)
 
     async def _range(self, request: Range, stale: bool, timeout: float) -> RangeResult:
-        response = await self._calls.query(encode(request), timeout, not stale)
+        response = await self._calls.query(encode_query(request), timeout, not stale)
         results = [cast("RangeResult", load_result(each)) for each in (*response.parts, response.body)]
         if not response.parts:
             return results[0]

@@ -6,14 +6,14 @@ from collections.abc import Awaitable, Callable
 
 from ..errors import DomainError, RequestRefused
 from ..node import Applied
-from ._commands import APPLICATION_NAME, AsClient, decode, dump_result
-from ._model import Command, Range, RangeResult
+from ._commands import APPLICATION_NAME, AsClient, decode, decode_query, dump_result
+from ._model import RangeResult
 from ._rights import Client
 from ._service import KeyValueService
 
 
 class KeyValueCalls:
-    """Translates calls to the service. Commands are those of :func:`encode`, and the only query is a :class:`Range`."""
+    """Translates calls to the service. The data is that of ``encode`` and ``encode_query``."""
 
     name = APPLICATION_NAME
 
@@ -24,7 +24,12 @@ class KeyValueCalls:
         self, client: Client, data: bytes, *, session: int, sequence: int, timeout: float
     ) -> Applied[bytes]:
         """Execute a command, and return its encoded result."""
-        command = _decode(data)
+        try:
+            command = decode(data)
+        except DomainError as error:  # the client would take that for the result of an applied command
+            raise RequestRefused(error.reason, error.message, error.details) from None
+        if isinstance(command, AsClient):
+            raise RequestRefused("invalid_command", "a client cannot send a command in the name of a client")
         applied = await self._service.execute(client, command, session=session, sequence=sequence, timeout=timeout)
         return Applied(applied.index, dump_result(applied.result))
 
@@ -32,24 +37,12 @@ class KeyValueCalls:
         self, client: Client, data: bytes, *, timeout: float, on_part: Callable[[bytes], Awaitable[object]]
     ) -> bytes:
         """Read a range of this node's state, and return the encoded result with the keys after the last part."""
-        request, service = _decode(data), self._service
-        if not isinstance(request, Range):
-            raise RequestRefused("invalid_command", "the only query of the key-value store is a range")
+        request, service = decode_query(data), self._service
         await service.catch_up(timeout)
-        if request == Range(request.key):
-            kv, revision, _ = await service.get(client, request.key, stale=True, timeout=timeout)
+        if isinstance(request, bytes):
+            kv, revision, _ = await service.get(client, request, stale=True, timeout=timeout)
             return dump_result(RangeResult(revision, () if kv is None else (kv,)))
         read = await service.range(
             client, request, stale=True, timeout=timeout, on_part=lambda part: on_part(dump_result(part))
         )
         return dump_result(read.result)
-
-
-def _decode(data: bytes) -> Command:
-    try:
-        command = decode(data)
-    except DomainError as error:  # that would be the result of an applied command
-        raise RequestRefused(error.reason, error.message, error.details) from None
-    if isinstance(command, AsClient):
-        raise RequestRefused("invalid_command", "a client cannot send a command in the name of a client")
-    return command

@@ -30,6 +30,7 @@ from ._model import (
     LeaseResult,
     Put,
     PutResult,
+    Range,
     RangeResult,
     Result,
     Revoke,
@@ -43,6 +44,7 @@ from ._validation import validate
 APPLICATION_NAME: Final = "kv"
 PUT, DELETE, RANGE, TXN, COMPACT, LEASE, HISTORY = 1, 2, 3, 4, 5, 6, 7
 """The first item of a result, which names its kind."""
+_GET: Final = b"\0"
 _COMPACT_PUT: Final = 1
 _DECLARED: Final = 2
 _PUT_HEAD: Final = struct.Struct("<BxH")
@@ -120,6 +122,22 @@ def _parse(data: bytes) -> Command | AsClient | None:
             command: Command | AsClient = _declared().decode_request(data[1:])
             return command
     return None
+
+
+def encode_query(request: Range) -> bytes:
+    """Encode a valid range for a call. The read of one key without options is the most frequent, so it is compact."""
+    return _GET + request.key if request == Range(request.key) else encode(request)
+
+
+def decode_query(data: bytes) -> bytes | Range:
+    """Decode the output of :func:`encode_query`. Of the compact form, return only the key, which may be invalid.
+
+    :raises DomainError: as :func:`decode` does.
+    """
+    request = data[1:] if data.startswith(_GET) else decode(data)
+    if not isinstance(request, bytes | Range):
+        raise DomainError("invalid_command", "the only query of the key-value store is a range")
+    return request
 
 
 def decode_result(plain: list[Any]) -> Result:

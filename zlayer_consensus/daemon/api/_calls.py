@@ -124,12 +124,13 @@ class CallsApi:
         replies.add(reply)
 
     async def _execute(self, client: Client, replies: _Replies, position: int, call: Call) -> tuple[int, bytes]:
-        timeout = call.timeout_ms / 1000
+        end = self._clock.seconds() + call.timeout_ms / 1000
         if call.kind is CallKind.QUERY:
             # All queries that wait here continue in the same turn. Their work and their results are paced below.
-            await self._node.ensure_linearizable(timeout)
+            await self._node.ensure_linearizable(call.timeout_ms / 1000)
         if replies.is_full or self._turns.over:
             await self._wait(client, replies)
+        timeout = max(0.001, end - self._clock.seconds())
         if call.kind is CallKind.COMMAND:
             session, sequence = call.session, call.sequence
             return await self._handler.propose(client, call.data, session=session, sequence=sequence, timeout=timeout)

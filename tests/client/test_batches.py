@@ -1,0 +1,169 @@
+"""Calls that share requests: each keeps its own result, error and timeout, and is applied once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred, gatherResults
+
+from tests.kits.store_clients import StoreTestCase
+from zlayer_consensus import kv
+from zlayer_consensus._encoding._calls import Call, decode_calls
+from zlayer_consensus.client._caller import Caller
+from zlayer_consensus.errors import (
+    ClientClosed,
+    DeadlineExceeded,
+    DomainError,
+    OutcomeUnknown,
+    ProposalTooLarge,
+    RequestRefused,
+)
+
+
+class BatchTests(StoreTestCase):
+    over_http = True
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.result(self.client.put(b"first", b""))
+        self.requests: list[list[Call]] = []
+        call = Caller.call
+
+        def record(caller: Caller, url: str, request: Any, *arguments: Any) -> Deferred[Any]:
+            if request.target == "/v1/calls":
+                self.requests.append(decode_calls(request.body))
+            return call(caller, url, request, *arguments)
+
+        self.patch(Caller, "call", record)
+
+    def sizes(self) -> list[int]:
+        return [len(each) for each in self.requests]
+
+    def hold(self, is_held: Callable[[Any], bool]) -> list[Deferred[None]]:
+        """Make the first node propose some commands only once a Deferred in the returned list has been fired."""
+        held: list[Deferred[None]] = []
+        propose = self.home.propose_with_index
+
+        def holding(data: bytes, **options: Any) -> Deferred[Any]:
+            if not is_held(kv.decode(data)):
+                return propose(data, **options)
+            held.append(Deferred())
+            return held[-1].addCallback(lambda _: propose(data, **options))
+
+        self.patch(self.home, "propose_with_index", holding)
+        return held
+
+    def test_single_call_is_sent_at_once_and_those_that_wait_go_together(self) -> None:
+        calls: list[Deferred[Any]] = [self.client.get(b"first")]
+        self.assertEqual(self.sizes(), [1])
+        calls += [self.client.put(b"a", b""), self.client.get(b"none", stale=True), self.client.get(b"a", revision=99)]
+        self.assertEqual(self.error(RequestRefused, calls.pop()).reason, "future_revision")
+        found, put, missing = self.result(gatherResults(calls))
+        self.assertEqual((found.key, put.version, missing, self.sizes()), (b"first", 1, None, [1, 3]))
+
+    def test_callers_that_are_answered_together_stay_together(self) -> None:
+        async def work() -> None:
+            for _ in range(5):
+                await self.client.get(b"first")
+
+        self.result(gatherResults([Deferred.fromCoroutine(work()) for _ in range(20)]))
+        self.assertLessEqual(len(self.requests), 11)
+
+    def test_slow_call_does_not_delay_its_batch_or_later_calls(self) -> None:
+        held = self.hold(lambda command: command.key == b"slow")
+        slow = [self.client.put(b"slow", b""), self.client.put(b"slow", b"")]
+        self.result(self.client.put(b"fast", b""), 0.2)
+        self.assertEqual(self.sizes(), [1, 2])
+        self.result(self.client.get(b"fast"), 0.2)
+        for each in held:
+            each.callback(None)
+        self.assertEqual([each.version for each in self.result(gatherResults(slow))], [1, 2])
+
+    def test_timeout_and_cancellation_end_only_their_own_call(self) -> None:
+        held = self.hold(lambda _: True)
+        first, unsent = self.client.put(b"a", b""), self.client.put(b"unsent", b"")
+        hasty, cancelled, patient = (self.client.put(b"b", b"", timeout=each) for each in (0.5, 10, 10))
+        unsent.cancel()
+        self.wait(0.1)
+        cancelled.cancel()
+        for each in (unsent, cancelled):
+            self.failureResultOf(each, CancelledError)
+        self.error(OutcomeUnknown, hasty, 0.5)
+        for each in held:
+            each.callback(None)
+        self.result(gatherResults([first, patient]), 0.2)
+        self.assertEqual((self.sizes()[:2], self.keys(b"unsent")), ([1, 3], []))
+
+    def test_call_that_expires_in_the_queue_fails_definitely(self) -> None:
+        self.frozen = {self.home.node_id}
+        first, late = self.client.get(b"first"), self.client.put(b"late", b"", timeout=0.002)
+        self.clock.advance(0.003)
+        self.failureResultOf(late, DeadlineExceeded)
+        self.result(first)
+        self.assertEqual(self.keys(b"late"), [])
+
+    def test_large_call_and_keepalive_have_requests_of_their_own(self) -> None:
+        lease = self.result(self.client.lease(2).grant())
+        self.frozen = {self.home.node_id}
+        self.requests.clear()
+        calls = [self.client.put(b"a", bytes(size)) for size in (1, 1, 100_000, 1)]
+        self.assertEqual([len(each.data) > 100_000 for (each,) in self.requests], [False, True])
+        self.wait(0.1)
+        calls += [self.client.get(b"a") for _ in range(1000)]  # type: ignore[misc]
+        self.wait(2.7)
+        self.assertTrue(lease.alive)
+        self.result(gatherResults(calls))
+
+    def test_call_that_is_too_large_fails_alone(self) -> None:
+        calls = [self.client.put(b"a", bytes(size)) for size in (1, 1, 3 << 20, 1)]
+        self.error(ProposalTooLarge, calls.pop(2))
+        self.assertEqual(max(each.version for each in self.result(gatherResults(calls))), 3)
+
+    def test_only_unanswered_calls_are_repeated_with_the_same_session_number_and_bytes(self) -> None:
+        self.delay_results(kv.Delete, 1, count=1)
+        calls: list[Deferred[Any]] = [self.client.get(b"a"), self.client.put(b"a", b""), self.client.delete(b"first")]
+        self.result(calls[1])
+        self.wait(0.1)
+        self.cut()
+        self.assertEqual(self.result(calls[2]).deleted, 1)
+        _, (_, deletion), (repeated,) = self.requests
+        self.assertEqual(repeated._replace(timeout_ms=0), deletion._replace(timeout_ms=0))
+
+    def test_refusal_by_a_check_is_not_taken_for_a_result_with_the_same_reason(self) -> None:
+        def refuse(_node_id: int, _command: bytes) -> None:
+            raise DomainError("key_not_found")
+
+        held = self.hold(lambda _: True)
+        writing = self.client.put(b"a", b"")
+        self.cluster.until(lambda: bool(held))
+        self.cluster.check_command = refuse
+        self.cut()
+        self.assertIn("a repetition ended with", str(self.error(OutcomeUnknown, writing)))
+
+    def test_no_session_has_more_writes_in_progress_than_its_window(self) -> None:
+        held = self.hold(lambda command: command.key == b"slow")
+        slow = self.client.put(b"slow", b"")
+        results = self.result(gatherResults([self.client.put(b"a", b"") for _ in range(600)]), 2)
+        self.assertEqual(sorted(each.version for each in results), list(range(1, 601)))
+        first, *others = (call for request in self.requests for call in request)
+        self.assertEqual(max(each.sequence for each in others if each.session == first.session), first.sequence + 63)
+        held[0].callback(None)
+        self.assertEqual(self.result(slow).version, 1)
+
+    def test_calls_do_not_queue_again_for_a_member_that_was_silent(self) -> None:
+        self.frozen = {self.home.node_id}
+        calls = []
+        for _ in range(100):  # more requests than the client has connections
+            calls.append(self.client.get(b"first"))
+            self.clock.advance(0.006)
+        self.assertEqual(len(self.requests), 64)
+        self.result(gatherResults(calls), 3.5)
+
+    def test_caller_may_close_the_client_while_its_batch_is_answered(self) -> None:
+        self.hold(lambda command: command.key == b"slow")
+        first, slow = self.client.get(b"first"), self.client.put(b"slow", b"")
+        self.result(self.client.put(b"a", b"").addCallback(lambda _: self.client.close()))
+        self.successResultOf(first)
+        self.failureResultOf(slow, OutcomeUnknown)
+        self.failureResultOf(self.client.get(b"a"), ClientClosed)

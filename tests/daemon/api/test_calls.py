@@ -1,0 +1,95 @@
+"""``POST /v1/calls`` on the wire: invalid input, rights, admission, metrics, and clients that do not read."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+import cbor2
+
+from tests.kits.etcd_wire import EtcdCase, Wire
+from zlayer_consensus import kv
+from zlayer_consensus._encoding._calls import PART, RESULT, Reply, decode_error, take_frames
+from zlayer_consensus.admission import Kind
+from zlayer_consensus.kv._commands import load_result
+
+HEADERS = {"Content-Type": "application/cbor", "X-ZLayer-Application": "kv"}
+COMMAND, QUERY, STALE_QUERY = range(3)
+
+
+def call(kind: int, request: Any) -> list[Any]:
+    return [kind, request if isinstance(request, bytes) else kv.encode(request), 5000, 0, 0]
+
+
+def replies_of(wire: Wire) -> list[Reply]:
+    body = b"".join(wire.chunks) if wire.is_chunked else wire.value().partition(b"\r\n\r\n")[2]
+    return sorted(take_frames(bytearray(body)), key=lambda reply: reply.position)
+
+
+def codes_of(wire: Wire) -> list[str]:
+    return ["" if each.status == RESULT else decode_error(each.data)["code"] for each in replies_of(wire)]
+
+
+class CallsTests(EtcdCase):
+    connections: ClassVar[int] = 40
+
+    def batch(self, *calls: list[Any]) -> Wire:
+        return self.ask("/v1/calls", cbor2.dumps(calls), HEADERS)
+
+    def test_invalid_batch_is_refused_as_a_whole(self) -> None:
+        put = call(COMMAND, kv.Put(b"a"))
+        others: list[Any] = [[3, *put[1:]], [*put[:2], 0, 0, 0], [*put[:3], 1, 0], [0, "text", *put[2:]], put[:4], None]
+        for calls in ([], [put] * 65, *([put, each] for each in others)):
+            wire = self.batch(*calls)
+            self.assertEqual((wire.status, wire.json["code"]), (400, "invalid_calls"), calls)
+        for headers, code in (
+            ({"X-ZLayer-Application": "seats"}, "other_application"),
+            ({"Content-Type": "text/plain"}, "unsupported_media_type"),
+        ):
+            self.assertEqual(self.ask("/v1/calls", cbor2.dumps([put]), HEADERS | headers).json["code"], code)
+        self.assertEqual(self.lead.machine.revision, 1)
+
+    def test_invalid_call_fails_alone_and_is_not_proposed(self) -> None:
+        last = self.lead.metrics().last.index
+        wire = self.batch(
+            call(COMMAND, b"\2" + b"\x81" * 5000),
+            call(COMMAND, kv.AsClient("alice", kv.Grant(5))),
+            call(QUERY, kv.Put(b"a")),
+            call(COMMAND, kv.Put(b"a")),
+        )
+        self.assertEqual(codes_of(wire), ["invalid_command", "invalid_command", "domain", ""])
+        self.assertEqual(replies_of(wire)[3].log_index, last + 1)
+
+    def test_each_call_takes_a_slot_and_is_counted(self) -> None:
+        site = self.sites[self.node.node_id]
+        free = site.admission.free_slots(Kind.DATA)
+        wire = self.batch(*[call(COMMAND, kv.Put(b"a"))] * free, call(QUERY, kv.Range(b"a")))
+        self.assertEqual(codes_of(wire), [""] * free + ["overloaded"])
+        counts = {key: sum(histogram.counts) for key, histogram in site.requests.items()}
+        self.assertEqual(counts, {("propose", "ok"): free, ("query", "refused"): 1})
+        self.send("/v1/calls", cbor2.dumps([call(QUERY, kv.Range(b"a"))] * 5), HEADERS).hang_up()
+        self.assertEqual(site.admission.free_slots(Kind.DATA), free)
+
+    def test_queries_wait_for_a_client_that_does_not_read(self) -> None:
+        for key in "abc":
+            self.put(key, bytes(600_000))
+        calls = [call(QUERY, kv.Range(b"a", b"z")), *[call(QUERY, kv.Range(b"a"))] * 20]
+        wire = self.send("/v1/calls", cbor2.dumps(calls), HEADERS)
+        wire.reads = False
+        self.cluster.run(0.5)
+        self.assertLess(len(wire.value()) + self.sites[self.node.node_id].admission.kept, 3 << 20)
+        wire.read_again()
+        self.cluster.until(lambda: wire.is_complete)
+        replies = replies_of(wire)
+        self.assertEqual([each.status for each in replies], [PART, *[RESULT] * 21])
+        results: list[Any] = [load_result(each.data) for each in replies[:2]]
+        self.assertEqual([each.key for result in results for each in result.kvs], [b"a", b"b", b"c"])
+
+    def test_unread_results_of_commands_count_towards_the_memory_limit(self) -> None:
+        self.put("a", bytes(600_000))
+        admission = self.sites[self.node.node_id].admission
+        admission.memory = 4 << 20
+        wire = self.send("/v1/calls", cbor2.dumps([call(COMMAND, kv.Txn(success=(kv.Range(b"a"),)))] * 12), HEADERS)
+        wire.reads = False
+        self.cluster.until(lambda: wire.aborted)
+        wire.hang_up()
+        self.assertEqual(admission.kept, 0)
