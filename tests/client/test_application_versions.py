@@ -13,6 +13,7 @@ from tests.kits.served_node import served
 from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.daemon.api._application import ApplicationCalls
+from zlayer_consensus.errors import RequestRefused
 from zlayer_consensus.kv import ANYBODY
 from zlayer_consensus.testing import Cluster
 
@@ -41,12 +42,12 @@ def release(version: int) -> Any:
 OLD, NEW = release(1), release(2)
 
 
-def call(address: str, own: Any, value: Any) -> Any:
+def call(address: str, own: Any, value: Any, name: str = "app") -> Any:
     """Send a command or a query from a client with the types of a release."""
     reactor = private_reactor()
 
     async def send() -> Any:
-        client = ApplicationClient(reactor, [address], "app", own.types)
+        client = ApplicationClient(reactor, [address], name, own.types)
         try:
             return await (client.query(value) if isinstance(value, zc.Query) else client.propose(value))
         finally:
@@ -71,6 +72,14 @@ def test_newer_client_is_refused_only_what_the_node_does_not_know() -> None:
             with pytest.raises(zc.ConversionError, match="unknown field 'new'"):
                 call(address, NEW, value)
         assert call(address, NEW, NEW.Add()).count == call(address, NEW, NEW.Get()).count == 1
+
+
+def test_client_of_another_application_is_refused_even_if_its_types_fit() -> None:
+    with served(OLD.application) as address:
+        for value in (OLD.Add(), OLD.Get()):
+            with pytest.raises(RequestRefused, match="application 'seats', but the cluster runs 'app'"):
+                call(address, OLD, value, "seats")
+        assert call(address, OLD, OLD.Get()).count == 0
 
 
 def test_upgraded_node_answers_a_new_query_at_once_but_refuses_a_new_command() -> None:
