@@ -562,6 +562,7 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
         :raises TypeError: if the application has no ``query`` function, or this is not a
             :class:`~zlayer_consensus.Query`.
         """
+        self._lifecycle.check_thread()
         seconds = timeout or self._node.config.effective_proposal_timeout
         try:
             call = QueryCall(self._query, self._types, query, self.clock, seconds)
