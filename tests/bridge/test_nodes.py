@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, assert_type
 
 import pytest
 from zope.interface import implementer
@@ -246,6 +246,16 @@ def test_aio_work_is_a_task_that_is_cancelled_when_the_majority_is_lost(tmp_path
             await asyncio.gather(*(each.shutdown() for each in nodes))
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+async def check_types(application: zc.Application[str, bool, list[str]]) -> None:
+    """For mypy only."""
+    with blocking.Node(1, [], "data", application) as node:
+        assert_type((node.propose("a"), node.query(Length()), node.is_leader), tuple[bool, int, bool])
+        assert_type(node.read_state(lambda state: state[0]), str)
+    async with aio.Node(1, [], "data", application) as other:
+        assert_type((await other.propose("a"), await other.query(Length())), tuple[bool, int])
+        assert_type(await anext(other.changes()), zc.Change[str, bool])
 
 
 START = """

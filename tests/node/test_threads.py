@@ -13,7 +13,6 @@ from typing import Any
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 
-from tests import DOCS
 from tests.kits.node_cluster import NodeTestCase
 from zlayer_consensus import ConsensusNode
 from zlayer_consensus.demo._local_cluster import child_environment, free_ports
@@ -21,6 +20,21 @@ from zlayer_consensus.demo._local_cluster import child_environment, free_ports
 LOOKUPS = {"member", "leader_member"}
 """Like the properties, they only return a value that never changes."""
 ARGUMENTS = {"what": "snapshot", "requests": [1], "voters": [1]}
+IN_BACKGROUND = """
+import threading
+from twisted.internet import reactor
+from twisted.internet.threads import blockingCallFromThread
+import zlayer_consensus as zc
+
+members = [zc.InitialMember(1, "127.0.0.1:7001")]
+service = zc.node_service(1, members, "data", zc.Application([], list.append), reactor=reactor)
+reactor.callWhenRunning(service.startService)
+threading.Thread(target=reactor.run, args=[False], daemon=True).start()
+blockingCallFromThread(reactor, service.node.wait.ready)
+blockingCallFromThread(reactor, service.node.propose, "a")
+print(blockingCallFromThread(reactor, service.node.read_state, list))
+blockingCallFromThread(reactor, service.stopService)
+"""
 
 
 class WrongThreadTests(NodeTestCase):
@@ -50,10 +64,9 @@ class WrongThreadTests(NodeTestCase):
         self.cluster.result(self.lead.shutdown())
         self.assert_refused(self.lead.propose, 1)
 
-    def test_the_example_with_threads(self) -> None:
-        """The node is created in one thread, and runs in another."""
-        text = (DOCS / "examples" / "threads.py").read_text().replace("7001", str(*free_ports(1)))
+    def test_a_node_can_be_created_in_one_thread_and_run_in_another(self) -> None:
+        text = IN_BACKGROUND.replace("7001", str(*free_ports(1)))
         with tempfile.TemporaryDirectory() as directory:
             command, environment = [sys.executable, "-c", text], child_environment()
             done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, timeout=60, check=False)
-        self.assertEqual((done.returncode, done.stdout, done.stderr), (0, b"count: 100\n", b""))
+        self.assertEqual((done.returncode, done.stdout, done.stderr), (0, b"['a']\n", b""))

@@ -1,0 +1,24 @@
+"""A site for the cluster of seats.py. Run: gunicorn --workers 4 --bind 127.0.0.1:9000 flask_seats:app"""
+
+from flask import Flask
+from seats import Buy, Customer, Hold, seats
+
+from zlayer_consensus import ConsensusError, blocking
+
+app = Flask(__name__)
+client = blocking.ApplicationClient(None, "seats", seats.types)
+
+
+@app.post("/<seat>/<any(hold, buy):action>/<customer>")
+def change(seat, action, customer):
+    return {"result": client.propose((Hold if action == "hold" else Buy)(seat, customer))}
+
+
+@app.get("/<seat>")
+def read(seat):
+    return {"customer": client.query(Customer(seat))}
+
+
+@app.errorhandler(ConsensusError)
+def refuse(error):
+    return {"error": str(error)}, error.http_status
