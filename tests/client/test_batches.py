@@ -90,8 +90,8 @@ class BatchTests(StoreTestCase):
         for each in (unsent, cancelled):
             self.failureResultOf(each, CancelledError)
         self.error(OutcomeUnknown, hasty, 0.5)
-        for each in held:
-            each.callback(None)
+        for proposal in held:
+            proposal.callback(None)
         self.result(gatherResults([first, patient]), 0.2)
         self.assertEqual((self.sizes()[:2], self.keys(b"unsent")), ([1, 3], []))
 
@@ -137,7 +137,7 @@ class BatchTests(StoreTestCase):
         held = self.hold(lambda _: True)
         writing = self.client.put(b"a", b"")
         self.cluster.until(lambda: bool(held))
-        self.cluster.check_command = refuse
+        self.patch(self.cluster, "check_command", refuse)
         self.cut()
         self.assertIn("a repetition ended with", str(self.error(OutcomeUnknown, writing)))
 

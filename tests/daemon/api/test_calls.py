@@ -5,11 +5,13 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 import cbor2
+from twisted.internet.defer import Deferred
 
 from tests.kits.etcd_wire import EtcdCase, Wire
 from zlayer_consensus import kv
 from zlayer_consensus._encoding._calls import PART, RESULT, Reply, decode_error, take_frames
-from zlayer_consensus.admission import Kind
+from zlayer_consensus.admission import Kind, Turns
+from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv._commands import load_result
 
 HEADERS = {"Content-Type": "application/cbor", "X-ZLayer-Application": "kv"}
@@ -58,6 +60,19 @@ class CallsTests(EtcdCase):
         )
         self.assertEqual(codes_of(wire), ["invalid_command", "invalid_command", "domain", ""])
         self.assertEqual(replies_of(wire)[3].log_index, last + 1)
+
+    def test_command_with_more_values_than_any_valid_one_is_not_converted(self) -> None:
+        largest = kv.Range(b"a", b"b", 1, 1, kv.Target.VERSION, True, True, True, 1, 1, 1, 1)
+        valid = kv.Txn(success=(kv.Txn(success=(largest,) * 127),) * 4)
+        too_many = b"\2" + cbor2.dumps({"Txn": {"success": {b"t": [{"Txn": {}}] * 6000}}})
+        self.assertEqual(kv.decode(kv.encode(valid)), valid)
+        self.assertEqual(self.assertRaises(DomainError, kv.decode, too_many).reason, "invalid_command")
+
+    def test_keepalive_does_not_wait_for_the_turns_of_other_batches(self) -> None:
+        self.patch(Turns, "may_start", lambda *_: True)
+        self.patch(Turns, "over", True)
+        self.patch(Turns, "wait", lambda *_: Deferred())
+        self.assertEqual(codes_of(self.batch(call(COMMAND, kv.KeepAlive(1)))), [""])
 
     def test_each_call_takes_a_slot_and_is_counted(self) -> None:
         site = self.sites[self.node.node_id]

@@ -128,7 +128,8 @@ class CallsApi:
         if call.kind is CallKind.QUERY:
             # All queries that wait here continue in the same turn. Their work and their results are paced below.
             await self._node.ensure_linearizable(call.timeout_ms / 1000)
-        if replies.is_full or self._turns.over:
+        # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
+        if (position or call.kind is not CallKind.COMMAND) and (replies.is_full or self._turns.over):
             await self._wait(client, replies)
         timeout = max(0.001, end - self._clock.seconds())
         if call.kind is CallKind.COMMAND:
