@@ -12,7 +12,7 @@ Requests and results have the types of :mod:`zlayer_consensus.kv`.
     numbers the writes, so that none is applied twice.
 ``_local``
     the primitives in process.
-``_client``, ``_json``, ``_stream``
+``_client``, ``_stream``
     the primitives over HTTP, and the administration of a cluster.
 ``_settings``
     finds the addresses and credentials in the environment.

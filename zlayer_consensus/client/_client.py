@@ -22,10 +22,9 @@ from ._backend import SILENCE_TIMEOUT, OpenWatch
 from ._base import KeyValueClient
 from ._caller import JSON, Request
 from ._calls import Calls, connect
-from ._json import watch_request_of
 from ._members import STATUS, Retry
 from ._responses import Response
-from ._stream import HttpWatch
+from ._stream import HttpWatch, watch_request_of
 from ._waiting import ReactorThread
 
 _V3: Final = {**JSON, "X-ZLayer-Errors": "native"}

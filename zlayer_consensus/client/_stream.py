@@ -1,8 +1,9 @@
-"""A watch over HTTP: a response without an end, with one JSON message on each line."""
+"""A watch over HTTP: a response without an end, with one message of etcd's JSON on each line."""
 
 from __future__ import annotations
 
 import json
+from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
@@ -13,8 +14,7 @@ from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 
 from ..errors import PeerUnreachable, RequestRefused
-from ..kv import Changes
-from ._json import changes_of
+from ..kv import Changes, Event, KeyValue, Watch
 
 _BUFFER_BYTES: Final = 1 << 18
 """The connection is paused while complete messages of this size wait to be read."""
@@ -89,7 +89,7 @@ class HttpWatch(Protocol):
                 if result.get("canceled"):
                     raise self._failed(f"the node has cancelled the watch: {result.get('cancel_reason', '')}")
                 if not result.get("created"):  # its revision says nothing about the events that follow
-                    return changes_of(result)
+                    return _changes_of(result)
             except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
                 raise self._failed("a message of the watch was not from a node") from None
 
@@ -129,3 +129,27 @@ class HttpWatch(Protocol):
             self._is_paused = paused
             producer: Any = self.transport
             producer.pauseProducing() if paused else producer.resumeProducing()
+
+
+def watch_request_of(watch: Watch) -> dict[str, Any]:
+    """Return the body of a watch's request."""
+    filters = [name for name, wanted in (("NOPUT", watch.puts), ("NODELETE", watch.deletes)) if not wanted]
+    options = {name: getattr(watch, name) for name in ("start_revision", "prev_kv", "progress_seconds")}
+    keys = {"key": watch.key or b"\0", "range_end": watch.range_end}  # etcd refuses an empty start
+    fields = {name: b64encode(key).decode() for name, key in keys.items()} | options
+    return {"create_request": {name: value for name, value in fields.items() if value} | {"filters": filters}}
+
+
+def _changes_of(message: Any) -> Changes:
+    """Return the events or the progress in a message. A field that is zero or empty is missing."""
+    events = tuple(Event(_key_value(each["kv"]), _previous(each)) for each in message.get("events", ()))
+    return Changes(int(message["header"]["revision"]), events, bool(message.get("fragment")))
+
+
+def _previous(body: Any) -> KeyValue | None:
+    return _key_value(body["prev_kv"]) if "prev_kv" in body else None
+
+
+def _key_value(body: Any) -> KeyValue:
+    numbers = (int(body.get(name, 0)) for name in ("create_revision", "mod_revision", "version", "lease"))
+    return KeyValue(b64decode(body["key"]), b64decode(body.get("value", "")), *numbers)
