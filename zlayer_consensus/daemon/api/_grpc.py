@@ -35,7 +35,7 @@ class GrpcHost:
         try:
             from ...etcd import grpc
         except ImportError as error:
-            reason = f"gRPC needs an extra: pip install 'zlayer-consensus[grpc]', and restart the node ({error})"
+            reason = f"install this package with its extra grpc, and restart the node ({error})"
             return lambda site: site.refuse_http2(reason)
         methods = grpc.Services(store, responder, turns, self._gate.check_password).methods()
         return lambda site: grpc.GrpcServer(site, self, methods)
