@@ -199,7 +199,7 @@ class CallTests(Http2Case):
         self.serve(self.node)
         self.site = self.sites[self.node.node_id]
         self.assertEqual([self.connect().is_connected for _ in range(3)], [False] * 3)
-        self.assertEqual(self.logged("pip install 'zlayer-consensus[grpc]'"), 1)
+        self.assertEqual(self.logged("install this package with its extra grpc"), 1)
         self.put("json", "works")
 
 
@@ -250,6 +250,17 @@ class FlowControlTests(Http2Case):
         call = self.client.call("/t/Large", b"", headers={"grpc-timeout": "1S"})
         self.run_for(1.2)
         self.assertEqual((call.status, self.chunk()), (4, None))
+
+    def test_closed_connection_is_freed_without_the_garbage_collector(self) -> None:
+        gc.disable()
+        self.addCleanup(gc.enable)
+        client = self.connect()
+        client.call("/t/Chat", end=False)
+        client.hang_up()
+        self.run_for(0.01)
+        transport = weakref.ref(client.transport)
+        client.transport = client.protocol = None
+        self.assertIsNone(transport())
 
     def test_client_cannot_send_more_than_a_window_ahead_of_the_method(self) -> None:
         call = self.client.call("/t/Wait", end=False)

@@ -164,7 +164,12 @@ class Http2Connection(protocol.Protocol):
         """Do nothing: the transport calls :meth:`connectionLost`, too."""
 
     def connectionLost(self, reason: Failure = protocol.connectionDone) -> None:
-        """Cancel all calls."""
+        """Cancel all calls, and free what is large. Cancelled coroutines leave cycles that refer to this object."""
+        self._stop()
+        vars(self._h2).clear()  # it refers to its own methods
+        del self._h2, self._link, self.transport
+
+    def _stop(self) -> None:
         self.closed = True
         self._input.clear()
         self._uploading.clear()
@@ -184,8 +189,9 @@ class Http2Connection(protocol.Protocol):
 
     def _take_turn(self) -> None:
         self._queued = False
-        self._work(True)
-        self._account()
+        if not self.closed:
+            self._work(True)
+            self._account()
 
     def _work(self, has_time: bool) -> None:
         """Process frames while there is time. h2 gets one at a time, since it would process all that it is given."""
@@ -207,11 +213,11 @@ class Http2Connection(protocol.Protocol):
             self.site.refusals.log(text, client=host, reason=ascii(str(error)[:200])[1:-1])
             self._h2.clear_outbound_data_buffer()  # it may have a GOAWAY of its own
             self._send_goaway(error.error_code, str(error))
-            self.connectionLost()
+            self._stop()
             self._link.close()
         except Exception:  # a bug; work in a turn must not raise
             _log.failure("A frame of HTTP/2 could not be handled; its client is disconnected")
-            self.connectionLost()
+            self._stop()
             self._link.abort()
 
     def _next_frame(self) -> int:
@@ -390,17 +396,19 @@ class Http2Connection(protocol.Protocol):
         self._responding.discard(stream_id)
         self._senders.pop(stream_id, None)
         call = self.calls.pop(stream_id, None)
+        if self.closed:
+            return call
         if call is not None and call.has_slot:
             self._slots -= 1
             self._link.set_busy(self._slots > 0)
-        if not self.closed and len(self._h2.streams) > 2 * len(self.calls) + _MAX_CALLS_WITHOUT_SLOT:
+        if len(self._h2.streams) > 2 * len(self.calls) + _MAX_CALLS_WITHOUT_SLOT:
             _ = self._h2.open_inbound_streams  # h2 drops closed streams only when it counts the open ones
         self._close_when_done()
         return call
 
     def go_away(self, reason: str) -> None:
         """Tell the client to make its next calls elsewhere. Open calls go on."""
-        if self._last_stream_id is None:
+        if self._last_stream_id is None and not self.closed:
             self._send_goaway(ErrorCodes.NO_ERROR, reason)
             self._close_when_done()
 
@@ -418,5 +426,5 @@ class Http2Connection(protocol.Protocol):
 
     def _close_when_done(self) -> None:
         """Give the client time to close first. Its late frames would reset the connection, and it could lose data."""
-        if self._last_stream_id is not None and not (self.calls or self.closed or self._linger):
+        if self._last_stream_id is not None and not (self.calls or self._linger):
             self._linger = self._clock.callLater(self.site.limits.linger_timeout, self._link.close)

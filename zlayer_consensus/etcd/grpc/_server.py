@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from traceback import clear_frames
 from typing import Final, Protocol
+from weakref import proxy
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
@@ -85,7 +86,8 @@ class GrpcServer:
     # Calls
 
     def _open_call(self, connection: Http2Connection, stream_id: int, headers: dict[bytes, list[bytes]]) -> None:
-        path, transport = headers[b":path"][0], connection.transport
+        # Weakly, because a cancelled call stays in a cycle until the next collection of garbage.
+        path, transport = headers[b":path"][0], proxy(connection.transport)
         method = self._methods.get(path)
         if method is None:
             service, _, name = path.decode("latin-1").lstrip("/").partition("/")
