@@ -13,7 +13,9 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from zlayer_consensus.client import ConsensusClient
+from zlayer_consensus import kv
+from zlayer_consensus.client import ConsensusClient, LocalClient
+from zlayer_consensus.testing import Cluster
 
 
 @implementer(IReactorFromThreads)
@@ -57,3 +59,12 @@ class WrongThreadTests(SynchronousTestCase):
 
         self.assertIn("zlayer_consensus.aio", str(self.assertRaises(RuntimeError, asyncio.run, put())))
         self.assert_nothing_was_done()
+
+    def test_a_local_client_refuses_another_thread_before_it_changes_anything(self) -> None:
+        with Cluster(kv.APPLICATION, 1) as cluster, ThreadPoolExecutor(1) as pool:
+            client = LocalClient(cluster.node())
+            lock = cluster.wait(client.lock("a").acquire())
+            for call in (lock.release, client.close):
+                self.failureResultOf(pool.submit(maybeDeferred, call).result(), RuntimeError)
+            self.assertTrue(lock.held)
+            cluster.wait(client.close())

@@ -71,7 +71,7 @@ class Backend:
         self.timeout = timeout
         self.closed = Ending()
         self.check_thread: Callable[[], None] = lambda: None
-        """Raises ``RuntimeError`` if the caller is not in the reactor's thread. A node checks that itself."""
+        """Raises ``RuntimeError`` if the caller is not in the reactor's thread."""
         self.max_watches = self.max_lock_watches = math.inf
         """The limits for ``streams`` and ``lock_streams``, if each of them needs a connection."""
         self.streams: set[object] = set()

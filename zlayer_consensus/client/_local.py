@@ -42,6 +42,7 @@ class LocalClient(KeyValueClient):
 
     def __init__(self, node: ConsensusNode, *, timeout: float = 10.0) -> None:
         super().__init__(node.clock, timeout)
+        self._backend.check_thread = node.check_thread
         self._node = node
         self._service = kv.KeyValueService(node)  # loaded only now, because it imports the node
         self._sessions = Sessions(self.clock, self._register)

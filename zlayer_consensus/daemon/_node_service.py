@@ -260,10 +260,10 @@ class NodeService(Service, Generic[Request, Response, State]):
 
         The Deferred fires when that is done, and never fails. Repeated calls are harmless.
         """
-        node_id = self.node.metrics().node_id  # raises in the wrong thread, before anything is changed
+        self.node.check_thread()
         self._used = True
         if not self._stopping:
-            _log.info("node {id} is stopping", id=node_id)
+            _log.info("node {id} is stopping", id=self.node.node_id)
             self._start_stopping()
         return self.when_stopped().addCallback(lambda _: None)
 

@@ -898,6 +898,10 @@ class ConsensusNode(Service, Generic[Request, Response, State]):
 
     # The state of the node. Nothing here waits or changes anything.
 
+    def check_thread(self) -> None:
+        """Raise ``RuntimeError`` if the node has started, and the caller is not in the reactor's thread."""
+        self._lifecycle.check_thread()
+
     def metrics(self) -> Status:
         """Return the node's status at this moment, with its problems."""
         self._lifecycle.check_thread()
