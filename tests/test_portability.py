@@ -11,8 +11,8 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import ROOT
+from tests.kits.local_cluster import LocalCluster
 from tests.kits.processes import PATIENCE, ProcessesTestCase
-from zlayer_consensus.demo._local_cluster import LocalCluster
 
 WITHOUT_LINUX = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/kits/without_linux"), str(ROOT)])}
 

@@ -11,9 +11,10 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, FirstError, gatherResults
 
-from zlayer_consensus.demo._local_cluster import ClusterFailed, LocalCluster
-from zlayer_consensus.demo._program import run_with_cluster
+from tests.kits.local_cluster import LocalCluster
+from zlayer_consensus.demo._local_cluster import ClusterFailed
 
+from ._program import run_with_cluster
 from ._watch import Watch
 from ._wire import Caller, NoAnswer
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from zlayer_consensus.demo._local_cluster import ClusterFailed, LocalCluster
+from tests.kits.local_cluster import LocalCluster
+from zlayer_consensus.demo._local_cluster import ClusterFailed
 
 from ._wire import Caller, NoAnswer
 

@@ -14,7 +14,7 @@ from twisted.internet.endpoints import TCP4ClientEndpoint
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from zlayer_consensus.demo._local_cluster import LocalCluster
+from tests.kits.local_cluster import LocalCluster
 
 __all__ = ["Answer", "Caller", "NoAnswer"]
 

@@ -22,8 +22,9 @@ from h2.connection import H2Connection
 from tests.kits.etcd_wire import b64
 from tests.kits.forked_cluster import ForkedCluster, ForkedNode
 from tests.kits.grpc import framed, request_headers
+from tests.kits.local_cluster import LocalNode
 from zlayer_consensus.daemon.process import _gc
-from zlayer_consensus.demo._local_cluster import ClusterFailed, LocalNode
+from zlayer_consensus.demo._local_cluster import ClusterFailed
 
 from ._members import Members
 from ._scene import CALM, PATIENCE, Scene, tell

@@ -14,7 +14,8 @@ from collections.abc import Callable, Mapping
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Any, Self, TypeVar
 
-from zlayer_consensus.demo._local_cluster import LocalCluster, child_environment, free_ports
+from tests.kits.local_cluster import LocalCluster
+from zlayer_consensus.demo._local_cluster import child_environment, free_ports
 from zlayer_consensus.tls import CertificateAuthority
 
 __all__ = ["Cluster", "Etcd", "HttpCluster", "ZLayer", "ask", "post", "wait_for"]

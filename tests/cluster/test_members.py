@@ -10,8 +10,9 @@ import subprocess
 
 import pytest
 
+from tests.kits.local_cluster import LocalCluster, LocalNode
 from tests.kits.processes import PATIENCE, ProcessesTestCase
-from zlayer_consensus.demo._local_cluster import TWISTD, LocalCluster, LocalNode, child_environment, free_ports
+from zlayer_consensus.demo._local_cluster import TWISTD, child_environment, free_ports
 
 JSON = {"Content-Type": "application/json"}
 

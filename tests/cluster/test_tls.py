@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from tests.kits.local_cluster import LocalCluster
 from tests.kits.processes import PATIENCE, ProcessesTestCase, peer_tls
-from zlayer_consensus.demo._local_cluster import LocalCluster
 from zlayer_consensus.errors import PeerUnreachable, WrongCertificate
 from zlayer_consensus.network import Envelope, HttpNetwork, StatusRequest, StreamNetwork
 from zlayer_consensus.raft import LogId, RunId, VoteRequest

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from tests.kits.local_cluster import LocalCluster
 from tests.kits.processes import PATIENCE, ProcessesTestCase
-from zlayer_consensus.demo._local_cluster import LocalCluster
 
 VALUE = bytes(500_000)
 

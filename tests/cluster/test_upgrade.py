@@ -10,8 +10,8 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 from twisted.internet.error import ConnectError
 
+from tests.kits.local_cluster import LocalCluster
 from tests.kits.processes import PATIENCE, ProcessesTestCase
-from zlayer_consensus.demo._local_cluster import LocalCluster
 
 _AGAIN = (421, 429, 503)
 """Statuses that say that nothing has happened. Every client may react to them with another attempt."""

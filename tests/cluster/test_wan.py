@@ -12,10 +12,10 @@ from unittest import skipIf
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.local_cluster import LocalCluster
 from tests.kits.processes import PATIENCE, ProcessesTestCase
 from tests.kits.wan import MISSING, Link, Wan, WanCluster
 from tests.kits.wan_router import Router
-from zlayer_consensus.demo._local_cluster import LocalCluster
 
 
 def packet(target: int = 2, protocol: int = socket.IPPROTO_TCP) -> bytes:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from multiprocessing import get_context
 from typing import Any, cast
 
-from zlayer_consensus.demo._local_cluster import LocalCluster, LocalNode
+from .local_cluster import LocalCluster, LocalNode
 
 __all__ = ["ForkedCluster", "ForkedNode"]
 

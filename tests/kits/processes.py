@@ -10,8 +10,9 @@ from typing import Any, ClassVar
 from twisted.trial.unittest import TestCase
 
 from tests.kits.forked_cluster import ForkedCluster
-from zlayer_consensus.demo._local_cluster import LocalCluster
 from zlayer_consensus.tls import PeerTls
+
+from .local_cluster import LocalCluster
 
 __all__ = ["PATIENCE", "ProcessesTestCase", "peer_tls"]
 

@@ -26,10 +26,9 @@ from typing import Any, Self
 
 from twisted.internet import tcp
 
-from zlayer_consensus.demo._local_cluster import LocalCluster, LocalNode
-
 from . import wan_router
 from .forked_cluster import ForkedNode
+from .local_cluster import LocalCluster, LocalNode
 from .namespaces import NETWORK, setns, unshare
 from .wan_router import Link
 

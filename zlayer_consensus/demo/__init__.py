@@ -1,1 +1,1 @@
-"""A local cluster of real ``twistd`` processes, for the demo, for experiments and for tests."""
+"""``make demo`` and ``make cluster``: a cluster of real ``twistd`` processes on this machine."""

@@ -6,242 +6,145 @@ directories are kept.
 
 from __future__ import annotations
 
+import json
 import os
-import signal
+import subprocess
 import sys
 import sysconfig
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+from pathlib import Path
+from typing import TypeVar
 
-from twisted.internet.defer import Deferred, FirstError, gatherResults
+import click
 
-from ..client import ConsensusClient
+from ..blocking import Client
 from ..config import ConsensusConfig
-from ._local_cluster import ClusterFailed, LocalCluster
-from ._program import run_with_cluster
-from ._progress import AckClock, Progress
+from ..errors import ExitCode
+from ._local_cluster import (
+    TIMEOUT,
+    ClusterFailed,
+    Node,
+    child_environment,
+    free_ports,
+    last_log_line,
+    leader_of,
+    run_with_cluster,
+    wait_for,
+)
 
-_NODES = 3
-_WRITERS = 8
-_READERS = 8
-# Seconds for the whole demo.
-_DEADLINE = 300.0
-# Seconds for a membership change, including the time in which a learner catches up.
-_CHANGE_TIMEOUT = 60.0
-# Seconds within which a removed node must stop.
-_REMOVAL_TIMEOUT = 20.0
-
-
-def standard_library(limit: int) -> tuple[dict[str, str], int]:
-    """Return every ``.py`` file of the standard library by its path in it, and how many were larger than ``limit``.
-
-    Symbolic links and installed packages are skipped.
-    """
-    root = sysconfig.get_path("stdlib")
-    found, skipped = {}, 0
-    for directory, names, files in os.walk(root):
-        names[:] = sorted(name for name in names if name not in {"site-packages", "dist-packages", "__pycache__"})
-        for name in sorted(files):
-            path = os.path.join(directory, name)
-            if not name.endswith(".py") or os.path.islink(path):
-                continue
-            if os.path.getsize(path) > limit:
-                skipped += 1
-            else:
-                found[os.path.relpath(path, root)] = path
-    return found, skipped
+_T = TypeVar("_T")
+_THREADS = 8
 
 
-class Demo:
-    """The steps of the demo. Each raises ``ClusterFailed`` if a check fails."""
-
-    _client: ConsensusClient
-
-    def __init__(self, cluster: LocalCluster) -> None:
-        self._cluster = cluster
-        self._now = time.monotonic
-        # Leaves room for the key and the encoding.
-        self._files, self._skipped = standard_library(ConsensusConfig().max_proposal_bytes - 4096)
-        self._acks = AckClock(self._now)
-
-    async def run(self) -> None:
-        """Run all steps."""
-        await self._start()
-        await self._store()
-        added = await self._grow()
-        await self._shrink(besides=added)
-        await self._read_back()
-        await self._compare_digests()
-
-    async def _start(self) -> None:
-        with _step(f"Starting {_NODES} nodes"):
-            self._cluster.start(_NODES)
-            await self._cluster.wait_ready()
-            leader = await self._cluster.leader()
-        self._client = self._cluster.client()
-        for node in self._cluster.nodes.values():
-            print(f"  node {node.node_id}: clients at {node.url}, log in {node.log_path}")
-        print(f"  node {leader} leads")
-
-    async def _store(self) -> None:
-        sizes = sum(map(os.path.getsize, self._files.values()))
-        print(f"Storing {len(self._files)} files of the standard library, {sizes / 1e6:.1f} MB, by {_WRITERS} writers")
-        if self._skipped:
-            print(f"  {self._skipped} files are skipped, since they are larger than a proposal may be")
-        progress = Progress("stored", len(self._files), sys.stdout, self._now)
-        waiting = iter(self._files.items())
-        half = Countdown(len(self._files) // 2)
-        self._acks = AckClock(self._now)
-
-        async def write() -> None:
-            for key, path in waiting:
-                content = _content(path)
-                await self._client.put(os.fsencode(key), content)
-                self._acks.acknowledged()
-                progress.advance(len(content))
-                half.count()
-
-        await _all([*(write() for _ in range(_WRITERS)), self._fail_over(half, progress)])
-        print("  all acknowledged")
-
-    async def _fail_over(self, half: Countdown, progress: Progress) -> None:
-        await half.reached
-        leader = await self._cluster.leader()
-        self._acks.longest_gap = 0.0
-        self._cluster.kill(leader, signal.SIGKILL)
-        progress.note(f"killed node {leader}, the leader, with SIGKILL")
-        successor = await self._cluster.leader(besides=leader)
-        progress.note(f"node {successor} leads")
-        killed = self._acks.last
-        while self._acks.last == killed:
-            await self._cluster.sleep(0.05)
-        progress.note(f"writes paused for {self._acks.longest_gap:.2f} s")
-        self._cluster.restart(leader)
-        await self._cluster.wait_ready([leader])
-        progress.note(f"node {leader} is back, with its old data")
-
-    async def _grow(self) -> int:
-        with _step("Adding a fourth node as learner, and promoting it"):
-            node = self._cluster.add_node()
-            await self._cluster.wait_live([node.node_id])
-            await self._client.add_member(
-                node.node_id, node.peer_address, node.client_address, wait=True, timeout=_CHANGE_TIMEOUT
-            )
-            await self._client.promote_member(node.node_id, timeout=_CHANGE_TIMEOUT)
-        await self._show_voters()
-        return node.node_id
-
-    async def _show_voters(self) -> None:
-        members = (await self._client.members()).members
-        print(f"  voters are now {[each.id for each in members if each.role == 'voter']}")
-
-    async def _shrink(self, besides: int) -> None:
-        leader = await self._cluster.leader()
-        removed = next(each for each in self._cluster.nodes if each not in (leader, besides))
-        with _step(f"Removing node {removed}"):
-            await self._client.remove_member(removed, timeout=_CHANGE_TIMEOUT)
-        await self._show_voters()
-        node = self._cluster.nodes[removed]
-        deadline = self._now() + _REMOVAL_TIMEOUT
-        while node.running and self._now() < deadline:
-            await self._cluster.sleep(0.1)
-        if node.running or node.process is None or node.process.returncode != 8:
-            raise ClusterFailed(f"node {removed} was removed, but did not end with exit code 8: {node.last_log_line()}")
-        print(f"  it ended by itself, with exit code 8: {node.last_log_line().partition('] ')[2]}")
-
-    def _remaining(self) -> list[int]:
-        return [node.node_id for node in self._cluster.nodes.values() if node.running]
-
-    async def _read_back(self) -> None:
-        remaining = self._remaining()
-        print(f"Reading every key back, linearizably, from each of the nodes {', '.join(map(str, remaining))}")
-        for node_id in remaining:
-            progress = Progress(f"node {node_id}: read", len(self._files), sys.stdout, self._now)
-            waiting = iter(self._files.items())
-
-            await _all([self._read(node_id, waiting, progress) for _ in range(_READERS)])
-        print("  every file is there, is what was stored, and was written once")
-
-    async def _read(self, node_id: int, waiting: Iterator[tuple[str, str]], progress: Progress) -> None:
-        client = self._client.at(self._cluster.nodes[node_id].client_address)
-        for key, path in waiting:
-            found = await client.get(os.fsencode(key))
-            if found is None or found.value != _content(path):
-                raise ClusterFailed(f"node {node_id} has another content for {key}")
-            if found.version != 1:
-                raise ClusterFailed(f"at node {node_id}, {key} was written {found.version} times")
-            progress.advance(len(found.value))
-
-    async def _compare_digests(self) -> None:
-        """Compare the digests of the nodes' states at the same index."""
-        deadline = self._now() + 30
-        while True:
-            digests = {}
-            for node_id in self._remaining():
-                status = await self._cluster.status(node_id)
-                digests[node_id] = (status["last_applied"], status["store"]["digest"])
-            if len({index for index, _ in digests.values()}) == 1:
-                break
-            if self._now() > deadline:
-                raise ClusterFailed(f"the nodes did not reach the same index: {digests}")
-            await self._cluster.sleep(0.2)
-        if len(set(digests.values())) != 1:
-            raise ClusterFailed(f"the nodes' contents differ: {digests}")
-        index, value = next(iter(digests.values()))
-        print(f"All nodes have the same digest at index {index}: {value}")
+def _standard_library() -> list[Path]:
+    """Return the ``.py`` files of the standard library that fit into a proposal, without installed packages."""
+    limit = ConsensusConfig().max_proposal_bytes - 4096  # leaves room for the key and the encoding
+    found = []
+    for directory, names, files in os.walk(sysconfig.get_path("stdlib")):
+        names[:] = [name for name in names if name not in ("site-packages", "dist-packages")]
+        found += [Path(directory, name) for name in files if name.endswith(".py")]
+    return sorted(path for path in found if not path.is_symlink() and path.stat().st_size <= limit)
 
 
-class Countdown:
-    """A Deferred, ``reached``, that fires after a number of counts."""
-
-    def __init__(self, number: int) -> None:
-        self.reached: Deferred[None] = Deferred()
-        self._left = number
-
-    def count(self) -> None:
-        """Count one."""
-        self._left -= 1
-        if self._left == 0:
-            self.reached.callback(None)
+def _for_each(call: Callable[[Path], _T], files: list[Path], label: str) -> Iterator[_T]:
+    """Call a function with each file, in several threads and with a progress bar, and yield the results."""
+    with ThreadPoolExecutor(_THREADS) as pool:
+        try:
+            with click.progressbar(pool.map(call, files), len(files), label=f"  {label}", show_pos=True) as results:
+                yield from results
+        finally:
+            pool.shutdown(cancel_futures=True)
 
 
-@contextmanager
-def _step(title: str) -> Iterator[None]:
-    print(title, "...", flush=True)
-    started = time.monotonic()
-    yield
-    print(f"  done in {time.monotonic() - started:.1f} s")
+def _store(nodes: list[Node], files: list[Path]) -> None:
+    """Store the files, and kill the leader halfway through."""
+    size = sum(path.stat().st_size for path in files)
+    print(f"Storing {len(files)} files of the standard library, {size / 1e6:.1f} MB, and killing the leader halfway")
+    with Client([node.client_address for node in nodes], timeout=TIMEOUT) as client:
+
+        def put(path: Path) -> float:
+            client.put(bytes(path), path.read_bytes())
+            return time.monotonic()
+
+        acknowledged = []
+        for moment in _for_each(put, files, "storing"):
+            acknowledged.append(moment)
+            if len(acknowledged) == len(files) // 2:
+                killed = leader_of(nodes)
+                killed.process.kill()
+                killed.process.wait()
+    pause = max(later - earlier for earlier, later in pairwise(sorted(acknowledged)))
+    print(f"  killed node {killed.id} with SIGKILL; the longest pause of the writes was {pause:.2f} s")
+    killed.start()
+    print(f"  node {leader_of(nodes).id} leads, and node {killed.id} is back, with its old data")
 
 
-def _content(path: str) -> bytes:
-    with open(path, "rb") as file:
-        return file.read()
+def _administer(node: Node, *arguments: str) -> None:
+    """Show a command of ``zconsensus``, and run it."""
+    print("  $ zconsensus", *arguments, flush=True)
+    command = [sys.executable, "-m", "zlayer_consensus.cli", *arguments, "--endpoints", node.client_address]
+    subprocess.run(command, env=child_environment(), check=True, timeout=TIMEOUT)
 
 
-async def _all(coroutines: list[Any]) -> None:
-    """Wait for all coroutines. The first failure cancels the others, and is raised."""
-    running = [Deferred.fromCoroutine(each) for each in coroutines]
-    try:
-        await gatherResults(running, consumeErrors=True)
-    except FirstError as first:
-        for each in running:
-            each.cancel()
-        first.subFailure.raiseException()
+def _replace_follower(directory: str, nodes: list[Node]) -> None:
+    """Add a fourth node, and remove one of the others."""
+    print("Adding a fourth node as learner, and promoting it")
+    leader = leader_of(nodes)
+    new, removed = Node(directory, 4, *free_ports(2)), next(node for node in nodes if node is not leader)
+    new.configure(f"join = {json.dumps([node.peer_address for node in nodes])}")
+    new.start()
+    nodes.append(new)
+    _administer(leader, "member", "add", str(new.id), new.peer_address, "--learner")
+    _administer(leader, "member", "promote", str(new.id))
+    print(f"Removing node {removed.id}")
+    _administer(leader, "member", "remove", str(removed.id), "--yes")
+    if removed.process.wait(TIMEOUT) != ExitCode.REMOVED:
+        raise ClusterFailed(f"node {removed.id} did not end with exit code 8: {last_log_line(removed.log)}")
+    nodes.remove(removed)
+    print(f"  it ended by itself: {last_log_line(removed.log).partition('] ')[2]}")
 
 
-async def _run(cluster: LocalCluster, reactor: Any) -> None:
-    started = time.monotonic()
-    await Demo(cluster).run()
-    cluster.stop()
-    print(f"Stopped the nodes. Nothing was lost; it took {time.monotonic() - started:.0f} s.", flush=True)
+def _read_back(node: Node, files: list[Path]) -> None:
+    """Check that a node has every file, and that no write was applied twice."""
+    with Client([node.client_address], discover=False, timeout=TIMEOUT) as client:
+
+        def is_intact(path: Path) -> bool:
+            found = client.get(bytes(path))
+            return found is not None and found.value == path.read_bytes() and found.version == 1
+
+        intact = list(_for_each(is_intact, files, f"node {node.id}"))
+    if not all(intact):
+        raise ClusterFailed(f"at node {node.id}, {files[intact.index(False)]} is missing, differs or was written twice")
 
 
-def main() -> int:
-    """Run the demo, and return the exit code."""
-    return run_with_cluster("demo", _run, deadline=_DEADLINE)
+def _compare_digests(nodes: list[Node]) -> None:
+    """Compare the digests of the nodes' states at the same index."""
+
+    def at_same_index() -> set[str] | None:
+        statuses = [node.status() for node in nodes]
+        is_comparable = all(statuses) and len({status["last_applied"] for status in statuses}) == 1
+        return {status["store"]["digest"] for status in statuses} if is_comparable else None
+
+    digests = wait_for("the nodes to reach the same index", at_same_index)
+    if len(digests) != 1:
+        raise ClusterFailed(f"the nodes' contents differ: {digests}")
+    print(f"All nodes have the same digest: {digests.pop()}")
+
+
+def _demo(directory: str, nodes: list[Node]) -> None:
+    files = _standard_library()
+    _store(nodes, files)
+    _replace_follower(directory, nodes)
+    print("Reading every key back, linearizably, from each node")
+    for node in nodes:
+        _read_back(node, files)
+    print("  every file is there, is what was stored, and was written once")
+    _compare_digests(nodes)
+    print("Nothing was lost. Stopping the nodes.", flush=True)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run_with_cluster(_demo))

@@ -1,164 +1,86 @@
-"""A local cluster of real ``twistd`` processes, for the demo, for experiments and for tests.
-
-All nodes listen on 127.0.0.1. Signals are sent only to processes that were started here.
-"""
+"""Starts, monitors and stops nodes on 127.0.0.1. Signals are sent only to processes that were started here."""
 
 from __future__ import annotations
 
 import json
 import os
 import random
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Callable
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Any, TypeVar
 
-import attrs
-from treq.client import HTTPClient
-from twisted.internet.defer import CancelledError, Deferred, gatherResults
-from twisted.internet.task import deferLater
-from twisted.web.client import Agent, HTTPConnectionPool
-from twisted.web.http_headers import Headers
-
-from ..client import ConsensusClient
+from ..errors import ConsensusError, ExitCode
 from ..tls import CertificateAuthority
 
+_T = TypeVar("_T")
 _HOST = "127.0.0.1"
-# Seconds for each call of a client: an election on a busy machine may take several attempts.
-_CLIENT_TIMEOUT = 60.0
+TIMEOUT = 60.0
+"""Seconds for each step: an election on a busy machine may take several attempts."""
 _ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 # Runs twistd without depending on an installed script.
 TWISTD = [sys.executable, "-c", "from twisted.scripts.twistd import run; run()"]
+
+_CONFIG = """\
+[node]
+id = {id}
+data_dir = "data"
+[listen]
+peer = "tcp:{peer}:interface=127.0.0.1"
+client = "tcp:{client}:interface=127.0.0.1"
+[advertise]
+peer = "127.0.0.1:{peer}"
+client = "127.0.0.1:{client}"
+[tls.peer]
+certificate = "certificate.pem"
+key = "key.pem"
+authority = "authority.pem"
+[cluster]
+{cluster}
+"""
 
 
 class ClusterFailed(Exception):
     """A node did not behave as expected. The text names the node and the problem."""
 
 
-@attrs.define
-class LocalNode:
-    """One node: its directory, its addresses, and its process, if it has one."""
+class Node:
+    """A node with its files and its process.
 
-    node_id: int
-    directory: str
-    peer_address: str
-    client_address: str
-    process: subprocess.Popen[bytes] | None = None
-
-    @property
-    def url(self) -> str:
-        """The URL of its client interface."""
-        return f"http://{self.client_address}"
-
-    @property
-    def running(self) -> bool:
-        """Whether its process exists. It may be suspended by a signal."""
-        return self.process is not None and self.process.poll() is None
-
-    @property
-    def log_path(self) -> str:
-        """The file with its output."""
-        return os.path.join(self.directory, "log.txt")
-
-    def last_log_line(self) -> str:
-        """Return the last critical line of its output, or else the last line."""
-        try:
-            with open(self.log_path, encoding="utf-8", errors="replace") as file:
-                lines = file.read().split("\n")
-        except OSError:
-            return ""
-        written = [line for line in lines if line.strip()]
-        reasons = [line for line in written if "#critical]" in line]
-        return (reasons or written or [""])[-1]
-
-
-class LocalCluster:
-    """Starts, stops and monitors nodes.
-
-    :param directory: an existing directory, in which each node gets its own.
-    :param reactor: the reactor for HTTP requests. Other methods do not need it.
-    :param raft: settings for every node's ``[raft]`` table.
-    :param storage: settings for every node's ``[storage]`` table.
-    :param application: the application, as in the configuration file.
-    :param token: a token that the nodes ask their clients for; empty if they ask for none. :meth:`request` sends it.
-    :param encrypted: whether the nodes use TLS between them.
-    :param environment: the environment of the nodes' processes; by default :func:`child_environment`.
+    :param directory: the cluster's directory, in which the node gets a folder with a new certificate.
     """
 
-    def __init__(
-        self,
-        directory: str,
-        reactor: Any,
-        *,
-        raft: Mapping[str, Any] | None = None,
-        storage: Mapping[str, Any] | None = None,
-        application: str = "kv",
-        token: str = "",
-        encrypted: bool = True,
-        environment: Mapping[str, str] | None = None,
-    ) -> None:
-        self.nodes: dict[int, LocalNode] = {}
-        self.directory = directory
-        self.certificates = os.path.join(directory, "certificates")
-        """The directory with the CA and the certificates of all nodes."""
-        self._reactor = reactor
-        self._tables = {"raft": dict(raft or {}), "storage": dict(storage or {})}
-        self._application = application
-        self._token = token
-        self._encrypted = encrypted
-        self._environment = environment
-        self._clients: list[ConsensusClient] = []
-        self._pool = HTTPConnectionPool(reactor)
-        # Shorter than the nodes' idle timeout, so that no request uses a connection that a node is closing.
-        self._pool.cachedConnectionTimeout = 20
-        self._pool.retryAutomatically = False
-        self._pool.maxPersistentPerHost = 64
-        self.http = HTTPClient(Agent(reactor, pool=self._pool, connectTimeout=5))
+    process: subprocess.Popen[bytes]
 
-    def start(self, count: int) -> None:
-        """Start ``count`` nodes, the initial members of the cluster."""
-        self.prepare(count)
-        for node_id in self.nodes:
-            self.restart(node_id)
+    def __init__(self, directory: str, node_id: int, peer_port: int, client_port: int) -> None:
+        self.id = node_id
+        self.peer_address = f"{_HOST}:{peer_port}"
+        self.client_address = f"{_HOST}:{client_port}"
+        self._ports = {"peer": peer_port, "client": client_port}
+        [self._folder] = CertificateAuthority(directory).issue({f"node-{node_id}": []})
+        self.log = Path(self._folder, "log.txt")
 
-    def prepare(self, count: int) -> None:
-        """Create directories and configuration files for ``count`` initial members, without starting them."""
-        ports = free_ports(2 * count)
-        for at in range(count):
-            self._make(at + 1, ports[2 * at], ports[2 * at + 1])
-        rows = [
-            f'    {{ id = {node.node_id}, peer = "{node.peer_address}", client = "{node.client_address}" }},'
-            for node in self.nodes.values()
-        ]
-        for node in self.nodes.values():
-            self._write_config(node, "\n".join(["members = [", *rows, "]"]))
+    def configure(self, cluster: str) -> None:
+        """Write the configuration file.
 
-    def add_node(self) -> LocalNode:
-        """Start another node, which joins the cluster once the caller has made it a member."""
-        peer, client = free_ports(2)
-        join = [node.peer_address for node in self.nodes.values() if node.running]
-        node = self._make(max(self.nodes) + 1, peer, client)
-        self._write_config(node, f"join = {json.dumps(join)}")
-        self.restart(node.node_id)
-        return node
+        :param cluster: the line of its table ``[cluster]``.
+        """
+        Path(self._folder, "node.toml").write_text(_CONFIG.format(id=self.id, cluster=cluster, **self._ports), "utf-8")
 
-    def restart(self, node_id: int) -> None:
-        """Start a node's process with its existing data."""
-        node = self.nodes[node_id]
-        if node.running:
-            raise ClusterFailed(f"node {node_id} runs already")
-        node.process = self._spawn(node, ["-n", "--pidfile=", "zconsensus", "--config", "node.toml"])
-
-    def _spawn(self, node: LocalNode, arguments: list[str]) -> subprocess.Popen[bytes]:
-        """Start ``twistd`` with these arguments in the node's directory; its output goes to the node's log."""
-        with open(node.log_path, "ab") as output:
-            return subprocess.Popen(
-                [*TWISTD, *arguments],
-                cwd=node.directory,
-                env=self._environment or child_environment(),
+    def start(self) -> None:
+        """Start the process, with the data that the node has."""
+        with self.log.open("ab") as output:
+            self.process = subprocess.Popen(
+                [*TWISTD, "-n", "--pidfile=", "zconsensus", "--config", "node.toml"],
+                cwd=self._folder,
+                env=child_environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
@@ -166,202 +88,96 @@ class LocalCluster:
                 start_new_session=True,
             )
 
-    def kill(self, node_id: int, sig: int = signal.SIGKILL) -> None:
-        """Send a signal to a node's process; after SIGKILL, wait for its end."""
-        process = self.nodes[node_id].process
-        if process is None or process.poll() is not None:
-            raise ClusterFailed(f"node {node_id} does not run")
-        process.send_signal(sig)
-        if sig == signal.SIGKILL:
+    def status(self) -> dict[str, Any]:
+        """Return the node's status, which is empty if it does not respond, as while it starts.
+
+        :raises ClusterFailed: if its process has ended.
+        """
+        if (code := self.process.poll()) is not None:
+            raise ClusterFailed(f"node {self.id} ended with exit code {code}: {last_log_line(self.log)}")
+        connection = HTTPConnection(self.client_address, timeout=5)
+        try:
+            connection.request("GET", "/v1/status")
+            response = connection.getresponse()
+            return dict(json.load(response)) if response.status == 200 else {}
+        except (OSError, HTTPException):
+            return {}
+        finally:
+            connection.close()
+
+
+def wait_for(what: str, check: Callable[[], _T | None]) -> _T:
+    """Call ``check`` until its result is true, and return that.
+
+    :raises ClusterFailed: if it takes too long.
+    """
+    deadline = time.monotonic() + TIMEOUT
+    while not (result := check()):
+        if time.monotonic() > deadline:
+            raise ClusterFailed(f"waited {TIMEOUT:g} s for {what}")
+        time.sleep(0.1)
+    return result
+
+
+def leader_of(nodes: list[Node]) -> Node:
+    """Wait until the nodes are ready and one of them leads; return that one."""
+    wait_for("the nodes to be ready", lambda: all(node.status().get("ready") for node in nodes))
+    return wait_for("a leader", lambda: next((node for node in nodes if node.status().get("leads")), None))
+
+
+def run_with_cluster(main: Callable[[str, list[Node]], None]) -> int:
+    """Start three nodes, call a function, stop the nodes, and return the exit code.
+
+    The nodes' directory is removed. If the function fails, it is kept, and its path is printed.
+
+    :param main: called with that directory and the nodes. It adds other nodes that it starts to the list.
+    """
+    # These variables may describe the user's own cluster, and would override the files of the nodes.
+    for name in [name for name in os.environ if name.startswith("ZCONSENSUS_")]:
+        del os.environ[name]
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    directory, ports = tempfile.mkdtemp(prefix="zconsensus-demo-"), free_ports(6)
+    members = [Node(directory, node_id, ports.pop(), ports.pop()) for node_id in (1, 2, 3)]
+    rows = [f'{{ id = {each.id}, peer = "{each.peer_address}", client = "{each.client_address}" }}' for each in members]
+    nodes: list[Node] = []
+    code = ExitCode.OK
+    try:
+        print("Starting three nodes ...", flush=True)
+        for node in members:
+            node.configure(f"members = [{', '.join(rows)}]")
+            node.start()
+            nodes.append(node)
+            print(f"  node {node.id}: clients at http://{node.client_address}, log in {node.log}")
+        print(f"  node {leader_of(nodes).id} leads")
+        main(directory, nodes)
+    except KeyboardInterrupt:
+        code = ExitCode.CANCELLED
+    except (ClusterFailed, ConsensusError, subprocess.SubprocessError) as error:
+        print(f"FAILED: {error}\nThe nodes' directories are in {directory}", file=sys.stderr)
+        return ExitCode.UNAVAILABLE
+    finally:
+        _stop([node.process for node in nodes])
+    shutil.rmtree(directory)
+    return code
+
+
+def _stop(processes: list[subprocess.Popen[bytes]]) -> None:
+    for process in processes:
+        process.terminate()
+    for process in processes:
+        try:
+            process.wait(20)
+        except subprocess.TimeoutExpired:
+            process.kill()
             process.wait()
 
-    def stop(self, timeout: float = 20.0) -> dict[int, int]:
-        """Stop every node with SIGTERM, and after the timeout with SIGKILL; return the exit codes.
 
-        This blocks, so that it also works while the interpreter exits.
-        """
-        processes = {node.node_id: node.process for node in self.nodes.values() if node.process is not None}
-        for process in processes.values():
-            if process.poll() is None:
-                process.send_signal(signal.SIGTERM)
-                # Resumes a process that was suspended by a signal.
-                process.send_signal(signal.SIGCONT)
-        deadline = time.monotonic() + timeout
-        codes = {}
-        for node_id, process in processes.items():
-            try:
-                codes[node_id] = process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                process.kill()
-                codes[node_id] = process.wait()
-        return codes
-
-    def client(self) -> ConsensusClient:
-        """Return a client that knows the running nodes. :meth:`close` closes it."""
-        running = [node.client_address for node in self.nodes.values() if node.running]
-        client = ConsensusClient(self._reactor, running, token=self._token, timeout=_CLIENT_TIMEOUT)
-        self._clients.append(client)
-        return client
-
-    def close(self) -> Deferred[Any]:
-        """Close the connections of all clients."""
-        return gatherResults([self._pool.closeCachedConnections(), *(client.close() for client in self._clients)])
-
-    async def request(
-        self,
-        node_id: int,
-        method: str,
-        path: str,
-        *,
-        body: bytes | None = None,
-        headers: Mapping[str, str] | None = None,
-        timeout: float = 10.0,
-    ) -> tuple[int, dict[str, str], bytes]:
-        """Send one request to a node's client interface; return status, headers and body.
-
-        :raises Exception: the error of treq if there is no response.
-        """
-        # Not treq's own timeout, whose error is the same as for a cancellation by the caller.
-        asked = self.http.request(
-            method,
-            self.nodes[node_id].url + path,
-            data=body,
-            headers=Headers({name: [value] for name, value in {**self._credentials(), **(headers or {})}.items()}),
-            reactor=self._reactor,
-            allow_redirects=False,
-            unbuffered=True,
-        )
-        response = await asked.addTimeout(timeout, self._reactor)
-        names = {name.decode().lower(): values[0].decode() for name, values in response.headers.getAllRawHeaders()}
-        return response.code, names, await response.content().addTimeout(timeout, self._reactor)
-
-    def _credentials(self) -> dict[str, str]:
-        return {"Authorization": f"Bearer {self._token}"} if self._token else {}
-
-    async def status(self, node_id: int, timeout: float = 5.0) -> dict[str, Any]:
-        """Return a node's status.
-
-        :raises ClusterFailed: if it responds with an error.
-        """
-        code, _, body = await self.request(node_id, "GET", "/v1/status", timeout=timeout)
-        if code != 200:
-            raise ClusterFailed(f"node {node_id} responded with {code}: {body.decode(errors='replace')}")
-        status: dict[str, Any] = json.loads(body)
-        return status
-
-    async def wait_ready(self, node_ids: Iterable[int] | None = None, timeout: float = 30.0) -> None:
-        """Wait until nodes are ready, that is, have caught up with the leader.
-
-        :raises ClusterFailed: if a node takes too long, or its process ends.
-        """
-        await self._wait_for("/ready", node_ids, timeout)
-
-    async def wait_live(self, node_ids: Iterable[int], timeout: float = 30.0) -> None:
-        """Wait until nodes have recovered their data; they need not belong to a cluster yet.
-
-        :raises ClusterFailed: if a node takes too long, or its process ends.
-        """
-        await self._wait_for("/v1/status", node_ids, timeout)
-
-    async def _wait_for(self, path: str, node_ids: Iterable[int] | None, timeout: float) -> None:
-        deadline = self._reactor.seconds() + timeout
-        for node_id in list(self.nodes if node_ids is None else node_ids):
-            response = "nothing"
-            while True:
-                self._expect_running(node_id)
-                try:
-                    code, _, body = await self.request(node_id, "GET", path, timeout=5)
-                except CancelledError:
-                    raise
-                except Exception as error:
-                    # The process is still starting, so any connection error is possible.
-                    response = type(error).__name__
-                else:
-                    if code == 200:
-                        break
-                    response = f"{code} {body.decode(errors='replace')}"
-                if self._reactor.seconds() > deadline:
-                    raise ClusterFailed(f"node {node_id}: no 200 at {path} within {timeout:g} s; last: {response}")
-                await self.sleep(0.1)
-
-    async def leader(self, timeout: float = 30.0, besides: int | None = None) -> int:
-        """Wait until a running node leads, and return its id.
-
-        :param besides: a node to ignore, such as a former leader that may not know yet that it was replaced.
-        :raises ClusterFailed: if there is none in time.
-        """
-        deadline = self._reactor.seconds() + timeout
-        while True:
-            leading: list[tuple[int, int]] = []
-            for node in self.nodes.values():
-                if not node.running or node.node_id == besides:
-                    continue
-                try:
-                    status = await self.status(node.node_id, timeout=2)
-                except CancelledError:
-                    raise
-                except Exception:
-                    # Starting, stopping or stalled: then it does not count as the leader.
-                    continue
-                if status["role"] == "leader":
-                    leading.append((status["term"], node.node_id))
-            if leading:
-                return max(leading)[1]
-            if self._reactor.seconds() > deadline:
-                raise ClusterFailed(f"no node leads after {timeout:g} s")
-            await self.sleep(0.1)
-
-    def sleep(self, seconds: float) -> Deferred[None]:
-        """Return a Deferred that fires after some time."""
-        return deferLater(self._reactor, seconds)
-
-    def _expect_running(self, node_id: int) -> None:
-        node = self.nodes[node_id]
-        if not node.running:
-            code = node.process.poll() if node.process else None
-            raise ClusterFailed(f"node {node_id} ended with exit code {code}; its last line: {node.last_log_line()}")
-
-    def _make(self, node_id: int, peer: int, client: int) -> LocalNode:
-        directory = os.path.join(self.directory, f"node{node_id}")
-        os.makedirs(directory, exist_ok=True)  # it may be a file system of its own
-        CertificateAuthority(self.certificates).issue({f"node-{node_id}": []})
-        node = self.nodes[node_id] = LocalNode(node_id, directory, f"{_HOST}:{peer}", f"{_HOST}:{client}")
-        return node
-
-    def _certificate_files(self, node_id: int) -> dict[str, str]:
-        folder = os.path.join(os.path.abspath(self.certificates), f"node-{node_id}")
-        return {kind: os.path.join(folder, f"{kind}.pem") for kind in ("certificate", "key", "authority", "crl")}
-
-    def _write_config(self, node: LocalNode, cluster: str) -> None:
-        peer, client = (
-            "tcp:{1}:interface={0}".format(*address.split(":")) for address in (node.peer_address, node.client_address)
-        )
-        tls = [f"{kind} = {json.dumps(path)}" for kind, path in self._certificate_files(node.node_id).items()]
-        lines = [
-            "[node]",
-            f"id = {node.node_id}",
-            'data_dir = "data"',
-            f"application = {json.dumps(self._application)}",
-            "[listen]",
-            f'peer = "{peer}"',
-            f'client = "{client}"',
-            "[tls.peer]",
-            *(tls if self._encrypted else ["insecure = true"]),
-            "[advertise]",
-            f'peer = "{node.peer_address}"',
-            f'client = "{node.client_address}"',
-            "[cluster]",
-            cluster,
-        ]
-        for name, table in self._tables.items():
-            lines += [f"[{name}]", *(f"{key} = {json.dumps(value)}" for key, value in table.items())]
-        if self._token:
-            lines += ["[clients.demo]", 'token = "token"', 'read = [""]', 'write = [""]', "administer = true"]
-            path = os.path.join(node.directory, "token")
-            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="ascii") as file:
-                file.write(self._token)
-        with open(os.path.join(node.directory, "node.toml"), "w", encoding="utf-8") as file:
-            file.write("\n".join([*lines, ""]))
+def last_log_line(path: str | Path) -> str:
+    """Return the last critical line of a node's output, or else the last line."""
+    written = Path(path).read_text("utf-8", "replace").strip().split("\n")
+    reasons = [line for line in written if "#critical]" in line]
+    return (reasons or written)[-1]
 
 
 def child_environment() -> dict[str, str]:

@@ -2,39 +2,25 @@
 
 from __future__ import annotations
 
+import signal
 import sys
-from typing import Any
+from contextlib import suppress
 
-from twisted.internet.defer import Deferred
-
-from ._local_cluster import LocalCluster
-from ._program import run_with_cluster
-
-__all__ = ["main"]
+from ._local_cluster import Node, run_with_cluster
 
 
-async def _keep(cluster: LocalCluster, _reactor: Any) -> None:
-    print("Starting three nodes ...", flush=True)
-    cluster.start(3)
-    await cluster.wait_ready()
-    leader = await cluster.leader()
-    for node in cluster.nodes.values():
-        leads = ", leads" if node.node_id == leader else ""
-        print(f"  node {node.node_id}: clients {node.url}, peers {node.peer_address}, log {node.log_path}{leads}")
-    url = cluster.nodes[leader].url
+def _keep(_directory: str, nodes: list[Node]) -> None:
+    url = f"http://{nodes[0].client_address}"
     print(f"Watch the cluster in a browser, at {url}/ui/")
     print("Try, at any of the nodes:")
     print(f"  curl -X PUT --data-binary hello {url}/v1/kv/greeting")
     print(f"  curl {url}/v1/kv/greeting")
     print(f"  curl {url}/v1/status")
-    print("Ctrl-C stops the nodes and removes their data.", flush=True)
-    await Deferred()
-
-
-def main() -> int:
-    """Run the cluster, and return the exit code."""
-    return run_with_cluster("cluster", _keep, until_interrupted=True)
+    with suppress(KeyboardInterrupt):
+        print("Ctrl-C stops the nodes and removes their data.", flush=True)
+        while True:
+            signal.pause()
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run_with_cluster(_keep))

@@ -17,13 +17,14 @@ from twisted.logger import ILogObserver, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from zope.interface import implementer
 
+from tests.kits import local_cluster
+from tests.kits.local_cluster import LocalCluster
 from tests.kits.log_store import entry
 from tests.kits.processes import PATIENCE, ProcessesTestCase
 from tests.web.test_server import Case as SiteCase
 from zlayer_consensus.client import ConsensusClient
 from zlayer_consensus.daemon.process._descriptors import connection_limits, raise_descriptor_limit
-from zlayer_consensus.demo import _local_cluster
-from zlayer_consensus.demo._local_cluster import LocalCluster
+from zlayer_consensus.demo._local_cluster import TWISTD
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
 from zlayer_consensus.network import Envelope, HttpNetwork
 from zlayer_consensus.raft import HeartbeatRequest, LogWrite, RunId
@@ -206,7 +207,7 @@ class NodeTests(ProcessesTestCase):
             "import os, resource; resource.setrlimit(resource.RLIMIT_NOFILE, (200, 256))\n"
             f"taken = [os.dup(0) for _ in range({taken})]\n"
         )
-        self.patch(_local_cluster, "TWISTD", [sys.executable, "-c", program + _local_cluster.TWISTD[-1]])
+        self.patch(local_cluster, "TWISTD", [sys.executable, "-c", program + TWISTD[-1]])
         cluster = self.new_cluster()
         cluster.start(1)
         await cluster.wait_ready(timeout=PATIENCE)

@@ -14,9 +14,10 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.internet.task import react
 
-from .._clock import install_monotonic_clock
-from ..errors import ExitCode
-from ._local_cluster import ClusterFailed, LocalCluster
+from tests.kits.local_cluster import LocalCluster
+from zlayer_consensus._clock import install_monotonic_clock
+from zlayer_consensus.demo._local_cluster import ClusterFailed
+from zlayer_consensus.errors import ExitCode
 
 
 def run_with_cluster(
@@ -27,7 +28,6 @@ def run_with_cluster(
     storage: Mapping[str, Any] | None = None,
     application: str = "kv",
     deadline: float | None = None,
-    until_interrupted: bool = False,
     make_cluster: Callable[..., LocalCluster] = LocalCluster,
 ) -> int:
     """Run a coroutine with a local cluster, stop the nodes at its end, and return the exit code.
@@ -40,7 +40,6 @@ def run_with_cluster(
     :param raft, storage: settings for these tables in every node's configuration file.
     :param application: the application, as in the configuration file.
     :param deadline: seconds after which the coroutine fails.
-    :param until_interrupted: whether the program runs until Ctrl-C, which is then no failure.
     :param make_cluster: takes the arguments of ``LocalCluster``.
     """
     directory = tempfile.mkdtemp(prefix=f"zconsensus-{name}-")
@@ -71,7 +70,7 @@ def run_with_cluster(
         print(f"FAILED: {outcome[0]}\nThe nodes are stopped, their directories are in {directory}", file=sys.stderr)
         return ExitCode.UNAVAILABLE
     shutil.rmtree(directory)
-    if not outcome and not until_interrupted:
+    if not outcome:
         print("interrupted; the nodes are stopped", file=sys.stderr)
         return ExitCode.CANCELLED
     return ExitCode.OK
