@@ -45,6 +45,9 @@ class ProductTests(ProcessesTestCase):
             self.assertNotIn("Traceback", done.stderr)
             self.assertIn(printed, done.stdout)
 
+        program = f"from zlayer_consensus import blocking; print(blocking.Client([{node.client_address!r}]).get('key'))"
+        self.assertIn("value=b'value'", self.python("-c", program).stdout)
+
         cluster.kill(1)
         cluster.restart(1)
         await cluster.wait_ready(timeout=PATIENCE)

@@ -8,23 +8,28 @@ import concurrent.futures
 import logging
 import math
 import os
+import select
 import socket
 import sys
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, overload
 from weakref import WeakSet
 
 from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.internet.error import ConnectionDone
-from twisted.internet.pollreactor import PollReactor
 from twisted.logger import ILogObserver, LogEvent, formatEvent, globalLogPublisher
 from twisted.python import threadable
 from twisted.python.failure import Failure
 
 from .._clock import install_monotonic_clock
+
+if TYPE_CHECKING or hasattr(select, "poll"):
+    from twisted.internet.pollreactor import PollReactor as _Reactor
+else:  # some Pythons of macOS
+    from twisted.internet.selectreactor import SelectReactor as _Reactor
 
 _T = TypeVar("_T")
 _EXIT_SECONDS: Final = 10.0
@@ -32,7 +37,7 @@ _EXIT_SECONDS: Final = 10.0
 _LEVELS: Final = {"info": logging.INFO, "warn": logging.WARNING, "error": logging.ERROR, "critical": logging.CRITICAL}
 
 
-class PrivateReactor(PollReactor):
+class PrivateReactor(_Reactor):
     """A reactor with a monotonic clock, whose thread starts with the first call. Get it from :func:`private_reactor`.
 
     It uses ``poll``, because an ``epoll`` object would be shared with a forked child. Its thread is a daemon, as are
