@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import tomllib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -25,10 +26,11 @@ from tests.kits.cli import (
     segments,
     write,
 )
-from zlayer_consensus.cli import _backup, _output
+from zlayer_consensus.cli import _output
 from zlayer_consensus.daemon.config._effective import effective_config
 from zlayer_consensus.daemon.config._parser import load_config
 from zlayer_consensus.errors import StorageLocked
+from zlayer_consensus.offline.directory_backup import DirectoryBackup
 from zlayer_consensus.storage import RealFileSystem
 
 
@@ -77,11 +79,12 @@ class BackupDirectoryTests(CliTestCase):
     def test_node_cannot_start_during_the_backup(self) -> None:
         refused = []
 
-        def start_node(arriving: Any, data: bytes, take: Any = _backup._Arriving.take) -> None:
-            refused.append(self.assertRaises(StorageLocked, RealFileSystem().lock, str(self.data / "LOCK")))
-            take(arriving, data)
+        def contents(backup: DirectoryBackup, name: str, read: Any = DirectoryBackup.contents) -> Iterator[bytes]:
+            for data in read(backup, name):
+                refused.append(self.assertRaises(StorageLocked, RealFileSystem().lock, str(self.data / "LOCK")))
+                yield data
 
-        with mock.patch.object(_backup._Arriving, "take", start_node):
+        with mock.patch.object(DirectoryBackup, "contents", contents):
             self.back_up()
         self.assertTrue(refused)
 

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import fcntl
-import io
 import os
+import select
+import socket
 import stat
 import sys
-import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from queue import Full, Queue
 from typing import Any, BinaryIO
 
 import click
@@ -35,11 +34,8 @@ from .cluster._remote import Remote, cluster_command
 from .log._directory import DataDirectory
 from .log._payload import describe_membership, plain_membership
 
-_CHUNK_BYTES = 1 << 20
 _TICK = 1.0
 """Seconds between two steps of the progress bar while a node takes its snapshot."""
-_WAITING = 16
-"""The maximum number of chunks that wait to be verified."""
 _Write = Callable[[bytes], None]
 
 
@@ -120,80 +116,33 @@ def _from_directory(path: str, write: _Write) -> None:
 
 def _received(source: Callable[[_Write], None], target: BinaryIO, out: Output, timeout: float) -> BackupFile:
     """Write a backup to ``target``, and verify it in another thread."""
-    with ThreadPoolExecutor(1) as executor:
-        arriving = _Arriving(target)
-        verifying = executor.submit(_follow, arriving, out, timeout)
-        verifying.add_done_callback(arriving.stop)
+    sender, receiver = socket.socketpair()
+
+    def write(data: bytes) -> None:
+        target.write(data)
         try:
-            source(arriving.take)
-        except _Damaged:
-            pass  # verifying.result() raises the detailed error
-        finally:
-            arriving.end()
+            sender.sendall(data)
+        except OSError:
+            raise _Damaged from None
+
+    with ThreadPoolExecutor(1) as executor:
+        verifying = executor.submit(_follow, receiver, out, timeout)
+        with sender, suppress(_Damaged):  # verifying.result() raises the detailed error
+            source(write)
         return verifying.result()
 
 
-def _follow(arriving: _Arriving, out: Output, timeout: float) -> BackupFile:
+def _follow(receiver: socket.socket, out: Output, timeout: float) -> BackupFile:
     """Verify a backup as it arrives, and show the progress of the snapshot and of the download."""
-    with out.progress(round(timeout / _TICK), "waiting for the data") as advance:
-        while not arriving.started.wait(_TICK):
-            advance(1)
-    return verified(io.BufferedReader(arriving, _CHUNK_BYTES), "the backup", out, "saving")
+    with receiver, receiver.makefile("rb") as arriving:
+        with out.progress(round(timeout / _TICK), "waiting for the data") as advance:
+            while not select.select([receiver], [], [], _TICK)[0]:
+                advance(1)
+        return verified(arriving, "the backup", out, "saving")
 
 
 class _Damaged(Exception):
-    """The data that arrives is not a valid backup."""
-
-
-class _Arriving(io.RawIOBase):
-    """A backup as a stream: :meth:`take` receives the bytes, and another thread reads them."""
-
-    def __init__(self, target: BinaryIO) -> None:
-        self._target = target
-        self._chunks: Queue[bytes] = Queue(_WAITING)
-        self._rest = b""
-        self._ended = self._stopped = False
-        self.started = threading.Event()
-        """Set as soon as there is something to read."""
-
-    def take(self, data: bytes) -> None:
-        """Write a chunk to the target, and pass it on to the reader.
-
-        :raises _Damaged: if the reader has stopped.
-        """
-        self._target.write(data)
-        self._put(data)
-        if self._stopped:
-            raise _Damaged
-
-    def _put(self, data: bytes) -> None:
-        self.started.set()
-        while not self._stopped:
-            try:
-                return self._chunks.put(data, timeout=0.1)
-            except Full:
-                pass
-
-    def end(self) -> None:
-        """Signal the end of the data to the reader."""
-        self._put(b"")
-
-    def stop(self, _reader: Future[Any]) -> None:
-        """Record that the reader has stopped."""
-        self._stopped = True
-
-    def readable(self) -> bool:
-        """See :meth:`io.IOBase.readable`."""
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        """See :meth:`io.RawIOBase.readinto`."""
-        if not self._rest and not self._ended:
-            self._rest = self._chunks.get()
-            self._ended = not self._rest
-        size = min(len(buffer), len(self._rest))
-        buffer[:size], self._rest = self._rest[:size], self._rest[size:]
-        return size
+    """The verification has ended early, because the data that arrives is not a valid backup."""
 
 
 @contextmanager
