@@ -19,7 +19,7 @@ import click
 import msgspec
 from twisted.internet.defer import Deferred
 
-from .._sync import sync_file
+from .._sync import sync_directory_of, sync_file
 from ..client import ConsensusClient
 from ..errors import DeadlineExceeded, ExitCode, NotLeader
 from ..node._initial_members import decode_members
@@ -27,7 +27,7 @@ from ..node._upgrades import application_of
 from ..offline.backup import BACKUP_MAGIC, BackupDamage, BackupFile, DirectorySummary
 from ..offline.directory_backup import DirectoryBackup
 from ._exit import CommandFailed
-from ._files import open_regular, standard_input, standard_output, sync_directory_of
+from ._files import open_regular, standard_input, standard_output
 from ._options import DIRECTORY, STREAM
 from ._output import Output, at_time, printable
 from .cluster._remote import Remote, cluster_command

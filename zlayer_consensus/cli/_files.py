@@ -5,10 +5,9 @@ from __future__ import annotations
 import os
 import stat
 import sys
-import tempfile
 from typing import BinaryIO
 
-from .._sync import sync_file
+from .._sync import replace_file
 from ..errors import ExitCode
 from ._exit import CommandFailed
 
@@ -59,31 +58,3 @@ def write_new_file(path: str, data: bytes, mode: int = 0o600) -> None:
     if os.path.exists(path):
         raise CommandFailed(f"{path} exists already", ExitCode.CONFIGURATION)
     replace_file(path, data, mode)
-
-
-def replace_file(path: str, data: bytes, mode: int) -> None:
-    """Write a file, durably. If it exists, a crash leaves either its old or its new content.
-
-    :param mode: its permissions.
-    """
-    fd, temporary = tempfile.mkstemp(".tmp", f"{os.path.basename(path)}.", os.path.dirname(os.path.abspath(path)))
-    try:
-        with os.fdopen(fd, "wb") as file:
-            os.fchmod(fd, mode)
-            file.write(data)
-            file.flush()
-            sync_file(file.fileno())
-        os.rename(temporary, path)
-    except BaseException:
-        os.remove(temporary)
-        raise
-    sync_directory_of(path)
-
-
-def sync_directory_of(path: str) -> None:
-    """Make a file's directory entry durable."""
-    fd = os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        sync_file(fd)
-    finally:
-        os.close(fd)

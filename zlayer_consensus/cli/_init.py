@@ -20,11 +20,12 @@ import attrs
 import click
 
 from .._addresses import address_rule, is_loopback
+from .._sync import replace_file
 from ..daemon.config._tables import application_rule
 from ..tls import CertificateAuthority
 from ..tls._files import read_secret
 from ._certs import check_name, checked_host
-from ._files import replace_file, write_new_file
+from ._files import write_new_file
 from ._options import DIRECTORY
 
 _HERE = "127.0.0.1"

@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from .._addresses import address_rule
+from .._sync import sync_directory_of
 from ..config import ConsensusConfig
 from ..errors import ExitCode
 from ..node import InitialMember, encode_members
@@ -23,7 +24,7 @@ from ..raft import name_rule
 from ..storage import RealFileSystem
 from ._backup import backup_fields, left_out, verified
 from ._exit import CommandFailed
-from ._files import open_regular, sync_directory_of
+from ._files import open_regular
 from ._init import Client, Setup, setup_options
 from ._options import DIRECTORY, FILE, YES, common_options
 from ._output import Output, amount, at_time, confirmed, printable

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import stat
-import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -22,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from .._sync import sync_file
+from .._sync import replace_file
 from ..errors import ConfigError
 from ._chains import read_certificates
 from ._files import read_file
@@ -68,7 +67,7 @@ class CertificateAuthority:
             subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"zconsensus authority {mark}")])
             certificate = _sign(subject, key, subject, key, 10 * YEAR, _of_authority(key))
             os.makedirs(os.path.join(folder, _ISSUED))
-            _replace(os.path.join(folder, CRL), _sign_list(certificate, key, []).public_bytes(Encoding.PEM))
+            replace_file(os.path.join(folder, CRL), _sign_list(certificate, key, []).public_bytes(Encoding.PEM))
             _write(folder, certificate, key)
         try:
             with open(os.path.join(folder, CERTIFICATE), "rb") as file:
@@ -137,7 +136,7 @@ class CertificateAuthority:
             if not self._is_revoked(each)
         ]
         self._revoked = _sign_list(self._certificate, self._key, entries)
-        _replace(os.path.join(self._folder, CRL), self._revoked.public_bytes(Encoding.PEM))
+        replace_file(os.path.join(self._folder, CRL), self._revoked.public_bytes(Encoding.PEM))
         in_use = {name for name in map(_name_in, issued) if os.path.exists(self._path(name, CERTIFICATE))}
         for name in in_use:
             self._copy_list(name)
@@ -165,7 +164,7 @@ class CertificateAuthority:
         present = read_lists(path) if os.path.exists(path) else []
         if self._revoked not in present:
             lists = [*(each for each in present if each.issuer != self._revoked.issuer), self._revoked]
-            _replace(path, b"".join(each.public_bytes(Encoding.PEM) for each in lists))
+            replace_file(path, b"".join(each.public_bytes(Encoding.PEM) for each in lists))
 
     def _present(self, name: str, member: str) -> x509.Certificate | None:
         """Return the certificate that is to be renewed, if there is one.
@@ -208,7 +207,7 @@ class CertificateAuthority:
         certificate = _sign(subject, key, issuer, self._key, min(lifetime, left), [*general, *extensions])
         # Write the CA's copy first: a certificate without one could not be revoked.
         copy = os.path.join(self._folder, _ISSUED, f"{certificate.serial_number:x}.pem")
-        _replace(copy, certificate.public_bytes(Encoding.PEM))
+        replace_file(copy, certificate.public_bytes(Encoding.PEM))
         folder = os.path.join(self._directory, name)
         os.makedirs(folder, exist_ok=True)
         self._copy_list(name)
@@ -316,30 +315,15 @@ def _write(
     path = os.path.join(folder, KEY)
     pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     if not os.path.exists(path):
-        _replace(path, pem, 0o600)
+        replace_file(path, pem, 0o600)
     elif load_pem_private_key(read_file("key", path), None).public_key() != key.public_key():
         before = os.stat(path)  # a node that uses the folder must be able to read the new key, too
-        _replace(path, pem, stat.S_IMODE(before.st_mode))
+        replace_file(path, pem, stat.S_IMODE(before.st_mode))
         with suppress(PermissionError):
             os.chown(path, before.st_uid, before.st_gid)
     if authority is not None:
         path, added = os.path.join(folder, AUTHORITY), authority.public_bytes(Encoding.PEM)
         known = read_file("authority", path) if os.path.exists(path) else b""
         if added not in known:
-            _replace(path, known + added)
-    _replace(os.path.join(folder, CERTIFICATE), certificate.public_bytes(Encoding.PEM))
-
-
-def _replace(path: str, data: bytes, mode: int = 0o644) -> None:
-    """Write a file, or replace it atomically."""
-    descriptor, temporary = tempfile.mkstemp(".tmp", f"{os.path.basename(path)}.", os.path.dirname(path))
-    try:
-        with open(descriptor, "wb") as file:
-            file.write(data)
-            file.flush()
-            sync_file(descriptor)
-            os.fchmod(descriptor, mode)
-        os.replace(temporary, path)
-    except BaseException:
-        os.unlink(temporary)
-        raise
+            replace_file(path, known + added)
+    replace_file(os.path.join(folder, CERTIFICATE), certificate.public_bytes(Encoding.PEM))
