@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from itertools import zip_longest
 from typing import NamedTuple, NoReturn
 
-from zope.interface import implementer
+from twisted.python.components import proxyForInterface
 
 from ..errors import NoLog, StorageFailed
 from ..raft import RecoveredState
@@ -58,39 +58,8 @@ _CHUNK_BYTES = 1 << 20
 _ZERO_SECTOR = bytes(SECTOR)
 
 
-@implementer(IFileSystem)
-class ReadOnlyFileSystem:
-    """A file system that refuses all changes.
-
-    :param files: the file system to read from.
-    """
-
-    def __init__(self, files: IFileSystem) -> None:
-        self._files = files
-
-    def read(self, path: str, offset: int, size: int) -> bytes:
-        """See :meth:`IFileSystem.read`."""
-        return self._files.read(path, offset, size)
-
-    def size(self, path: str) -> int:
-        """See :meth:`IFileSystem.size`."""
-        return self._files.size(path)
-
-    def exists(self, path: str) -> bool:
-        """See :meth:`IFileSystem.exists`."""
-        return self._files.exists(path)
-
-    def list(self, path: str) -> list[str]:
-        """See :meth:`IFileSystem.list`."""
-        return self._files.list(path)
-
-    def free(self, path: str) -> int:
-        """See :meth:`IFileSystem.free`."""
-        return self._files.free(path)
-
-    def total(self, path: str) -> int:
-        """See :meth:`IFileSystem.total`."""
-        return self._files.total(path)
+class ReadOnlyFileSystem(proxyForInterface(IFileSystem)):  # type: ignore[misc]  # the base class is made at run time
+    """Wraps a file system, and refuses all changes."""
 
     def _refuse(self, path: str, *_others: str) -> NoReturn:
         raise StorageFailed("changing", path, "the directory is open for reading only")
