@@ -227,13 +227,6 @@ class RefusalTests(Case):
             response = self.assert_refused(405, "method_not_allowed", self.send(method))
             self.assertEqual(response.headers.getRawHeaders("Allow"), ["POST"])
 
-    def test_head_is_not_logged(self) -> None:
-        """The doctor sees with it who answers, which must not leave a warning there."""
-        response = self.send("HEAD")
-        self.assertEqual((response.code, self.node.asked, list(self.events)), (405, [], []))
-        self.send("GET")
-        self.assertEqual(len(list(self.events)), 1)
-
     def test_content_types(self) -> None:
         """A-06"""
         for bad in ("text/plain", "application/json", "multipart/mixed; boundary=x", "application/cbor; x=y", ""):

@@ -218,10 +218,8 @@ class RpcServer:
             status, content, headers = error.status, error_body(error.code, error.message), error.headers
         else:
             status, content = encode_error(error)
-        # Do not log HEAD requests, which `doctor` sends to identify a node and read its clock. Do not log
-        # SenderUnconfirmed either: restarts are normal, and a member that stays unconfirmed logs that itself.
-        should_log = isinstance(error, Refused | PeerRefused) and not isinstance(error, SenderUnconfirmed)
-        if should_log and head.method != b"HEAD":
+        # Restarts are normal, and a member that stays unconfirmed logs that itself.
+        if isinstance(error, Refused | PeerRefused) and not isinstance(error, SenderUnconfirmed):
             self._log_refusal(head, status, str(error), body)
         return _reply(status, content, headers)
 
