@@ -21,18 +21,6 @@ from ..raft import MAX_TERM, NO_LOG, Entry, EntryKind, Index, Membership, NodeId
 from ..storage.interfaces import Manifest
 from ..storage.snapshots.format import FrameReader, decode_manifest, encode_manifest
 
-__all__ = [
-    "BACKUP_DIGEST_BYTES",
-    "BACKUP_MAGIC",
-    "UNKNOWN_CLUSTER",
-    "BackupDamage",
-    "BackupFile",
-    "BackupHeader",
-    "DirectorySummary",
-    "encode_backup_entry",
-    "encode_backup_head",
-]
-
 BACKUP_DIGEST_BYTES = 32
 """Length of the SHA-256 digest at the end, which covers everything before it."""
 

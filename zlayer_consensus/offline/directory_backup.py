@@ -19,8 +19,6 @@ from .backup import UNKNOWN_CLUSTER, BackupHeader, DirectorySummary, encode_back
 from .inspect_log import examine_log, list_segments, scan_records, start_of
 from .inspect_snapshots import SnapshotFile, list_snapshots, verify_parts
 
-__all__ = ["DirectoryBackup"]
-
 _MAX_DAMAGE = 20
 """The maximum number of damaged places that a backup names."""
 

@@ -44,16 +44,6 @@ from ..storage.log.segment import (
 )
 from ..storage.log.verify import next_written
 
-__all__ = [
-    "ReadOnlyFileSystem",
-    "ScannedRecord",
-    "SegmentFile",
-    "examine_log",
-    "list_segments",
-    "scan_records",
-    "start_of",
-]
-
 _CHUNK_BYTES = 1 << 20
 _ZERO_SECTOR = bytes(SECTOR)
 

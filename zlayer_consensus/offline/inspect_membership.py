@@ -11,8 +11,6 @@ from ..storage.log.record import BATCH, Operation, Reset, Truncate, walk_payload
 from .inspect_log import list_segments, scan_records
 from .inspect_snapshots import list_snapshots
 
-__all__ = ["newest_membership"]
-
 
 def newest_membership(files: IFileSystem, directory: str) -> Membership:
     """Return the newest configuration in the log or a snapshot, committed or not; an empty one if there is none.

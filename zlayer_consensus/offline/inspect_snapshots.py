@@ -13,8 +13,6 @@ from ..storage.interfaces import Manifest
 from ..storage.snapshots.files import SnapshotDirectory
 from ..storage.snapshots.parts import verify_part
 
-__all__ = ["SnapshotFile", "list_snapshots", "verify_parts"]
-
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFile:

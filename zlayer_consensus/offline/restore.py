@@ -24,8 +24,6 @@ from ..storage.log.segment import SegmentHeader
 from ..storage.snapshots.files import PartsReceiver, SnapshotDirectory
 from .backup import UNKNOWN_CLUSTER, BackupDamage, BackupFile
 
-__all__ = ["NewMember", "RestorePlan", "restore_backup"]
-
 _SEGMENT_BYTES = 64 << 10
 """Size of the first segment. The node creates its segments with the configured size."""
 _MAX_SEGMENT_BYTES = 16 << 20

@@ -8,8 +8,6 @@ from ..errors import StorageCorrupt, WrongIdentity
 from ..raft import RecoveredState, is_default_name
 from .interfaces import Identity, Manifest
 
-__all__ = ["check_node", "check_owner", "log_needs_reset"]
-
 
 def check_node(identity: Identity, node_id: int, name: str, path: str = "the log") -> None:
     """Check that a data directory belongs to the configured node.

@@ -14,8 +14,6 @@ from ..files import IFileSystem
 from ..interfaces import Identity
 from .segment import FORMAT_VERSION
 
-__all__ = ["IDENTITY_NAME", "adopted_identity", "read_identity", "write_identity"]
-
 IDENTITY_NAME = "identity"
 
 _MAGIC = b"ZLIDENT1"

@@ -12,8 +12,6 @@ from ...raft import NO_LOG, HardState, LogId
 from .record import Batch, Operation, Purge, Reset, SetState, Truncate
 from .segment import Segment
 
-__all__ = ["UNKNOWN", "BrokenRule", "LogIndex", "Summary"]
-
 UNKNOWN = -1
 """The term of an entry whose segment was deleted."""
 

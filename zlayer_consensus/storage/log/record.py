@@ -12,34 +12,6 @@ from zlib import crc32
 
 from ...raft import ENTRY_OVERHEAD, Entry, EntryKind, HardState, LogId
 
-__all__ = [
-    "BATCH",
-    "MARK",
-    "PAGE",
-    "RECORD_HEADER",
-    "SEAL",
-    "SECTOR",
-    "BadRecord",
-    "Batch",
-    "Operation",
-    "Purge",
-    "RecordHeader",
-    "Reset",
-    "SetState",
-    "Truncate",
-    "check_record",
-    "decode_entries",
-    "decode_operations",
-    "encode_batch",
-    "encode_operation",
-    "encode_record",
-    "mark_position",
-    "parse_header",
-    "record_bound",
-    "record_size",
-    "walk_payload",
-]
-
 SECTOR = 512
 """A record starts on a new sector, so that writing it never changes a durable sector."""
 

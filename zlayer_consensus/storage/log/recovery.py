@@ -28,16 +28,6 @@ from .segment import (
     segment_name,
 )
 
-__all__ = [
-    "Findings",
-    "Layout",
-    "encode_seal_record",
-    "examine",
-    "leftover_segments",
-    "recover",
-    "summary_of",
-]
-
 
 class Layout:
     """The paths in a log directory."""

@@ -20,14 +20,6 @@ from ...raft import NO_RUN_ID, NONCE_BYTES, RunId
 from .._file_operations import replacing
 from ..files import IFile, IFileSystem
 
-__all__ = [
-    "RUN_IDS_NAME",
-    "RunIdFile",
-    "RunIdRecord",
-    "make_run_ids",
-    "read_run_ids",
-]
-
 RUN_IDS_NAME = "run_ids"
 
 _MAGIC = b"ZLRUNID1"

@@ -26,18 +26,6 @@ from .record import (
 )
 from .segment import SEGMENT_HEADER, Seal, Segment, decode_seal
 
-__all__ = [
-    "Tail",
-    "Window",
-    "is_blank",
-    "is_mark",
-    "next_header",
-    "read_entries",
-    "read_seal",
-    "replay",
-    "walk_entries",
-]
-
 _WINDOW = 1 << 20
 _READ_WINDOW = 256 << 10
 _ZERO_SECTOR = bytes(SECTOR)

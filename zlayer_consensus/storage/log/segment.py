@@ -15,24 +15,6 @@ from zlib import crc32
 from ...raft import HardState, LogId
 from .record import Batch, record_bound
 
-__all__ = [
-    "FORMAT_VERSION",
-    "POINT_SPACING",
-    "SEGMENT_HEADER",
-    "BadSegment",
-    "NewerFormat",
-    "Seal",
-    "Segment",
-    "SegmentHeader",
-    "decode_header",
-    "decode_seal",
-    "encode_header",
-    "encode_seal",
-    "parse_name",
-    "seal_bound",
-    "segment_name",
-]
-
 FORMAT_VERSION = 1
 SEGMENT_HEADER = 4096
 """Records start here."""

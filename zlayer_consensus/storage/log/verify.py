@@ -13,8 +13,6 @@ from .recovery import summary_of
 from .scan import Tail, read_seal, replay
 from .segment import BadSegment, Seal, Segment, SegmentHeader
 
-__all__ = ["full_replay", "next_written"]
-
 _CHUNK_BYTES = 1 << 20
 
 

@@ -21,8 +21,6 @@ from ._reserve import SnapshotReserve
 from .format import MAX_MANIFEST_FILE, MAX_PARTS, PART_BYTES, ManifestDamage, seal_manifest, unseal_manifest
 from .parts import BLOCK_BYTES, check_size, corrupt, verify_part
 
-__all__ = ["PartsReceiver", "PartsWriter", "SnapshotDirectory"]
-
 _MANIFEST = "manifest"
 _LOCK = "LOCK"
 _RESERVE = "reserve"

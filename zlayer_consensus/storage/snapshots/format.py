@@ -19,22 +19,6 @@ from ..._encoding._validation import Sha256, validate
 from ...raft import MAX_INDEX, MAX_TERM, Index, LogId, Membership, SnapshotPoint, Term
 from ..interfaces import Manifest
 
-__all__ = [
-    "MAX_CHUNK_BYTES",
-    "MAX_MANIFEST_FILE",
-    "MAX_PARTS",
-    "PART_BYTES",
-    "FrameReader",
-    "ManifestDamage",
-    "check_chunk",
-    "check_point",
-    "decode_manifest",
-    "encode_manifest",
-    "frame",
-    "seal_manifest",
-    "unseal_manifest",
-]
-
 PART_BYTES = 16 << 20
 """Maximum size of a part."""
 _HEADER = struct.Struct("<II")

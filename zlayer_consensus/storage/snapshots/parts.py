@@ -10,8 +10,6 @@ from ..files import IFileSystem
 from ..interfaces import Manifest
 from .format import FrameReader
 
-__all__ = ["BLOCK_BYTES", "PartsReader", "check_size", "corrupt", "verify_part"]
-
 BLOCK_BYTES = 256 << 10
 """Default number of bytes to read at a time."""
 
