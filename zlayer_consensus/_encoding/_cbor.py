@@ -30,31 +30,7 @@ def _refuse_tag(*_args: object, **_kwargs: object) -> NoReturn:
     raise CborError("CBOR tags are not allowed")
 
 
-_KNOWN_TAGS = (
-    0,
-    1,
-    2,
-    3,
-    4,
-    5,
-    25,
-    28,
-    29,
-    30,
-    35,
-    36,
-    37,
-    52,
-    54,
-    100,
-    256,
-    258,
-    260,
-    261,
-    1004,
-    43000,
-    55799,
-)
+_KNOWN_TAGS = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100, 256, 258, 260, 261, 1004, 43000, 55799)
 _SEMANTIC: Any = dict.fromkeys(_KNOWN_TAGS, _refuse_tag)
 _LIST_OF_2 = b"\x82"
 _SECRET = os.urandom(8)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import signal
 import threading
@@ -346,18 +347,7 @@ _OPTIONS = (
 )
 
 
-_NAMES = (
-    "endpoints",
-    "only_endpoints",
-    "cluster_id",
-    "config",
-    "authority",
-    "crl",
-    "certificate",
-    "key_file",
-    "token_file",
-    "timeout",
-)
+_NAMES = ("timeout", *inspect.signature(find_settings).parameters)
 
 
 def completions(ctx: click.Context, action: Callable[[ConsensusClient], Awaitable[list[str]]]) -> list[CompletionItem]:
