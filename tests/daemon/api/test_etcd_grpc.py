@@ -155,6 +155,7 @@ class KeyTests(GrpcCase):
         self.assertEqual([member["ID"] for member in members], [1, 2, 3])
         for method in ("Alarm", "Defragment"):
             self.assertEqual(self.rpc(method), {"header": status["header"]})
+        self.assertEqual(self.rpc("Alarm", action=2), {"header": status["header"]}, "no alarm was cleared")
 
 
 class LeaseTests(GrpcCase):

@@ -18,6 +18,7 @@ from ._protobuf import decode, encode
 from ._streams import KeepAliveStream, WatchStream
 
 _MAX_TIMEOUT: Final = 600.0
+_RAISE_ALARM: Final = 1
 _STATUS: Final = "maintenance/status"
 _UNIMPLEMENTED: Final = {
     "etcdserverpb.Cluster": {
@@ -44,7 +45,7 @@ _UNIMPLEMENTED: Final = {
 
 
 class AlarmRequest(Struct):
-    """List the alarms if ``action`` is 0; otherwise raise or clear one."""
+    """List, raise or clear alarms. There never is one to list or to clear."""
 
     action: int = 0
 
@@ -159,8 +160,8 @@ class Services:
         return encode(responses.StatusResponse, await self._responder.status(_timeout(call)))
 
     async def _alarm(self, call: Call) -> bytes:
-        if decode(AlarmRequest, await call.request()).action:
-            await _refuse("Changing an alarm", "alarms start and end by themselves; use zconsensus status", call)
+        if decode(AlarmRequest, await call.request()).action == _RAISE_ALARM:
+            await _refuse("Raising an alarm", "alarms start and end by themselves; use zconsensus status", call)
         return await self._header_only()
 
     async def _defragment(self, call: Call) -> bytes:
