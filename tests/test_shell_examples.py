@@ -25,8 +25,10 @@ from zlayer_consensus.cli import program
 from . import DOCS, ROOT
 
 PAGES = {"README": ROOT / "README.md", **{path.stem: path for path in DOCS.rglob("*.rst")}}
-ELSEWHERE = re.compile(r"\b(docker|kubectl|make|m pip|m venv|ssh -L|tests\.\w+|zlayer_consensus\.testing\.\w+)\b")
-"""What needs more than these machines, or takes minutes."""
+ELSEWHERE = re.compile(
+    r"\b(docker|kubectl|control-plane|etcdctl|make|m pip|m venv|ssh -L|tests\.\w+|zlayer_consensus\.testing\.\w+)\b"
+)
+"""What needs more than these machines, or takes minutes. ``make compat`` runs the commands for etcd's programs."""
 FAILED = "(failed)"
 
 INIT = r"""

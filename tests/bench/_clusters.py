@@ -54,8 +54,8 @@ class Cluster(ABC):
 class HttpCluster(Cluster):
     """A cluster that serves keys and values by HTTP."""
 
-    tls = False
-    """Whether clients have to use TLS."""
+    tls: bool | ssl.SSLContext = False
+    """Whether clients have to use TLS; or a context for that, if they need a certificate."""
     token = ""
     """The token that clients have to send, if any."""
 
@@ -287,11 +287,19 @@ def post(path: str, body: Any) -> bytes:
 
 
 def ask(
-    address: tuple[str, int], path: str, body: Any = None, timeout: float = 5.0, *, tls: bool = False, token: str = ""
+    address: tuple[str, int],
+    path: str,
+    body: Any = None,
+    timeout: float = 5.0,
+    *,
+    tls: bool | ssl.SSLContext = False,
+    token: str = "",
 ) -> Any:
     """Return the JSON of an answer with status 200, else None; POST the body if there is one."""
     connection = HTTPConnection(*address, timeout=timeout)
-    if tls:
+    if isinstance(tls, ssl.SSLContext):
+        connection = HTTPSConnection(*address, timeout=timeout, context=tls)
+    elif tls:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         connection = HTTPSConnection(*address, timeout=timeout, context=context)

@@ -1,7 +1,8 @@
 """Run programs that were written for etcd against three nodes, and compare the results with etcd's.
 
-All parts run at the same time, because they mostly wait. The exit status is 0 if all have etcd's results, 1 if one has
-not, and 77 if none has failed, but this machine lacks something for one of them.
+Most parts run at the same time, because they mostly wait. Those that need a quiet machine follow, one by one. The exit
+status is 0 if all have the recorded results, 1 if one has not, and 77 if none has failed, but this machine lacks
+something for one of them.
 """
 
 from __future__ import annotations
@@ -17,34 +18,25 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
+from http.client import HTTPException
 from pathlib import Path
 
 from tests.bench._clusters import Etcd, HttpCluster, ZLayer
 
-from . import _page, _patroni
+from . import _control_plane, _etcdctl, _kubernetes, _page, _patroni
 from ._environment import Failed, install
-from ._suites import SUITES
+from ._suites import GRPC_SUITES, SUITES
 
-WITH_POSTGRESQL = ["patroni", "page"]
-PARTS = [*SUITES, *WITH_POSTGRESQL]
 INCOMPLETE = 77
 """The exit status for "skipped", as in Automake."""
 
-
-def run_suite(name: str, port: int, directory: Path, retry: bool) -> str:
-    """Run a suite; with ``retry``, a second time if it fails."""
-    try:
-        return SUITES[name].run(port, directory / name)
-    except Failed as error:
-        if not retry:
-            raise
-        print(f"{name}: will run again after: {error}", flush=True)
-    return f"{SUITES[name].run(port, directory / name)} (at the second attempt)"
+Part = Callable[[Path, bool], str]
+"""Runs in an empty directory, with etcd if its second argument is true, and returns its result."""
 
 
 def run_patroni(directory: Path, etcd: bool) -> str:
     """Run Patroni on a cluster of its own, with TLS. Our nodes also require its password, and limit it to its keys."""
-    home = directory / "patroni-store"
+    home = directory / "store"
     store: HttpCluster
     if etcd:
         store = Etcd(str(home), client_tls=True)
@@ -57,33 +49,83 @@ def run_patroni(directory: Path, etcd: bool) -> str:
         return _patroni.Scenario(store, home / "server" / "server" / "authority.pem", "demo", directory).run()
 
 
-def report(name: str, part: Callable[[], str]) -> bool:
-    """Run a part, print its result, and return whether it has succeeded."""
-    try:
-        print(f"{name}: ok: {part()}", flush=True)
-    except (Failed, TimeoutError, subprocess.TimeoutExpired) as error:
-        print(f"{name}: FAILED: {error}", flush=True)
-        return False
-    return True
+TOGETHER: dict[str, Part] = {
+    **{name: suite.run for name, suite in GRPC_SUITES.items()},
+    "etcdctl": _etcdctl.run,
+    "kubernetes": _kubernetes.run,
+    "postgresql-page": lambda directory, _etcd: _page.follow_postgresql(directory),
+    "patroni": run_patroni,
+}
+ALONE: dict[str, Part] = {
+    "etcd-page": lambda directory, _etcd: _page.follow_etcd(directory),
+    "etcdctl-perf": _etcdctl.check_performance,
+    "kubernetes-restart": partial(_kubernetes.run, rolling=True),
+    "kubernetes-large": partial(_kubernetes.run, large=True),
+}
+PARTS = [*SUITES, *TOGETHER, *ALONE]
+WITH_KUBERNETES = {"kubernetes", "kubernetes-restart", "kubernetes-large", "etcd-page"}
+WITH_RETRY = {*SUITES, *GRPC_SUITES}
+"""Some of their tests assume an idle machine."""
+NEEDS = {
+    _patroni.missing: {"patroni", "postgresql-page"},
+    _patroni.sandbox_missing: {"patroni", "postgresql-page", "etcd-page"},
+    _etcdctl.missing: {*GRPC_SUITES, "etcdctl", "etcdctl-perf", "etcd-page"},
+    _control_plane.missing: WITH_KUBERNETES,
+    Etcd.missing: {"etcd-page"},
+}
+"""Functions that return what this machine lacks, and the parts that need it."""
 
 
-def run(names: list[str], directory: Path, etcd: bool, retry: bool) -> bool:
+def report(name: str, part: Part, directory: Path, etcd: bool, attempts: int = 1) -> bool:
+    """Run a part until it succeeds, print its result, and return whether it has succeeded."""
+    for attempt in range(1, attempts + 1):
+        home = directory / f"{name}-{attempt}"
+        home.mkdir()
+        try:
+            print(f"{name}: ok: {part(home, etcd)}{' (at the second attempt)' if attempt > 1 else ''}", flush=True)
+        except (Failed, OSError, HTTPException, subprocess.TimeoutExpired) as error:
+            print(f"{name}: {'FAILED' if attempt == attempts else 'will run again after'}: {error}", flush=True)
+        else:
+            return True
+    return False
+
+
+def run_together(names: list[str], directory: Path, etcd: bool, attempts: int) -> bool:
     """Run parts at the same time, and return whether all have succeeded."""
-    parts: dict[str, Callable[[], str]] = {}
+    parts = {name: TOGETHER[name] for name in names if name in TOGETHER}
     with ExitStack() as stack:
         if suites := [name for name in names if name in SUITES]:
             store = stack.enter_context((Etcd if etcd else ZLayer)(str(directory / "store")))
             store.wait_ready()
             # Each suite knows one address. They take different ones, so that the leader and followers serve some.
             for number, name in enumerate(suites):
-                parts[name] = partial(run_suite, name, store.address(number % store.nodes)[1], directory, retry)
-        if "page" in names:
-            parts["page"] = partial(_page.follow, directory / "page")
+                parts[name] = partial(run_suite, name, store.address(number % store.nodes)[1])
+        patroni = parts.pop("patroni", None)
         threads = stack.enter_context(ThreadPoolExecutor(len(PARTS)))
-        running = [threads.submit(report, name, part) for name, part in parts.items()]
+        running = [
+            threads.submit(report, name, part, directory, etcd, attempts if name in WITH_RETRY else 1)
+            for name, part in parts.items()
+        ]
         # In this thread, so that Ctrl-C ends its processes.
-        patroni = "patroni" not in names or report("patroni", partial(run_patroni, directory, etcd))
-        return all(future.result() for future in running) and patroni
+        succeeded = patroni is None or report("patroni", patroni, directory, etcd)
+        return all(future.result() for future in running) and succeeded
+
+
+def run_suite(name: str, port: int, directory: Path, _etcd: bool) -> str:
+    return SUITES[name].run(port, directory)
+
+
+def prepare(names: list[str]) -> list[str]:
+    """Install what the parts need, and return those that this machine can run."""
+    for missing, parts in NEEDS.items():
+        if (concerned := [name for name in names if name in parts]) and (problem := missing()):
+            print(f"{', '.join(concerned)}: SKIPPED: {problem}", flush=True)
+            names = [name for name in names if name not in parts]
+    if not {*SUITES, "patroni", "postgresql-page"}.isdisjoint(names):
+        install()
+    if not WITH_KUBERNETES.isdisjoint(names):
+        _control_plane.install()
+    return names
 
 
 def main() -> int:
@@ -92,29 +134,28 @@ def main() -> int:
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; by default all")
     parser.add_argument("--etcd", action="store_true", help="use etcd instead, to reproduce the recorded results")
     parser.add_argument(
-        "--retry", action="store_true", help="run a suite again if it fails: some tests assume an idle machine"
+        "--busy",
+        action="store_true",
+        help="leave out the parts that need a quiet machine, and run a suite again if it fails",
     )
     options = parser.parse_args()
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
     if options.etcd and Etcd.missing():
         parser.error(Etcd.missing())
-    names = [name for name in PARTS if name in (options.parts or PARTS)]
-    if options.etcd and "page" in names:
-        names.remove("page")  # it starts our nodes
-    missing = _patroni.missing()
-    skipped = [name for name in names if missing and name in WITH_POSTGRESQL]
-    for name in skipped:
-        print(f"{name}: SKIPPED: {missing}", flush=True)
-        names.remove(name)
+    wanted = [name for name in PARTS if name in (options.parts or PARTS) and not (options.busy and name in ALONE)]
+    if options.etcd:
+        wanted = [name for name in wanted if not name.endswith("-page")]  # they start our nodes
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no node or server is left behind
-    install()
+    names = prepare(wanted)
     directory = Path(tempfile.mkdtemp(prefix="compat-"))
-    if not run(names, directory, options.etcd, options.retry):
+    results = [run_together(names, directory, options.etcd, 2 if options.busy else 1)]
+    results += [report(name, ALONE[name], directory, options.etcd) for name in names if name in ALONE]
+    if not all(results):
         print(f"The logs and data are in {directory}")
         return 1
     shutil.rmtree(directory)
-    return INCOMPLETE if skipped else 0
+    return 0 if names == wanted else INCOMPLETE
 
 
 if __name__ == "__main__":

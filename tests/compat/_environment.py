@@ -4,17 +4,35 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 from tests import ROOT
+from tests.bench._clusters import wait_for
 
 REQUIREMENTS = Path(__file__).with_name("requirements.txt")
 ENVIRONMENT = ROOT / ".venv-compat"
 PYTHON = str(ENVIRONMENT / "bin" / "python")
+TIMEOUT = 180
+"""Seconds for anything to happen, on a busy machine."""
 
 
 class Failed(Exception):
     """A program did not behave as it does with etcd. The text says how."""
+
+
+def expect(what: str, found: object, expected: object) -> None:
+    """:raises Failed: if two values differ."""
+    if found != expected:
+        raise Failed(f"{what}: expected {str(expected)[:1000]}, found {str(found)[:1000]}")
+
+
+def until(what: str, condition: Callable[[], object]) -> None:
+    """Wait for a condition."""
+    try:
+        wait_for(condition, TIMEOUT, pause=0.5)
+    except TimeoutError as error:
+        raise Failed(f"{what}: {error}") from None
 
 
 def install(name: str = "") -> str:

@@ -14,7 +14,7 @@ import subprocess
 import threading
 import time
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count, groupby
 from pathlib import Path
@@ -23,12 +23,10 @@ from tests import DOCS
 from tests.bench._clusters import HOST, HttpCluster, ask, wait_for
 from zlayer_consensus.demo._local_cluster import free_ports
 
-from ._environment import ENVIRONMENT, PYTHON, Failed
+from ._environment import ENVIRONMENT, PYTHON, TIMEOUT, Failed, until
 
 TTL = 30
 """Seconds for which the primary's lock lasts: Patroni's default."""
-TIMEOUT = 180
-"""Seconds for anything to happen, on a busy machine."""
 PASSWORD = "only-for-this-test"
 
 SANDBOX = [
@@ -48,20 +46,15 @@ def _program(name: str) -> Path | None:
 
 def missing() -> str:
     """Return what this machine lacks, or an empty string."""
-    if _program("postgres") is None:
-        return "PostgreSQL is not installed; on Debian and Ubuntu: apt install postgresql"
+    return "" if _program("postgres") else "PostgreSQL is not installed; on Debian and Ubuntu: apt install postgresql"
+
+
+def sandbox_missing() -> str:
+    """Return what this machine lacks for :data:`SANDBOX`, or an empty string."""
     if not all(map(shutil.which, ("unshare", "ip", "openssl"))):
         return "it needs Linux; on Debian and Ubuntu also: apt install util-linux iproute2 openssl"
     done = subprocess.run([*SANDBOX, "true"], capture_output=True, text=True, check=False)
     return f"it needs user namespaces, which containers may lack: {done.stderr.strip()}" if done.returncode else ""
-
-
-def until(what: str, condition: Callable[[], object]) -> None:
-    """Wait for a condition."""
-    try:
-        wait_for(condition, TIMEOUT, pause=0.5)
-    except TimeoutError as error:
-        raise Failed(f"{what}: {error}") from None
 
 
 class Member:
