@@ -129,40 +129,22 @@ class ConsensusClient(KeyValueClient):
 
     def leases(self, *, timeout: float | None = None) -> Deferred[list[int]]:
         """Return the ids of all leases, in ascending order. The read is linearizable."""
-
-        async def run() -> list[int]:
-            request = Request("POST", "/v3/lease/leases", b"{}", _V3, waits=True)
-            response = await self._members.send(request, self._seconds(timeout), Retry.ALWAYS)
-            return sorted(int(each["ID"]) for each in response.json.get("leases", ()))
-
-        return Deferred.fromCoroutine(run())
+        sending = self._send(Request("POST", "/v3/lease/leases", b"{}", _V3, waits=True), timeout, Retry.ALWAYS)
+        return sending.addCallback(lambda response: sorted(int(each["ID"]) for each in response.json.get("leases", ())))
 
     # The cluster
 
     def status(self, *, timeout: float | None = None) -> Deferred[Status]:
         """Return the status of one member. Use :meth:`at` to choose it."""
-
-        async def run() -> Status:
-            response = await self._members.send(STATUS, self._seconds(timeout), Retry.NEVER)
-            return msgspec.json.decode(response.body, type=Status)
-
-        return Deferred.fromCoroutine(run())
+        return self._send(STATUS, timeout, Retry.NEVER).addCallback(_decoded, Status)
 
     def cluster(self, *, timeout: float | None = None) -> Deferred[ClusterStatus]:
         """Return the status of all members, as collected by one of them."""
-
-        async def run() -> ClusterStatus:
-            return msgspec.json.decode((await self._read("/v1/cluster", timeout)).body, type=ClusterStatus)
-
-        return Deferred.fromCoroutine(run())
+        return self._send(Request("GET", "/v1/cluster"), timeout, Retry.ALWAYS).addCallback(_decoded, ClusterStatus)
 
     def members(self, *, timeout: float | None = None) -> Deferred[Membership]:
         """Return the members of the cluster."""
-
-        async def run() -> Membership:
-            return _membership((await self._read("/v1/members", timeout)).json)
-
-        return Deferred.fromCoroutine(run())
+        return self._send(Request("GET", "/v1/members"), timeout, Retry.ALWAYS).addCallback(_decoded, Membership)
 
     def add_member(
         self,
@@ -251,7 +233,7 @@ class ConsensusClient(KeyValueClient):
         async def run() -> LogPosition:
             body = json.dumps({} if node_id is None else {"id": node_id}).encode()
             request = Request("POST", "/v1/snapshot", body, JSON, is_long=True)
-            found = (await self._members.send(request, self._seconds(timeout), Retry.NEVER)).json["snapshot"]
+            found = (await self._send(request, timeout, Retry.NEVER)).json["snapshot"]
             return LogPosition(found["term"], found["index"])
 
         return Deferred.fromCoroutine(run())
@@ -262,12 +244,8 @@ class ConsensusClient(KeyValueClient):
         Use :meth:`at` to choose the member. See :meth:`ConsensusNode.check_writes
         <zlayer_consensus.node.ConsensusNode.check_writes>`.
         """
-
-        async def run() -> int:
-            request = Request("POST", "/v1/check", b"{}", JSON, waits=True)
-            return int((await self._members.send(request, self._seconds(timeout), Retry.NEVER)).json["index"])
-
-        return Deferred.fromCoroutine(run())
+        sending = self._send(Request("POST", "/v1/check", b"{}", JSON, waits=True), timeout, Retry.NEVER)
+        return sending.addCallback(lambda response: int(response.json["index"]))
 
     def backup(
         self, on_chunk: Callable[[bytes], object], *, stale: bool = False, timeout: float | None = None
@@ -280,22 +258,19 @@ class ConsensusClient(KeyValueClient):
         :return: the log index of the state.
         :raises PeerUnreachable: if the file ends too early.
         """
-
-        async def run() -> int:
-            request = Request("GET", "/v1/backup" + _query(consistency="stale" if stale else None), is_long=True)
-            response = await self._members.send(request, self._seconds(timeout), Retry.NEVER, on_chunk)
-            return response.number("X-ZLayer-Index")
-
-        return Deferred.fromCoroutine(run())
+        request = Request("GET", "/v1/backup" + _query(consistency="stale" if stale else None), is_long=True)
+        return self._send(request, timeout, Retry.NEVER, on_chunk).addCallback(Response.number, "X-ZLayer-Index")
 
     # Requests
 
-    def _seconds(self, timeout: float | None) -> float:
-        self._backend.check_thread()
-        return self._backend.seconds(timeout)
+    def _send(
+        self, request: Request, timeout: float | None, retry: Retry, on_chunk: Callable[[bytes], object] | None = None
+    ) -> Deferred[Response]:
+        async def run() -> Response:
+            self._backend.check_thread()
+            return await self._members.send(request, self._backend.seconds(timeout), retry, on_chunk)
 
-    async def _read(self, target: str, timeout: float | None) -> Response:
-        return await self._members.send(Request("GET", target), self._seconds(timeout), Retry.ALWAYS)
+        return Deferred.fromCoroutine(run())
 
     def _post(
         self,
@@ -311,7 +286,7 @@ class ConsensusClient(KeyValueClient):
         async def run() -> Any:
             body = None if value is None else json.dumps(value).encode()
             request = Request(method, path + _query(**(options or {})), body, JSON, waits=True, is_long=True)
-            return (await self._members.send(request, self._seconds(timeout), Retry.UNLESS_DONE)).json
+            return (await self._send(request, timeout, Retry.UNLESS_DONE)).json
 
         return Deferred.fromCoroutine(run())
 
@@ -320,6 +295,10 @@ def _query(**options: str | bytes | int | None) -> str:
     """Return the query with those options that are not None."""
     given = {name: value for name, value in options.items() if value is not None}
     return "?" + urlencode(given) if given else ""
+
+
+def _decoded(response: Response, kind: type[Any]) -> Any:
+    return msgspec.json.decode(response.body, type=kind)
 
 
 def _membership(plain: Any) -> Membership:

@@ -395,10 +395,8 @@ class _Reader(Protocol):
             self._call.abandon("the reply is larger than its limit")
         else:
             self._parts.append(data)
-            if self._call.endpoint.lane not in (
-                "control",
-                "probe",
-            ):  # those replies are small, and some come from unknown servers
+            # The replies of these lanes are small, and some come from unknown servers.
+            if self._call.endpoint.lane not in ("control", "probe"):
                 self._call.progressed()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
