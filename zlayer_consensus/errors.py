@@ -41,10 +41,7 @@ class ExitCode(IntEnum):
     DISK_FAILED = 6, "the disk failed, is full, or refuses access"
     BROKEN_INVARIANT = 7, "a defect, or data that contradicts other members"
     REMOVED = 8, "the node was removed from the cluster"
-    APPLICATION_FAILED = (
-        9,
-        "the application failed on a command or in its main, or cannot read its saved state",
-    )
+    APPLICATION_FAILED = (9, "the application failed on a command or in its main, or cannot read its saved state")
     UNSAFE = 10, "a simulated cluster violates a guarantee"
     STUCK = 11, "a simulated cluster did not recover after its faults had ended"
     CRASHED = 12, "a simulated node raised an unexpected exception"
@@ -746,12 +743,7 @@ class StorageCorrupt(StorageError):
     )
 
     def __init__(
-        self,
-        path: str,
-        offset: int,
-        reason: str,
-        first_index: int | None = None,
-        last_index: int | None = None,
+        self, path: str, offset: int, reason: str, first_index: int | None = None, last_index: int | None = None
     ) -> None:
         nothing = first_index is None or (last_index is not None and last_index < first_index)
         entries = "" if nothing else f"; entries {first_index} to {last_index or 'the end'} are at risk"

@@ -52,9 +52,7 @@ _log = Logger("zlayer_consensus.daemon")
 
 
 async def copy_backup(
-    header: BackupHeader,
-    read: Callable[[int, int, int], Awaitable[bytes]],
-    write: Callable[[bytes], Awaitable[object]],
+    header: BackupHeader, read: Callable[[int, int, int], Awaitable[bytes]], write: Callable[[bytes], Awaitable[object]]
 ) -> None:
     """Write a whole backup, one chunk at a time.
 

@@ -9,15 +9,7 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IAddress
 
 from ..errors import AddressInUse
-from ..network import (
-    Envelope,
-    HttpNetwork,
-    INetwork,
-    IRaftService,
-    StreamNetwork,
-    Traffic,
-    raft_site,
-)
+from ..network import Envelope, HttpNetwork, INetwork, IRaftService, StreamNetwork, Traffic, raft_site
 from .config._model import NodeConfig
 from .process._listen import SiteListener
 

@@ -87,11 +87,7 @@ def decode_request(name: str, body: bytes, version: int = PROTOCOL_VERSION) -> F
 
 
 def decode_reply(
-    name: str,
-    body: bytes,
-    version: int = PROTOCOL_VERSION,
-    envelope: Envelope | None = None,
-    rpc: int | None = None,
+    name: str, body: bytes, version: int = PROTOCOL_VERSION, envelope: Envelope | None = None, rpc: int | None = None
 ) -> Frame:
     """Decode the body of a reply.
 

@@ -10,13 +10,7 @@ from twisted.internet.defer import Deferred, DeferredLock
 from twisted.python.failure import Failure
 
 from .._addresses import is_loopback
-from ..errors import (
-    ConsensusError,
-    MembershipRefused,
-    NodeStopped,
-    OutcomeUnknown,
-    VersionTooOld,
-)
+from ..errors import ConsensusError, MembershipRefused, NodeStopped, OutcomeUnknown, VersionTooOld
 from ..network import IdentifyReply
 from ..raft import (
     AddLearner,
@@ -381,8 +375,7 @@ class Admin(Part):
             )
 
         late = MembershipRefused(
-            "not_caught_up",
-            f"node {node_id} is a learner now, but has not caught up within {budget.seconds:g} s",
+            "not_caught_up", f"node {node_id} is a learner now, but has not caught up within {budget.seconds:g} s"
         )
         await self._until(settled, budget, late, f"node {node_id} was catching up")
 

@@ -33,14 +33,7 @@ from ..network import (
     ProposeRequest,
     encode_forwarded_error,
 )
-from ..raft import (
-    EntryKind,
-    HardState,
-    NewEntry,
-    RaftCore,
-    Role,
-    RunId,
-)
+from ..raft import EntryKind, HardState, NewEntry, RaftCore, Role, RunId
 from ..types import RaftTypes
 from ._admin import Admin
 from ._clock import Timer

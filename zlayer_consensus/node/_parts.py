@@ -163,15 +163,7 @@ class Parts:
         self.admin = Admin(node, core, self.driver, self.book, self.forwards, observers)
         self.bootstrap = Bootstrap(node, core, self.driver, log_store, self.book, observers)
         forwarded = ForwardServer(
-            node,
-            core,
-            types,
-            self.book,
-            self.proposals,
-            self.admin,
-            self.command_check,
-            applied,
-            recovered.hard_state,
+            node, core, types, self.book, self.proposals, self.admin, self.command_check, applied, recovered.hard_state
         )
         self.status = StatusReports(node, self.peers, observers.metrics)
         self.requests = PeerRequests(

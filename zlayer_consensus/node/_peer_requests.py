@@ -35,16 +35,7 @@ from ..network import (
     SnapshotChunk,
     StatusRequest,
 )
-from ..raft import (
-    AppendRequest,
-    HeartbeatRequest,
-    RaftCore,
-    Reply,
-    Request,
-    Role,
-    SendReply,
-    schema_id,
-)
+from ..raft import AppendRequest, HeartbeatRequest, RaftCore, Reply, Request, Role, SendReply, schema_id
 from ..tls._identity import speaks_for
 from ._context import NodeContext, Part
 from ._driver import Driver

@@ -6,10 +6,7 @@ from OpenSSL import SSL, crypto
 from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
 
 from ..errors import ConfigError
-from ._chains import (
-    read_certificates,
-    trust,
-)
+from ._chains import read_certificates, trust
 from ._connection import HandshakeFailed, TlsConnection, wrap_endpoint
 from ._context import is_ip_address, is_valid_for, make_context, verify_certificate
 from ._files import WatchedFiles

@@ -14,9 +14,7 @@ from service_identity.cryptography import verify_certificate_hostname, verify_ce
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 
 from ..errors import ConfigError
-from ._chains import (
-    refusal,
-)
+from ._chains import refusal
 from ._connection import HandshakeFailed, TlsConnection, tls_reason
 from ._files import read_secret
 from ._identity import member_of

@@ -138,11 +138,7 @@ class _PlainAgent:
         self._agent = agent
 
     def request(
-        self,
-        method: bytes,
-        uri: bytes,
-        headers: Headers | None = None,
-        bodyProducer: IBodyProducer | None = None,
+        self, method: bytes, uri: bytes, headers: Headers | None = None, bodyProducer: IBodyProducer | None = None
     ) -> Deferred[IResponse]:
         """Send a request. ``headers`` is a copy that treq made, so it may be changed."""
         if headers is not None:

@@ -120,12 +120,7 @@ def stat_command(ctx: click.Context, directory: str, out: Output) -> None:
 @common_options
 @click.pass_context
 def diff_command(
-    ctx: click.Context,
-    first: str,
-    second: str,
-    payload: str | None,
-    application: str | None,
-    out: Output,
+    ctx: click.Context, first: str, second: str, payload: str | None, application: str | None, out: Output
 ) -> None:
     """Find the first index at which the logs of two nodes differ.
 

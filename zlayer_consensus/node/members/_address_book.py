@@ -9,14 +9,7 @@ from typing import Any
 from twisted.internet.defer import Deferred, DeferredList
 
 from ..._backoff import backoff
-from ...errors import (
-    ClusterMismatch,
-    ConsensusError,
-    MembershipRefused,
-    NotLeader,
-    PeerRefused,
-    PeerUnreachable,
-)
+from ...errors import ClusterMismatch, ConsensusError, MembershipRefused, NotLeader, PeerRefused, PeerUnreachable
 from ...network import Envelope, IdentifyReply, IdentifyRequest, INetwork
 from ...raft import Member, Membership, RaftCore, Role
 from ...storage.interfaces import ILogStore

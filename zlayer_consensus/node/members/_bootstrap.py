@@ -95,11 +95,7 @@ class Bootstrap(Part):
         :param node_id: the id that the cluster has given to this node, if it is another one.
         """
         mine = replace(
-            self._me.identity,
-            node_id=node_id or self._me.node_id,
-            cluster_id=cluster_id,
-            origin=origin,
-            name=name,
+            self._me.identity, node_id=node_id or self._me.node_id, cluster_id=cluster_id, origin=origin, name=name
         )
 
         def adopted(_: None) -> None:

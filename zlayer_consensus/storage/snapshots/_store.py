@@ -13,14 +13,7 @@ from twisted.python.failure import Failure
 from ...errors import ConfigError, StorageError
 from ...raft import LogId, SnapshotPoint
 from .._executor import IExecutor
-from ..interfaces import (
-    ISnapshotReader,
-    ISnapshotReceiver,
-    ISnapshotWriter,
-    IStateMachine,
-    IWorkingDirectory,
-    Manifest,
-)
+from ..interfaces import ISnapshotReader, ISnapshotReceiver, ISnapshotWriter, IStateMachine, IWorkingDirectory, Manifest
 from ._streams import Reader, Receiver, Writer, uncancelled
 from ._working_directory import WorkingDirectory
 from .files import PartsReceiver, PartsWriter, SnapshotDirectory
