@@ -1,4 +1,4 @@
-"""Taking appends in (§5.3): order, conflicts, hints and the commit index at a follower (H-22 … H-28, J-24 … J-30)."""
+"""How a follower handles appends: order, conflicts, hints and the commit index (§5.3, H-22 to H-28, J-24 to J-30)."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def terms(c: CoreCluster, node_id: int) -> list[int]:
 
 
 class MatchTests(TestCase):
-    def test_entries_are_taken_after_a_matching_position_only(self) -> None:
-        """§5.3: the consistency check, with the log that is too short, right, and in conflict."""
+    def test_follower_accepts_entries_only_after_a_matching_position(self) -> None:
+        """The consistency check refuses an append if the log is too short or has another term there (§5.3)."""
         c = CoreCluster(3, logs={1: [1, 1, 2]})
         self.assertFalse(c.ask(1, 2, append(3, (2, 9), 3)).success)
         self.assertFalse(c.ask(1, 2, append(3, (3, 4), 3, stream=1)).success)
@@ -37,8 +37,8 @@ class MatchTests(TestCase):
         reply = c.ask(1, 2, append(3, (2, 4), 3, 3, stream=2))
         self.assertEqual((reply.success, reply.match, terms(c, 1)), (True, 6, [1, 1, 2, 3, 3]))
 
-    def test_h22_duplicates_and_older_appends_remove_nothing(self) -> None:
-        """H-22: the log is shortened by a conflict only, never by an append that is older or shorter."""
+    def test_duplicate_or_older_append_does_not_truncate_the_log(self) -> None:
+        """Only a conflict may shorten the log (H-22)."""
         c = CoreCluster(3)
         longer = append(1, (0, 1), 1, 1, 1)
         self.assertEqual(c.ask(1, 2, longer).match, 4)
@@ -47,10 +47,10 @@ class MatchTests(TestCase):
         self.assertEqual(c.ask(1, 2, append(1, (0, 1))).match, 1)
         self.assertEqual(terms(c, 1), [1, 1, 1])
 
-    def test_h27_entries_that_do_not_follow_each_other(self) -> None:
-        """H-27: a gap, a repeated index, a falling term or one above the leader's is refused whole.
+    def test_follower_refuses_append_with_invalid_entries_or_position(self) -> None:
+        """An append is refused whole if it has a gap, a repeated index, or a term that decreases or is too high.
 
-        So is an entry after a configuration, which always ends its message.
+        So is one with an entry after a configuration, because a configuration always ends its message (H-27).
         """
         c = CoreCluster(3, logs={1: [1]})
         for entries in (
@@ -70,8 +70,8 @@ class MatchTests(TestCase):
                 c[1].core.request("token", 2, AppendRequest(3, 0, 0, prev, (), 0), c.now)
         self.assertEqual((terms(c, 1), c[1].core.term, c[1].core.leader_id), ([1], 1, None))
 
-    def test_h24_the_commit_index_stays_within_what_was_verified(self) -> None:
-        """H-24: entries behind this append may be of a deposed leader; neither it nor a heartbeat commits them."""
+    def test_follower_commits_only_entries_verified_by_an_append(self) -> None:
+        """Later entries may come from a deposed leader, so neither an append nor a heartbeat commits them (H-24)."""
         c = CoreCluster(3, logs={1: [1, 1, 1, 1]})
         c.ask(1, 2, HeartbeatRequest(2, 5, 1))
         self.assertEqual(c[1].core.commit_index, 0)
@@ -83,15 +83,15 @@ class MatchTests(TestCase):
         c.ask(1, 2, HeartbeatRequest(2, 5, 3))
         self.assertEqual(c[1].core.commit_index, 4)
 
-    def test_h24_what_was_verified_counts_in_its_term_only(self) -> None:
-        """H-24: a new leader's log may differ from what the last leader verified."""
+    def test_new_leader_cannot_commit_entries_verified_by_the_previous_leader(self) -> None:
+        """The new leader's log may differ from them (H-24)."""
         c = CoreCluster(3)
         c.ask(1, 2, append(1, (0, 1), 1, 1))
         c.ask(1, 3, HeartbeatRequest(2, 3, 1))
         self.assertEqual(c[1].core.commit_index, 0)
 
-    def test_h25_a_committed_entry_is_never_overwritten(self) -> None:
-        """H-25, J-29: the node stops, and says which entry would go; nothing was written."""
+    def test_append_that_contradicts_a_committed_entry_stops_the_node(self) -> None:
+        """The node raises an error and leaves its log unchanged (H-25, J-29)."""
         for request in (append(3, (1, 2), 3), append(3, (0, 1), 3), append(3, (3, 3))):
             c = CoreCluster(3, logs={1: [1, 1, 1]})
             c.ask(1, 2, append(2, (1, 4), commit=3))
@@ -100,8 +100,8 @@ class MatchTests(TestCase):
                 c.ask(1, 3, request)
             self.assertEqual(terms(c, 1), [1, 1, 1])
 
-    def test_j28_a_position_that_was_purged_matches(self) -> None:
-        """J-28: what is committed equals the leader's log, also where it cannot be looked up any more."""
+    def test_append_after_a_purged_position_is_accepted(self) -> None:
+        """Purged entries are committed, so they match the leader's log although they cannot be compared (J-28)."""
         c = CoreCluster(3, logs={1: [1, 1, 1, 1]}, max_in_snapshot_log_to_keep=0)
         c.ask(1, 2, append(2, (1, 5), commit=5))
         c[1].snapshot(4)
@@ -117,8 +117,8 @@ class MatchTests(TestCase):
             self.assertEqual((reply.success, reply.match), (True, 6), prev)
         self.assertEqual((c[1].core.purged, c[1].core.last, c[1].core.commit_index), (LogId(1, 4), LogId(2, 6), 5))
 
-    def test_a_conflict_hint_skips_whole_terms(self) -> None:
-        """§5.3: the hint is a position of the follower at which the logs may agree."""
+    def test_conflict_hint_skips_whole_terms(self) -> None:
+        """The hint is a position in the follower's log at which the two logs may agree (§5.3)."""
         c = CoreCluster(3, logs={1: [1, 1, 3, 3, 3]})
         self.assertEqual(c.ask(1, 2, append(5, (4, 20))).conflict, LogId(3, 6))
         self.assertEqual(c.ask(1, 2, append(5, (4, 5), stream=1)).conflict, LogId(3, 5))
@@ -131,7 +131,7 @@ class MatchTests(TestCase):
 
 
 class OrderTests(TestCase):
-    """design, "The core": the receiver puts what is within the window in order."""
+    """A follower reorders appends that arrive out of order within the window."""
 
     def deliver(self, order: tuple[int, ...]) -> None:
         c = CoreCluster(3)
@@ -152,13 +152,13 @@ class OrderTests(TestCase):
         self.assertEqual(terms(c, 1), [1] * 2 * len(order))
         self.assertEqual(c[1].core.commit_index, 1 + 2 * max(order))
 
-    def test_every_order_of_five_and_a_full_window_backwards(self) -> None:
-        """All give the same log, and every append succeeds."""
+    def test_appends_in_any_order_succeed_and_give_the_same_log(self) -> None:
+        """This tries every order of five appends, and a full window in reverse."""
         for order in (*permutations(range(5)), tuple(reversed(range(8)))):
             self.deliver(order)
 
-    def test_a_missing_append_does_not_hold_the_others_for_ever(self) -> None:
-        """The one in the middle is lost: after a heartbeat interval what came behind it is refused, not forgotten."""
+    def test_appends_after_a_missing_one_are_refused_after_a_heartbeat_interval(self) -> None:
+        """If an append is lost, the later ones must not wait for it forever."""
         c = CoreCluster(3)
         for seq in (0, 2, 3):
             c.ask(1, 2, append(1, (1 if seq else 0, 1 + seq), 1, seq=seq))
@@ -173,23 +173,23 @@ class OrderTests(TestCase):
         self.assertEqual([(reply.seq, reply.success) for reply in replies], [(2, False), (3, False)])
         self.assertEqual(c.ask(1, 2, append(1, (1, 2), 1, 1, 1, stream=1)).match, 5)
 
-    def test_a_new_stream_ends_the_wait(self) -> None:
-        """When the leader starts over, what was held for the old stream is answered at once."""
+    def test_new_stream_releases_appends_held_for_the_old_stream(self) -> None:
+        """When the leader starts a new stream, the held appends get their replies at once."""
         c = CoreCluster(3)
         c.ask(1, 2, append(1, (1, 2), 1, seq=3))
         self.assertEqual(len(c[1].waiting), 1)
         self.assertTrue(c.ask(1, 2, append(1, (0, 1), 1, stream=1)).success)
         self.assertEqual(c[1].waiting, {})
 
-    def test_an_old_stream_is_still_answered(self) -> None:
-        """A straggler of the stream before neither waits nor disturbs the order of the new one."""
+    def test_late_append_of_an_old_stream_gets_a_reply(self) -> None:
+        """It is not held, and it does not disturb the order of the new stream."""
         c = CoreCluster(3)
         c.ask(1, 2, append(1, (0, 1), 1, 1, stream=4))
         self.assertEqual(c.ask(1, 2, append(1, (0, 1), 1, stream=3, seq=7)).match, 2)
         self.assertEqual(c.ask(1, 2, append(1, (1, 3), 1, stream=4, seq=1)).match, 4)
 
-    def test_a_newer_term_ends_the_wait(self) -> None:
-        """What a deposed leader's stream held is answered when the term moves on, and not executed."""
+    def test_newer_term_refuses_held_appends(self) -> None:
+        """The appends of a deposed leader get a reply, but are not executed."""
         c = CoreCluster(3)
         c.ask(1, 2, append(1, (0, 1), 1, seq=0))
         c.ask(1, 2, append(1, (1, 3), 1, seq=2))
@@ -198,8 +198,8 @@ class OrderTests(TestCase):
         reply = c.sent(AppendReply, target=2)[0].message
         self.assertEqual((reply.success, reply.term, reply.seq), (False, 2, 2))
 
-    def test_a_campaign_ends_the_wait(self) -> None:
-        """Otherwise the node could take the old leader's entries into its log when it is the leader itself."""
+    def test_campaign_discards_held_appends(self) -> None:
+        """Otherwise the node could append the old leader's entries after it has become the leader itself."""
         c = CoreCluster(3, enable_prevote=False)
         c.ask(1, 2, append(1, (0, 1), 1, seq=1))
         c[1].input("campaign")
@@ -209,14 +209,14 @@ class OrderTests(TestCase):
         self.assertEqual(c[1].log, [])
 
     def test_held_appends_are_bounded(self) -> None:
-        """A sender that never sends the first one does not fill the memory."""
+        """A sender that never sends the first append must not fill the follower's memory."""
         c = CoreCluster(3, _max_inflight_appends=4)
         for seq in range(1, 40):
             c.ask(1, 2, append(1, (1, 1 + seq), 1, seq=seq))
         self.assertLessEqual(len(c[1].waiting), 8)
 
-    def test_a_doubled_append_of_a_window_is_answered_twice(self) -> None:
-        """H-22: the copy of one that is held gets an answer of its own, and the order is kept."""
+    def test_duplicate_of_a_held_append_gets_its_own_reply(self) -> None:
+        """Neither copy is left waiting for a reply (H-22)."""
         c = CoreCluster(3)
         second = append(1, (1, 2), 1, seq=1)
         c.ask(1, 2, second)
@@ -227,8 +227,8 @@ class OrderTests(TestCase):
         c[1].sync()
         self.assertEqual((c[1].waiting, terms(c, 1)[:1]), ({}, [1]))
 
-    def test_j30_a_reply_names_its_request(self) -> None:
-        """J-30, J-25: stream and sequence come back, on success, on failure and from a newer term."""
+    def test_reply_repeats_stream_and_sequence_number_of_its_request(self) -> None:
+        """This holds on success, on failure, and for a request from an older term (J-30, J-25)."""
         c = CoreCluster(3)
         self.assertEqual(c.ask(1, 2, append(3, (0, 1), 3, stream=7, seq=0)).stream, 7)
         late = c.ask(1, 2, append(3, (3, 9), 3, stream=8, seq=0))
@@ -238,18 +238,18 @@ class OrderTests(TestCase):
 
 
 class CompletionTests(TestCase):
-    """Storage completions as inputs (J-13, J-23, J-24)."""
+    """The core learns through inputs that its writes are complete (J-13, J-23, J-24)."""
 
-    def test_h01_an_append_is_acknowledged_when_it_is_durable(self) -> None:
-        """H-01, H-35: the answer waits for its write; a crash before leaves no entry and no answer."""
+    def test_append_is_not_acknowledged_before_it_is_durable(self) -> None:
+        """A crash before the write completes leaves no entry, so there must have been no reply (H-01, H-35)."""
         c = CoreCluster(3)
         c[1].hold_disk = True
         self.assertIsNone(c.ask(1, 2, append(1, (0, 1), 1), sync=False))
         c[1].restart()
         self.assertEqual(c[1].core.last, CONFIG)
 
-    def test_h01_a_heartbeat_is_not_held_up_by_entries(self) -> None:
-        """S-21, J-34: while entries wait for the disk, heartbeats are answered; a term that waits holds them up."""
+    def test_heartbeat_reply_waits_for_a_term_write_but_not_for_entry_writes(self) -> None:
+        """A slow disk must not delay heartbeats, but a new term has to be durable before the reply (S-21, J-34, H-01)."""
         c = CoreCluster(3)
         c.ask(1, 2, HeartbeatRequest(1, 0, 1))
         c.ask(1, 2, append(1, (0, 1), 1), sync=False)
@@ -257,16 +257,16 @@ class CompletionTests(TestCase):
         self.assertEqual((reply.round, reply.last_index), (2, 1))
         self.assertIsNone(c.ask(1, 3, HeartbeatRequest(2, 0, 1), sync=False))
 
-    def test_h01_a_duplicate_is_acknowledged_when_the_first_is_durable(self) -> None:
-        """H-01: an append that adds nothing still waits for the write that it relies on."""
+    def test_duplicate_append_is_acknowledged_when_the_original_is_durable(self) -> None:
+        """An append that adds nothing still waits for the write that it relies on (H-01)."""
         c = CoreCluster(3)
         self.assertIsNone(c.ask(1, 2, append(1, (0, 1), 1), sync=False))
         self.assertIsNone(c.ask(1, 2, append(1, (0, 1), 1), sync=False))
         c[1].sync()
         self.assertEqual([e.message.match for e in c.sent(AppendReply)], [2, 2])
 
-    def test_j24_a_completion_for_an_overwritten_entry(self) -> None:
-        """J-24: the same index of an older term on disk does not make the new entry durable."""
+    def test_completed_write_of_an_overwritten_entry_does_not_count_as_durable(self) -> None:
+        """An older entry at the same index on disk does not make the new entry durable (J-24)."""
         c = CoreCluster(3, logs={1: [1]})
         c.ask(1, 2, append(2, (1, 2), 2, 2), sync=False)
         c.ask(1, 3, append(3, (1, 2), 3, 3), sync=False)
@@ -276,8 +276,8 @@ class CompletionTests(TestCase):
         c[1].sync(1)
         self.assertEqual((c[1].core.durable, len(c.sent(AppendReply, target=3))), (4, 1))
 
-    def test_j24_there_and_back_again(self) -> None:
-        """J-24: an entry that was written, overwritten and written again is durable with its last write only."""
+    def test_rewritten_entry_is_durable_only_after_its_last_write(self) -> None:
+        """The entry is written, overwritten and written again (J-24)."""
         c = CoreCluster(3, logs={1: [1]})
         c.ask(1, 2, append(2, (1, 2), 2, 2), sync=False)
         c.ask(1, 3, append(3, (1, 2), 3, 3), sync=False)
@@ -286,8 +286,8 @@ class CompletionTests(TestCase):
             c[1].sync(1)
             self.assertEqual(c[1].core.durable, durable)
 
-    def test_j24_a_completion_from_before_a_restart_of_the_log(self) -> None:
-        """J-24: what was written before a snapshot replaced the log says nothing about the new log."""
+    def test_write_from_before_a_snapshot_install_does_not_count_as_durable(self) -> None:
+        """The snapshot replaces the log, so earlier writes say nothing about the new log (J-24)."""
         c = CoreCluster(2, max_in_snapshot_log_to_keep=0)
         c.elect(1).write(*(b"%d" % n for n in range(10)), seconds=0.5)
         c.add_blank(3)
@@ -302,8 +302,8 @@ class CompletionTests(TestCase):
         c[3].sync(1)
         self.assertEqual(c[3].core.durable, point.last.index)
 
-    def test_j23_a_completion_stands_for_all_before_it(self) -> None:
-        """J-23: durable is a prefix: a later completion covers the earlier ones, whose own then say nothing."""
+    def test_completed_write_implies_all_earlier_writes(self) -> None:
+        """Late completions of earlier writes change nothing. The completion of an unissued write is an error (J-23)."""
         c = CoreCluster(3)
         for index in range(1, 5):
             c.ask(1, 2, append(1, (1 if index > 1 else 0, index), 1, seq=index - 1), sync=False)
@@ -316,8 +316,8 @@ class CompletionTests(TestCase):
         with self.assertRaisesRegex(InvariantBroken, "before it was issued"):
             c[1].input("persisted", writes[-1].seq + 1, writes[-1].last)
 
-    def test_j13_a_completion_after_the_term_moved_on(self) -> None:
-        """J-13: a leader's write that completes after it was deposed counts for nobody's commit."""
+    def test_write_that_completes_after_the_leader_is_deposed_commits_nothing(self) -> None:
+        """The entry of that write has been overwritten by the new leader (J-13)."""
         c = CoreCluster(3, leader=1)
         c[1].hold_disk = True
         c[1].propose(b"lost")
@@ -327,8 +327,8 @@ class CompletionTests(TestCase):
         c[1].sync()
         self.assertEqual((c[1].core.commit_index, c[1].core.durable), (2, 3))
 
-    def test_h35_a_crash_in_the_middle_of_a_batch(self) -> None:
-        """H-35: a prefix of a batch survives; the leader sends the rest, and nothing of it was acknowledged."""
+    def test_follower_catches_up_after_a_crash_in_the_middle_of_a_batch(self) -> None:
+        """A prefix of the batch survives the crash, and the leader sends the rest (H-35)."""
         c = CoreCluster(3, leader=1)
         c[3].hold_disk = True
         c[1].write(b"a", b"b", b"c")

@@ -1,7 +1,7 @@
-"""Crashes between any two effects (H-01, H-35, H-66, J-01): what has left is backed by what a restart finds.
+"""A node may crash between any two effects without losing anything that it has promised (H-01, H-35, H-66, J-01).
 
-The cluster checks every vote and acknowledgement that leaves against the durable writes; here a node is killed and
-started again at every point of a script, with any number of its unfinished writes on disk.
+The cluster compares every vote and acknowledgement that is sent with the durable writes. These tests restart a node at
+every point of a script, with any number of its unfinished writes on disk.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from tests.kits.core_scripts import numbers, voters
 from zlayer_consensus.raft import AddLearner, HardState, LogId, LogWrite, Role, VoteRequest
 
 
-class Fragile(CoreCluster):
+class CrashingCluster(CoreCluster):
     """A cluster with slow disks, in which one node crashes once.
 
-    :param at: the event before which it happens.
-    :param victim: who crashes, and starts again at once.
-    :param kept: how many of its unfinished writes are on disk by then (-1: all).
+    :param at: the number of the event before which the node crashes.
+    :param victim: the node that crashes, and restarts at once.
+    :param kept: how many of its unfinished writes are on disk by then (-1 for all).
     """
 
     def __init__(self, size: int, at: int, victim: int, kept: int, **settings: Any) -> None:
@@ -43,32 +43,32 @@ class Fragile(CoreCluster):
                 return True
         return super()._do_one()
 
-    def leading(self) -> bool:
-        """Return whether somebody leads."""
+    def has_leader(self) -> bool:
+        """Return whether any node is a leader."""
         return any(node.role is Role.LEADER for node in self.nodes.values())
 
 
-def short(c: Fragile) -> None:
-    """Elect, propose, elect another one."""
+def short_script(c: CrashingCluster) -> None:
+    """Elect a leader, propose commands, and elect another leader."""
     c.advance(2.5)
     for number in numbers(3):
-        if c.leading():
+        if c.has_leader():
             c.leader().propose(number)
         c.advance(0.05)
     c.isolate(1)
     c.advance(4.0)
-    if c.leading():
+    if c.has_leader():
         c.leader().propose(b"x")
     c.settle()
     c.heal()
 
 
-def long(c: Fragile) -> None:
-    """Snapshots, a lagging follower, a new voter, a transfer, a removal."""
+def long_script(c: CrashingCluster) -> None:
+    """Take snapshots, let a follower lag, add a voter, remove a voter, and transfer leadership."""
     c.advance(2.5)
     c.isolate(3)
     for number in numbers(12):
-        if c.leading():
+        if c.has_leader():
             c.leader().propose(number)
         c.advance(0.05)
     for node in c.nodes.values():
@@ -78,23 +78,23 @@ def long(c: Fragile) -> None:
     c.heal()
     c.advance(2.0)
     for change in (AddLearner(member(4)), voters(1, 2, 3, 4), voters(2, 3, 4)):
-        if c.leading():
+        if c.has_leader():
             c.leader().change("change", change)
         c.advance(1.0)
-    if c.leading():
+    if c.has_leader():
         c.leader().input("transfer", "t", None)
     c.advance(1.0)
 
 
 class CrashTests(TestCase):
-    def play(self, script: Callable[[Fragile], None], at: int, victim: int, kept: int) -> int:
-        # Rare heartbeats, since a crash between two of them shows nothing new.
-        c = Fragile(3, at, victim, kept, max_in_snapshot_log_to_keep=1, heartbeat_interval_ms=500)
-        if script is long:
+    def play(self, script: Callable[[CrashingCluster], None], at: int, victim: int, kept: int) -> int:
+        # Heartbeats are rare, because a crash between two of them shows nothing new.
+        c = CrashingCluster(3, at, victim, kept, max_in_snapshot_log_to_keep=1, heartbeat_interval_ms=500)
+        if script is long_script:
             c.add_blank(4)
         script(c)
         events = c.events
-        self.come_to_rest(c)
+        self.wait_for_leader(c)
         where = (script.__name__, at, victim, kept)
         leader = c.leader()
         self.assertTrue(leader.core.leads, where)
@@ -106,8 +106,8 @@ class CrashTests(TestCase):
         self.assertEqual(leader.commands[-1], b"end", where)
         return events
 
-    def come_to_rest(self, c: Fragile) -> None:
-        """Let time pass until a single leader is followed by all members, but no more than 12 seconds."""
+    def wait_for_leader(self, c: CrashingCluster) -> None:
+        """Advance the clock until all members follow one leader, for at most 12 seconds."""
         for _ in range(6):
             c.advance(2.0)
             leaders = [node for node in c.nodes.values() if node.role is Role.LEADER]
@@ -115,26 +115,26 @@ class CrashTests(TestCase):
             if leaders and len({(node.core.term, node.core.commit_index) for node in members}) == 1:
                 return
 
-    def test_h01_a_crash_before_every_event_of_a_short_script(self) -> None:
-        """H-01, J-01: each of three victims; none, one or all of its unfinished writes are on disk."""
-        events = self.play(short, 0, 1, 0)
+    def test_cluster_recovers_from_a_crash_at_any_point_of_an_election_or_write(self) -> None:
+        """Each of the three nodes crashes in turn, with none, one or all of its unfinished writes on disk (H-01, J-01)."""
+        events = self.play(short_script, 0, 1, 0)
         self.assertGreater(events, 60)
         for at in range(1, events + 1):
             for victim in (1, 2, 3):
-                self.play(short, at, victim, (0, 1, -1)[(at + victim) % 3])
+                self.play(short_script, at, victim, (0, 1, -1)[(at + victim) % 3])
 
-    def test_h66_crashes_in_a_long_script(self) -> None:
-        """H-35, H-43, H-66: with snapshots, membership changes and a transfer."""
-        events = self.play(long, 0, 1, 0)
+    def test_cluster_recovers_from_crashes_during_snapshots_and_membership_changes(self) -> None:
+        """A node crashes before every fifth event of the script, which also transfers leadership (H-35, H-43, H-66)."""
+        events = self.play(long_script, 0, 1, 0)
         self.assertGreater(events, 300)
         for at in range(1, events + 1, 5):
-            self.play(long, at, 1 + at % 4, at % 3 - 1)
+            self.play(long_script, at, 1 + at % 4, at % 3 - 1)
 
 
-class BackingTests(TestCase):
-    """The checks of the harness do find what they are for."""
+class InvariantCheckTests(TestCase):
+    """The checks of ``CoreCluster`` detect the violations that they are meant to detect."""
 
-    def test_an_early_vote_is_found(self) -> None:
+    def test_check_detects_a_vote_sent_before_it_is_durable(self) -> None:
         c = CoreCluster(3)
         c[1].hold_disk = True
         c[1].waiting[1] = None
@@ -144,21 +144,21 @@ class BackingTests(TestCase):
         with self.assertRaisesRegex(AssertionError, "may forget"):
             c[1].input("persisted", write.seq, write.last)
 
-    def test_a_second_vote_on_disk_is_found(self) -> None:
+    def test_check_detects_a_second_vote_on_disk(self) -> None:
         c = CoreCluster(3)
         c.ask(1, 2, VoteRequest(1, LogId(0, 1), 1))
         image = c[1].disk.durable
         with self.assertRaisesRegex(AssertionError, "second vote"):
             image.apply(LogWrite(hard_state=HardState(1, 3)))
 
-    def test_two_leaders_are_found(self) -> None:
-        """J-05: every script of the core is checked for two leaders of one term, after each step."""
+    def test_check_detects_two_leaders_in_one_term(self) -> None:
+        """Every test of the core runs this check after each step (J-05)."""
         c = CoreCluster(3, leader=1)
         c.leaders[1] = 2
         with self.assertRaisesRegex(AssertionError, "both led in term 1"):
             c[1].input("heartbeat")
 
-    def test_a_commit_without_a_quorum_is_found(self) -> None:
+    def test_check_detects_a_commit_without_a_quorum(self) -> None:
         c = CoreCluster(3, leader=1)
         for node_id in (2, 3):
             c[node_id].disk.durable.entries.clear()

@@ -1,4 +1,4 @@
-"""The time that passes in a cluster: what moves it, and above all what does not."""
+"""When the cluster time advances, and when it must not."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ def record(node: Node) -> float:
     return node.core.elapsed_ms / 1000
 
 
-class PassingTests(TestCase):
-    def passed(self, c: CoreCluster, node: Node, seconds: float) -> float:
-        """Let time pass between two entries; return how much of it the leader has counted."""
+class AdvanceTests(TestCase):
+    def counted_time(self, c: CoreCluster, node: Node, seconds: float) -> float:
+        """Advance the clock between two entries, and return how many seconds the leader has counted."""
         before = record(node)
         c.advance(seconds)
         return record(node) - before
 
-    def assert_passes(self, c: CoreCluster, node: Node) -> None:
-        self.assertAlmostEqual(LONG, self.passed(c, node, LONG), delta=0.0011)
+    def assert_time_advances(self, c: CoreCluster, node: Node) -> None:
+        self.assertAlmostEqual(LONG, self.counted_time(c, node, LONG), delta=0.0011)
 
-    def test_it_passes_while_a_majority_confirms_the_leader(self) -> None:
+    def test_time_advances_while_a_majority_confirms_the_leader(self) -> None:
         for size in (1, 2, 3):
-            self.assert_passes(*led(size))
+            self.assert_time_advances(*led(size))
 
-    def test_it_passes_with_a_minority_down(self) -> None:
+    def test_time_advances_with_a_minority_down(self) -> None:
         c, lead = led()
         c[3].crash()
-        self.assert_passes(c, lead)
+        self.assert_time_advances(c, lead)
 
     def test_fractions_of_a_millisecond_add_up(self) -> None:
         c, lead = led(1)
@@ -56,7 +56,7 @@ class PassingTests(TestCase):
         c.settle()
         self.assertEqual(first, record(lead))
 
-    def test_it_stands_still_without_a_majority(self) -> None:
+    def test_time_stops_without_a_majority(self) -> None:
         c, lead = led()
         before = record(lead)
         c.settle()
@@ -66,7 +66,8 @@ class PassingTests(TestCase):
         c.advance(10.0)
         self.assertLessEqual(record(c.leader()), before + 10.0)
 
-    def test_a_machine_that_was_suspended_or_a_clock_that_leaps_adds_one_election_timeout_at_most(self) -> None:
+    def test_clock_jump_adds_at_most_one_election_timeout(self) -> None:
+        """The clock jumps when a suspended machine resumes, for example."""
         for size in (1, 3):
             c, lead = led(size)
             before = record(lead)
@@ -76,28 +77,28 @@ class PassingTests(TestCase):
             c.settle()
             self.assertLessEqual(record(lead) - before, c.config.election_timeout_max)
 
-    def test_it_stands_still_while_nothing_gets_committed(self) -> None:
+    def test_time_stops_while_nothing_can_be_committed(self) -> None:
         """Heartbeats need no disk. A session that cannot write because the disks hang must not expire."""
         for size in (1, 3):
             c, lead = led(size)
             for node in c.nodes.values():
                 node.hold_disk = True
-            self.assertLessEqual(self.passed(c, lead, LONG), c.config.election_timeout_max + 0.001)
+            self.assertLessEqual(self.counted_time(c, lead, LONG), c.config.election_timeout_max + 0.001)
             for node in c.nodes.values():
                 node.hold_disk = False
             c.advance(5.0)
-            self.assert_passes(c, c.leader())
+            self.assert_time_advances(c, c.leader())
 
-    def test_it_stands_still_while_full_disks_keep_clients_from_writing(self) -> None:
+    def test_time_stops_while_full_disks_block_writes(self) -> None:
         c, _ = led()
         for node in c.nodes.values():
             node.input("space", True)
         c.advance(1.0)
-        self.assertEqual(0.0, self.passed(c, c.leader(), LONG))
+        self.assertEqual(0.0, self.counted_time(c, c.leader(), LONG))
         for node in c.nodes.values():
             node.input("space", False)
         c.advance(1.0)
-        self.assert_passes(c, c.leader())
+        self.assert_time_advances(c, c.leader())
 
 
 class LogTests(TestCase):
@@ -105,7 +106,7 @@ class LogTests(TestCase):
         """Return the elapsed time in each command that was applied."""
         return [entry.elapsed_ms for entry in node.machine if entry.kind == EntryKind.COMMAND]
 
-    def test_no_wall_clock_moves_it(self) -> None:
+    def test_wall_clock_does_not_affect_cluster_time(self) -> None:
         c, lead = led()
         for time_ms in (1_000_000, CENTURIES_MS, 5):
             lead.propose(b"x", time_ms=time_ms)
@@ -115,8 +116,8 @@ class LogTests(TestCase):
         commands = [entry for entry in c[2].machine if entry.kind == EntryKind.COMMAND]
         self.assertEqual([1_000_000, CENTURIES_MS, 5], [entry.time_ms for entry in commands])
 
-    def test_a_new_leader_does_not_add_an_idle_period_that_the_log_does_not_have(self) -> None:
-        """Otherwise a lease that the restarted leader has granted ends as soon as another member leads."""
+    def test_new_leader_does_not_add_idle_time_missing_from_the_log(self) -> None:
+        """Otherwise a lease that the restarted leader has granted would expire as soon as another member leads."""
         c, lead = led()
         c.advance(120.0)
         lead.restart()
@@ -128,7 +129,7 @@ class LogTests(TestCase):
         self.assertLessEqual(record(c[2]) - granted, c.now - at + 0.001)
         self.assertEqual(2, c.leader().id)
 
-    def test_after_a_restart_of_all_it_goes_on_from_what_is_stored(self) -> None:
+    def test_time_continues_from_the_stored_value_after_all_nodes_restart(self) -> None:
         c, lead = led()
         c.advance(100.0)
         lead.propose(b"x")
@@ -145,7 +146,7 @@ class LogTests(TestCase):
         first, second = self.elapsed(c.leader())
         self.assertTrue(first <= second <= first + 10_000, (first, second))
 
-    def test_a_snapshot_carries_it(self) -> None:
+    def test_snapshot_carries_the_cluster_time(self) -> None:
         c = CoreCluster(3, max_in_snapshot_log_to_keep=0)
         lead = c.elect(1)
         c[3].crash()
@@ -166,14 +167,14 @@ class RangeTests(TestCase):
         entry = Entry.make(last.index + 1, term, EntryKind.COMMAND, b"", elapsed_ms=elapsed_ms)
         return AppendRequest(term, 99, 0, last, (entry,), 0)
 
-    def test_a_time_that_would_overflow_is_refused_without_effect(self) -> None:
+    def test_append_with_overflowing_time_is_refused_without_effect(self) -> None:
         c, lead = led()
         before = c[2].core.elapsed_ms, c[2].core.last
         with self.assertRaises(InvalidMessage):
             c[2].input("request", 0, 1, self.append(lead, lead.core.term, 1 << 62))
         self.assertEqual(before, (c[2].core.elapsed_ms, c[2].core.last))
 
-    def test_an_old_cluster_fills_a_member_that_lacks_its_entries(self) -> None:
+    def test_follower_accepts_entries_with_a_time_centuries_ahead_of_its_own(self) -> None:
         c, lead = led()
         c[3].crash()
         assert lead.core._s.leader is not None
@@ -186,7 +187,7 @@ class RangeTests(TestCase):
         c.advance(1.0)
         self.assertEqual([b"x", b"y"], c[3].commands)
 
-    def test_the_time_of_truncated_entries_is_forgotten(self) -> None:
+    def test_time_of_truncated_entries_is_forgotten(self) -> None:
         c, lead = led()
         c.ask(3, 1, self.append(lead, lead.core.term, CENTURIES_MS))
         c[3].crash()

@@ -1,4 +1,4 @@
-"""Elections and pre-votes (§5.2, dissertation §9.6): H-06 to H-13, H-16, J-03, J-04, J-07, J-10."""
+"""Elections and pre-votes (§5.2, dissertation §9.6, H-06 to H-13, H-16, J-03, J-04, J-07, J-10)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from zlayer_consensus.raft import (
 
 
 class ElectionTests(TestCase):
-    """§5.2."""
+    """How a leader is elected (§5.2)."""
 
     def test_a_follower_without_a_leader_campaigns_and_wins(self) -> None:
         c = CoreCluster(3)
@@ -25,8 +25,8 @@ class ElectionTests(TestCase):
         self.assertEqual((c[1].role, c[2].role, c[3].role), (Role.LEADER, Role.FOLLOWER, Role.FOLLOWER))
         self.assertEqual({node.core.leader_id for node in c.nodes.values()}, {1})
 
-    def test_j10_the_first_leader_has_been_elected(self) -> None:
-        """J-10: also a single node gets its first term by an election, at once."""
+    def test_single_node_elects_itself_immediately(self) -> None:
+        """Even a single node gets its first term by an election (J-10)."""
         c = CoreCluster(1)
         c.advance(0.0)
         self.assertEqual((c[1].role, c[1].core.term), (Role.LEADER, 1))
@@ -45,15 +45,15 @@ class ElectionTests(TestCase):
         c.advance(6.0)
         self.assertEqual((c[4].role, c[4].core.leader_id), (Role.LEARNER, c.leader().id))
 
-    def test_a_minority_elects_nobody(self) -> None:
+    def test_minority_cannot_elect_a_leader(self) -> None:
         c = CoreCluster(5)
         c.cut({1, 2}, {3}, {4}, {5})
         c.advance(60.0)
         self.assertEqual(c.leaders, {})
         self.assertEqual({node.core.term for node in c.nodes.values()}, {0})
 
-    def test_h16_equal_timeouts_end_in_an_election(self) -> None:
-        """H-16: four nodes on one clock tick, each with its own randomness; split votes end."""
+    def test_split_votes_end_with_a_leader_despite_similar_timeouts(self) -> None:
+        """Four nodes start at the same time, with timeouts that differ only slightly (H-16)."""
         for seed in range(20):
             c = CoreCluster(4, enable_prevote=bool(seed % 2), election_timeout_max_ms=1600)
             for node in c.nodes.values():
@@ -62,8 +62,7 @@ class ElectionTests(TestCase):
             c.advance(30.0)
             self.assertEqual(len({node.core.leader_id for node in c.nodes.values()}), 1, seed)
 
-    def test_timeouts_are_drawn_anew_within_the_bounds(self) -> None:
-        """Each election draws its own timeout, between the two settings."""
+    def test_each_campaign_draws_a_new_timeout_within_the_configured_bounds(self) -> None:
         c = CoreCluster(3)
         c.isolate(1)
         waits = set()
@@ -77,7 +76,6 @@ class ElectionTests(TestCase):
         self.assertGreater(len(waits), 5)
 
     def test_lost_vote_requests_are_sent_again_during_the_campaign(self) -> None:
-        """A campaign outlasts the loss of its first requests, and never has more than one under way per voter."""
         c = CoreCluster(3)
         c.cut()
         c[1].input("campaign")
@@ -88,8 +86,8 @@ class ElectionTests(TestCase):
         c.advance(0.3)
         self.assertEqual(c[1].role, Role.LEADER)
 
-    def test_j03_a_pre_vote_reply_is_no_vote(self) -> None:
-        """J-03: reply kind, term and campaign have to be those of the campaign that runs."""
+    def test_pre_vote_reply_is_not_counted_as_a_vote(self) -> None:
+        """A reply counts only if its kind, term and campaign are those of the current campaign (J-03)."""
         c = CoreCluster(3)
         c[1].input("campaign")
         pre = c.sent(VoteRequest)[0].message
@@ -106,8 +104,8 @@ class ElectionTests(TestCase):
             c[1].input("response", 3, real, reply)
             self.assertEqual(c[1].role, Role.CANDIDATE)
 
-    def test_j03_a_vote_granted_in_an_older_term_is_none(self) -> None:
-        """J-03: whoever grants a vote is in the candidate's term by then."""
+    def test_vote_granted_in_an_older_term_is_not_counted(self) -> None:
+        """A node that grants a vote has adopted the candidate's term, so this reply is stale (J-03)."""
         c = CoreCluster(3, enable_prevote=False)
         c[1].input("campaign")
         c[1].sync()
@@ -115,8 +113,8 @@ class ElectionTests(TestCase):
         c[1].input("response", 2, request, VoteReply(0, request.campaign, False, True))
         self.assertEqual(c[1].role, Role.CANDIDATE)
 
-    def test_j07_late_pre_votes_change_nothing(self) -> None:
-        """J-07: pre-votes that arrive after the election was won are ignored."""
+    def test_pre_vote_replies_after_the_election_are_ignored(self) -> None:
+        """The leader keeps its role and term, whether the pre-vote was granted or refused (J-07)."""
         c = CoreCluster(5)
         c[1].input("campaign")
         late = c.sent(VoteRequest, target=5)[0]
@@ -127,8 +125,8 @@ class ElectionTests(TestCase):
             c[1].input("response", 5, late.message, VoteReply(1, late.message.campaign, True, granted))
         self.assertEqual((c[1].role, c[1].core.term), (Role.LEADER, 1))
 
-    def test_j03_pre_votes_of_an_earlier_attempt_are_ignored(self) -> None:
-        """J-03: each attempt counts its own answers; the last one's grants do not add up with this one's."""
+    def test_pre_votes_of_an_earlier_campaign_are_ignored(self) -> None:
+        """Each campaign counts only the replies to its own requests (J-03)."""
         c = CoreCluster(5)
         c[1].input("campaign")
         first = c.sent(VoteRequest, target=2)[0].message
@@ -137,8 +135,8 @@ class ElectionTests(TestCase):
             c[1].input("response", peer, first, VoteReply(0, first.campaign, True, True))
         self.assertEqual((c[1].role, c[1].core.term), (Role.PRE_CANDIDATE, 0))
 
-    def test_replies_to_an_earlier_campaign_are_ignored(self) -> None:
-        """J-03: a refusal or a grant that belongs to the last campaign does not touch this one."""
+    def test_votes_of_an_earlier_campaign_are_ignored(self) -> None:
+        """A vote for the previous campaign must not elect the candidate in the current one (J-03)."""
         c = CoreCluster(3, enable_prevote=False)
         c[1].input("campaign")
         c[1].sync()
@@ -150,8 +148,8 @@ class ElectionTests(TestCase):
 
 
 class PreVoteTests(TestCase):
-    def test_h06_a_pre_vote_touches_nothing(self) -> None:
-        """H-06, J-03: no term, no vote, no timer, no write, at the voter as at the candidate."""
+    def test_pre_vote_changes_no_state(self) -> None:
+        """It changes neither the term, the vote nor the timer, and causes no write at either node (H-06, J-03)."""
         c = CoreCluster(3)
         before = c[2].core.next_wake
         reply = c.ask(2, 1, vote(9, pre=True))
@@ -161,21 +159,24 @@ class PreVoteTests(TestCase):
         c[1].input("campaign")
         self.assertEqual((c[1].core.term, c[1].core.voted_for, c[1].disk.pending), (0, 0, []))
 
-    def test_h06_a_refused_pre_vote_carries_the_voters_term(self) -> None:
-        """H-06: the pre-candidate learns a newer term from the refusal."""
+    def test_refused_pre_vote_carries_the_term_of_the_voter(self) -> None:
+        """The pre-candidate learns a newer term from the refusal (H-06)."""
         c = CoreCluster(3, logs={1: [1], 2: [1], 3: [1]}, terms={1: 1, 2: 5, 3: 1})
         self.assertEqual(c.ask(2, 1, vote(2, LogId(1, 2), pre=True)), VoteReply(5, 1, True, False))
 
-    def test_h07_a_newer_log_in_an_older_term_gets_elected(self) -> None:
-        """H-07, J-04: A has the newer term, B the newer log; B learns the term from the refusal, and wins."""
+    def test_node_with_newer_log_but_older_term_is_elected(self) -> None:
+        """Node 1 has the newer term and node 2 the newer log.
+
+        Node 2 learns the term from a refusal, and wins (H-07, J-04).
+        """
         c = CoreCluster(3, logs={1: [1], 2: [1, 3], 3: []}, terms={1: 5, 2: 3})
         c[3].crash()
         c.advance(12.0)
         self.assertEqual((c[2].role, c[2].core.leader_id, c[1].core.leader_id), (Role.LEADER, 2, 2))
         self.assertGreater(c[2].core.term, 5)
 
-    def test_h07_a_node_of_a_newer_term_deposes_the_leader_it_hears(self) -> None:
-        """H-07: what a stale leader sends is answered with the newer term, so that nobody is stuck."""
+    def test_node_with_a_newer_term_deposes_a_stale_leader(self) -> None:
+        """The node replies to the leader with the newer term, so that it is not left out of the cluster (H-07)."""
         c = CoreCluster(3, leader=1)
         c.ask(3, 2, vote(6, LogId(9, 9), transfer=True))
         self.assertEqual(c[3].core.term, 6)
@@ -183,8 +184,8 @@ class PreVoteTests(TestCase):
         self.assertGreater(c.leader().core.term, 6)
         self.assertEqual({node.core.leader_id for node in c.nodes.values()}, {c.leader().id})
 
-    def test_h09_sticky_follower_ignores_votes(self) -> None:
-        """H-09: a follower that hears its leader ignores votes and pre-votes of any term, unless the leader asked."""
+    def test_follower_with_a_live_leader_refuses_votes(self) -> None:
+        """It refuses votes and pre-votes of any term until the leader has been silent for an election timeout (H-09)."""
         c = CoreCluster(3, leader=1)
         for pre in (True, False):
             reply = c.ask(2, 3, vote(9, LogId(8, 9), pre=pre))
@@ -192,28 +193,28 @@ class PreVoteTests(TestCase):
         c.sleep(1.6)
         self.assertTrue(c.ask(2, 3, vote(9, LogId(8, 9))).granted)
 
-    def test_h09_a_vote_that_is_free_is_not_given_against_the_leader(self) -> None:
-        """H-09: a follower that has not voted in its leader's term does not help another candidate of that term."""
+    def test_follower_refuses_to_vote_in_the_term_of_its_leader(self) -> None:
+        """This holds even if the follower has not voted in that term (H-09)."""
         c = CoreCluster(3)
         c.ask(1, 2, HeartbeatRequest(4, 0, 1))
         self.assertFalse(c.ask(1, 3, vote(4)).granted)
         self.assertEqual(c[1].core.voted_for, 0)
 
-    def test_h09_a_leader_ignores_votes(self) -> None:
-        """H-09: a leader stays until its quorum check says otherwise, or the one asks whom it handed over to."""
+    def test_leader_refuses_votes_except_for_a_transfer(self) -> None:
+        """Only a failed quorum check or a leadership transfer makes it step down (H-09)."""
         c = CoreCluster(3, leader=1)
         self.assertFalse(c.ask(1, 3, vote(9, LogId(8, 9))).granted)
         self.assertEqual((c[1].role, c[1].core.term), (Role.LEADER, 1))
         self.assertTrue(c.ask(1, 3, vote(9, LogId(8, 9), transfer=True)).granted)
         self.assertEqual(c[1].role, Role.FOLLOWER)
 
-    def test_h09_the_transfer_flag_passes_a_sticky_follower(self) -> None:
-        """H-09: a vote request that the leader asked for is answered by the log alone."""
+    def test_follower_with_a_live_leader_grants_a_transfer_vote(self) -> None:
+        """If the leader has asked for the election, only the candidate's log decides (H-09)."""
         c = CoreCluster(3, leader=1)
         self.assertTrue(c.ask(2, 3, vote(2, LogId(8, 9), transfer=True)).granted)
 
-    def test_h10_a_rising_term_without_pre_vote_is_ignored_by_sticky_nodes(self) -> None:
-        """H-10: a candidate that cannot receive does not move the others' term, though it sends a new one each time."""
+    def test_disruptive_candidate_does_not_raise_the_term_of_the_others(self) -> None:
+        """Without pre-vote, a candidate that cannot receive messages raises its own term with every campaign (H-10)."""
         c = CoreCluster(3, enable_prevote=False, leader=1)
         c.cut_link(1, 3, both=False)
         c.cut_link(2, 3, both=False)
@@ -221,8 +222,8 @@ class PreVoteTests(TestCase):
         self.assertGreater(c[3].core.term, 5)
         self.assertEqual((c[1].role, c[1].core.term, c[2].core.term), (Role.LEADER, 1, 1))
 
-    def test_h11_pre_vote_traffic_is_no_sign_of_life(self) -> None:
-        """H-11: asking or being asked does not make a follower believe in its leader for longer."""
+    def test_pre_vote_request_does_not_reset_the_election_timer(self) -> None:
+        """A pre-vote request is no evidence that the leader is alive (H-11)."""
         c = CoreCluster(3, leader=1)
         c.sleep(1.0)
         c.ask(2, 3, vote(2, pre=True))
@@ -232,8 +233,8 @@ class PreVoteTests(TestCase):
         self.assertEqual(c[2].core.next_wake, wake)
         self.assertTrue(c.ask(2, 3, vote(2, c[2].core.last, pre=True)).granted)
 
-    def test_a_refused_candidate_puts_no_election_off(self) -> None:
-        """§5.2: a fast clock and an old log, again and again, do not keep the others from campaigning."""
+    def test_refused_vote_request_does_not_reset_the_election_timer(self) -> None:
+        """Otherwise a node with a fast clock and an old log could keep the others from campaigning (§5.2)."""
         c = CoreCluster(3, enable_prevote=False)
         c.elect(1).write(b"a")
         c.isolate(1)
@@ -243,8 +244,8 @@ class PreVoteTests(TestCase):
             self.assertFalse(c.ask(2, 3, vote(term)).granted)
             self.assertEqual((c[2].core.term, c[2].core.next_wake), (term, wake))
 
-    def test_h13_a_learner_never_campaigns_but_votes(self) -> None:
-        """H-13: a node that is no voter by its own log answers a candidate whose log says otherwise."""
+    def test_learner_votes_but_never_campaigns(self) -> None:
+        """The candidate's log may already make it a voter, although its own log does not (H-13)."""
         c = CoreCluster(3)
         c.add_blank(4)
         self.assertIsNone(c[4].core.next_wake)
@@ -255,9 +256,9 @@ class PreVoteTests(TestCase):
         self.assertEqual((c[4].core.term, c[4].core.voted_for, c[4].role), (3, 1, Role.LEARNER))
 
 
-class BlankTests(TestCase):
+class BootstrapTests(TestCase):
     def test_bootstrap_refuses_a_log_that_is_not_empty(self) -> None:
-        """Nobody's log is overwritten by an initial configuration."""
+        """An initial configuration must never overwrite an existing log."""
         c = CoreCluster(3)
         with self.assertRaises(ValueError):
             c[1].core.bootstrap(c.membership, c.now)

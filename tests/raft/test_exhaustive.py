@@ -1,4 +1,4 @@
-"""Every order of events within small bounds: elections and membership changes, over the core as it is shipped.
+"""Explore every order of events, within small bounds, in elections and membership changes of the real core.
 
 ``python -m tests.raft.exhaustive --wide`` explores the same scenarios within wider bounds.
 """
@@ -23,7 +23,7 @@ from zlayer_consensus.raft import Membership
 
 @pytest.mark.slow
 class ExplorationTests(unittest.TestCase):
-    """Nothing breaks in any state, every state was looked at, and what the scenario is about did happen."""
+    """Each scenario is explored completely, reaches the situations that it is meant to, and violates no invariant."""
 
     def explore(self, name: str) -> Result:
         scenario = SCENARIOS[name]
@@ -34,56 +34,56 @@ class ExplorationTests(unittest.TestCase):
         self.assertGreater(result.states, 400)
         return result
 
-    def test_two_candidates_and_a_crash(self) -> None:
-        """H-02, J-05: nobody votes twice in a term, whatever a crash leaves of term and vote."""
+    def test_no_node_votes_twice_with_two_candidates_and_a_crash(self) -> None:
+        """This holds whatever a crash leaves of the term and the vote (H-02, J-05)."""
         self.explore("votes")
 
-    def test_repeated_requests(self) -> None:
-        """H-02: a vote request that arrives twice is one vote."""
+    def test_duplicated_vote_request_counts_as_one_vote(self) -> None:
+        """The network may deliver each request twice (H-02)."""
         self.explore("repeats")
 
-    def test_prevote(self) -> None:
-        """H-09, J-05: with pre-vote, too, a term has one leader."""
+    def test_term_has_one_leader_with_pre_vote(self) -> None:
+        """Pre-vote must not weaken election safety (H-09, J-05)."""
         self.explore("prevote")
 
-    def test_two_terms(self) -> None:
-        """J-05: leaders of two terms, their messages in every order."""
+    def test_leaders_of_two_terms_are_safe_in_any_message_order(self) -> None:
+        """The messages of both leaders are interleaved in every way (J-05)."""
         self.explore("election")
 
-    def test_retries(self) -> None:
-        """J-05, H-23: an append that is sent again may arrive twice, in any order."""
+    def test_retried_appends_are_safe_in_any_order(self) -> None:
+        """An append that is sent again may arrive twice (J-05, H-23)."""
         self.explore("retries")
 
-    def test_writes_and_a_crash(self) -> None:
-        """J-05: what is committed survives any crash at any write."""
+    def test_committed_entries_survive_a_crash_at_any_write(self) -> None:
+        """A crash may keep any prefix of the unfinished writes (J-05)."""
         self.explore("durability")
 
-    def test_figure_8(self) -> None:
-        """H-20, J-20: an entry of an old term is not committed by counting."""
+    def test_entry_of_an_old_term_is_not_committed_by_counting_replicas(self) -> None:
+        """This is figure 8 of the Raft paper (H-20, J-20)."""
         self.explore("figure8")
 
-    def test_crossed_removals(self) -> None:
-        """H-40, remove/remove: two leaders remove a voter each, from four."""
+    def test_concurrent_removals_by_two_leaders_are_safe(self) -> None:
+        """Each leader removes a different one of the four voters (H-40)."""
         self.explore("remove-remove")
 
-    def test_crossed_addition_and_removal(self) -> None:
-        """H-40, add/remove: one leader adds a voter, the other removes the first."""
+    def test_concurrent_addition_and_removal_by_two_leaders_are_safe(self) -> None:
+        """One leader adds a voter, and the other removes the first leader (H-40)."""
         self.explore("add-remove")
 
-    def test_crossed_additions(self) -> None:
-        """H-40, add/add: two leaders add a voter each."""
+    def test_concurrent_additions_by_two_leaders_are_safe(self) -> None:
+        """Each leader adds a different voter (H-40)."""
         self.explore("add-add")
 
-    def test_election_while_voters_are_added(self) -> None:
-        """J-70: three voters become five, and no two leaders of a term come of it."""
+    def test_term_has_one_leader_while_voters_are_added(self) -> None:
+        """An election happens while three voters become five (J-70)."""
         self.explore("grow")
 
-    def test_next_change_too_early(self) -> None:
-        """J-60: a leader that is cut off cannot pile up changes."""
+    def test_isolated_leader_cannot_start_a_second_change(self) -> None:
+        """Several uncommitted changes could give it a quorum of its own (J-60)."""
         self.explore("queue")
 
-    def test_leader_dies_in_a_joint_configuration(self) -> None:
-        """H-43, J-67: the next leader leaves the joint configuration when that is committed, or it is rolled back."""
+    def test_leader_crash_in_a_joint_configuration_is_safe(self) -> None:
+        """The next leader either commits the joint configuration and leaves it, or rolls it back (H-43, J-67)."""
         self.explore("replace")
 
 
@@ -109,7 +109,7 @@ _FOUND_DIRECTLY = {"a configuration that takes effect at commit": ("grow", "dura
 
 @pytest.mark.slow
 class MutantTests(unittest.TestCase):
-    """The exploration finds what is wrong, by what it leads to, on a shortest path."""
+    """The exploration detects deliberately broken cores by their consequences, and reports a shortest path."""
 
     def find(self, mutant: str, scenario: str, what: str, *, direct: bool = False) -> Result:
         with mutated(mutant):
@@ -122,27 +122,29 @@ class MutantTests(unittest.TestCase):
     def test_every_mutant_has_a_test(self) -> None:
         self.assertEqual(set(MUTANTS), {*_FOUND_BY, *_FOUND_DIRECTLY, _SINGLE, _UNSAFE})
 
-    def test_wrong_rules(self) -> None:
-        """H-01, H-02, H-20, H-41, J-60, J-64, J-67, J-70: each rule that is left out loses or doubles something."""
+    def test_exploration_finds_a_violation_for_each_broken_rule(self) -> None:
+        """Each mutant leads to a lost entry, a second vote or a second leader (H-01, H-02, H-20, H-41, J-60, J-64,
+        J-67, J-70).
+        """
         for mutant, (scenario, what) in _FOUND_BY.items():
             with self.subTest(mutant):
                 self.find(mutant, scenario, what)
 
-    def test_wrong_quorum_is_seen_at_once(self) -> None:
-        """H-53: a commit without the quorum of the configuration in the log is found where it happens."""
+    def test_commit_with_the_wrong_quorum_is_detected_immediately(self) -> None:
+        """The direct check reports a commit that lacks the quorum of the configuration in the log (H-53)."""
         for mutant, (scenario, what) in _FOUND_DIRECTLY.items():
             with self.subTest(mutant):
                 self.find(mutant, scenario, what, direct=True)
 
-    def test_single_server_bug(self) -> None:
-        """H-40: changes without joint configurations lose entries in all three variants, without the own-term rule."""
+    def test_single_server_changes_lose_entries_without_the_own_term_rule(self) -> None:
+        """This is the known bug of changes without joint configurations, in all three variants (H-40)."""
         for scenario in _CROSSED:
             with self.subTest(scenario):
                 result = self.find(_UNSAFE, scenario, "leader completeness")
                 self.assertIn("change", result.path[0])
 
-    def test_single_server_rule(self) -> None:
-        """H-40: with the rule they are safe, so the exploration tells the two apart."""
+    def test_single_server_changes_are_safe_with_the_own_term_rule(self) -> None:
+        """This shows that the exploration distinguishes the safe algorithm from the unsafe one (H-40)."""
         for scenario in _CROSSED:
             with self.subTest(scenario), mutated(_SINGLE):
                 result = explore(SCENARIOS[scenario])
@@ -152,10 +154,10 @@ class MutantTests(unittest.TestCase):
 
 
 class ExplorerTests(unittest.TestCase):
-    """The exploration itself: copies, equal states, limits, and the definition of a quorum."""
+    """The explorer itself: copied cores, limits, and its definition of a quorum."""
 
     def walk(self, world: World, choice: random.Random | list[Action], steps: int) -> list[tuple[Action, object]]:
-        """Take random actions, or given ones; return each with what it led to."""
+        """Take random actions, or the given ones, and return each with the state that it led to."""
         state = world.start()
         taken = []
         for step in range(steps):
@@ -172,38 +174,37 @@ class ExplorerTests(unittest.TestCase):
             state, _ = world.apply(state, action)
             if state == before:
                 continue
-            taken.append((action, self.look(world, state)))
+            taken.append((action, self.describe(world, state)))
         return taken
 
-    def look(self, world: World, state: State) -> object:
+    def describe(self, world: World, state: State) -> object:
         members = [world.member(number).key() for number in state.members]
         return members, sorted(str(world.envelopes[number]) for number in state.net)
 
     @pytest.mark.slow
-    def test_equal_states_behave_alike(self) -> None:
-        """Copied cores, of which one stands for all equal ones, do what cores do that were never copied."""
+    def test_copied_and_shared_cores_behave_like_uncopied_ones(self) -> None:
+        """The explorer copies cores and shares equal ones, which must not change any result."""
         for name in ("votes", "durability", "figure8", "add-remove", "replace"):
             for seed in range(4):
                 with self.subTest(scenario=name, seed=seed):
                     world = World(dataclasses.replace(SCENARIOS[name], links={}))
-                    for warm in range(3):  # so that members are met that another path led to
+                    for warm in range(3):  # so that the walk reuses members that other paths have created
                         self.walk(world, random.Random(f"{seed} {warm}"), 40)
                     walked = self.walk(world, random.Random(seed), 40)
-                    plain = _Plain(dataclasses.replace(SCENARIOS[name], links={}))
+                    plain = _UncopiedWorld(dataclasses.replace(SCENARIOS[name], links={}))
                     plain.envelopes, plain._envelope_numbers = world.envelopes, world._envelope_numbers
                     with mock.patch.object(Member, "forked", _not_forked):
                         again = self.walk(plain, [action for action, _ in walked], 40)
                     self.assertEqual(walked, again)
 
-    def test_limits(self) -> None:
-        """An exploration that a limit cuts short does not count as finished."""
+    def test_exploration_stopped_by_a_limit_is_not_finished(self) -> None:
         by_depth = explore(SCENARIOS["grow"], depth=3)
         by_states = explore(SCENARIOS["grow"], limit_states=100)
         self.assertEqual((by_depth.finished, by_depth.depth), (False, 3))
         self.assertEqual((by_states.finished, by_states.states), (False, 100))
 
-    def test_quorum(self) -> None:
-        """J-64: by its definition, a quorum leaves no equally large rest, in either half."""
+    def test_quorum_needs_a_majority_of_both_halves(self) -> None:
+        """Exactly half of the voters is not a majority (J-64)."""
         config = Membership(voters=frozenset({1, 2, 3}), outgoing=frozenset({3, 4}))
         self.assertTrue(is_quorum(config, {1, 3, 4}))
         self.assertFalse(is_quorum(config, {1, 2, 3}))
@@ -216,8 +217,8 @@ def _not_forked(member: Member) -> Member:
     return member
 
 
-class _Plain(World):
-    """A world in which every core is the one that it has been from the start."""
+class _UncopiedWorld(World):
+    """A world that never copies a core or reuses an outcome."""
 
     def _outcome(self, number: int, name: str, *args: object) -> object:  # type: ignore[override]
         self._outcomes.clear()

@@ -13,7 +13,7 @@ SOON = 0.5
 """Seconds; the shortest election timeout is three times as long."""
 
 
-def alarm(c: CoreCluster, *node_ids: int) -> None:
+def report_leader_down(c: CoreCluster, *node_ids: int) -> None:
     for node_id in node_ids:
         c[node_id].input("leader_down", c[node_id].core.leader_contact)
 
@@ -24,7 +24,7 @@ class FailoverTests(TestCase):
         self.assertNotEqual(c.leader().id, 1)
         self.assertEqual(c.leader().core.term, term + 1)
 
-    def test_one_election_whoever_notices_first_and_whoever_lags(self) -> None:
+    def test_one_election_suffices_whichever_followers_notice_first_or_lag(self) -> None:
         for size in (3, 5):
             for order in permutations(range(2, size + 1)):
                 for gap in (0.0, 0.02, 0.1):
@@ -40,16 +40,16 @@ class FailoverTests(TestCase):
         lead.crash()
         for node_id in order:
             if c[node_id].core.term == term:
-                alarm(c, node_id)
+                report_leader_down(c, node_id)
             c.advance(gap)
         self.assert_elected(c, term)
         self.assertEqual(c.leader().commands, [b"committed"])
 
-    def test_pre_votes_that_cross_do_not_split_the_vote(self) -> None:
+    def test_simultaneous_pre_votes_do_not_split_the_vote(self) -> None:
         c, lead = led()
         term = lead.core.term
         lead.crash()
-        alarm(c, 2, 3)
+        report_leader_down(c, 2, 3)
         c.sleep(0.1)
         c[2].input("tick")
         c[3].input("tick")
@@ -62,12 +62,12 @@ class FailoverTests(TestCase):
         term = lead.core.term
         lead.crash()
         c.loses = lambda each: each.source == 3 and isinstance(each.message, VoteRequest)
-        alarm(c, 2)
+        report_leader_down(c, 2)
         c.advance(0.1)
-        alarm(c, 3)
+        report_leader_down(c, 3)
         self.assert_elected(c, term)
 
-    def test_a_voter_notices_after_the_last_repetition(self) -> None:
+    def test_leader_is_elected_soon_when_the_last_voter_notices_late(self) -> None:
         for size in (3, 4):
             for lags in (False, True):
                 with self.subTest(size=size, lags=lags):
@@ -77,9 +77,9 @@ class FailoverTests(TestCase):
                     lead.write(b"committed")
                     term = lead.core.term
                     lead.crash()
-                    alarm(c, *range(2, size))
+                    report_leader_down(c, *range(2, size))
                     c.advance(0.6)
-                    alarm(c, size)
+                    report_leader_down(c, size)
                     c.advance(0.1)
                     self.assertEqual(c.leader().core.term, term + 1)
 
@@ -88,7 +88,7 @@ class FailoverTests(TestCase):
         c, lead = led(5)
         term = lead.core.term
         lead.crash()
-        alarm(c, 2, 3, 4, 5)
+        report_leader_down(c, 2, 3, 4, 5)
         c.sleep(0.05)
         for candidate in (2, 3):
             c[candidate].input("tick")
@@ -105,24 +105,24 @@ class FailoverTests(TestCase):
         c, lead = led(5)
         c.cut_link(1, 2)
         c.cut_link(1, 3)
-        alarm(c, 2, 3)
+        report_leader_down(c, 2, 3)
         c.advance(20.0)
         self.assertEqual((lead.role, lead.stepped_down), (Role.LEADER, []))
 
-    def test_evidence_from_before_the_leaders_last_message_is_ignored(self) -> None:
+    def test_evidence_older_than_the_last_message_of_the_leader_is_ignored(self) -> None:
         c, _ = led()
         contact = c[2].core.leader_contact
         c.advance(0.3)
         c[2].input("leader_down", contact)
         self.assertEqual(c[2].core.leader_id, 1)
 
-    def test_the_leaders_next_message_restores_stickiness(self) -> None:
+    def test_follower_refuses_pre_votes_again_after_the_next_leader_message(self) -> None:
         c, lead = led()
-        alarm(c, 2)
+        report_leader_down(c, 2)
         c.advance(0.3)
         reply = c.ask(2, 3, VoteRequest(lead.core.term + 1, lead.core.last, 1, pre_vote=True))
         self.assertEqual((c[2].core.leader_id, reply.granted), (1, False))
 
-    def test_not_without_pre_vote(self) -> None:
+    def test_fast_failover_is_disabled_without_pre_vote(self) -> None:
         c, _ = led(enable_prevote=False)
         self.assertIsNone(c[2].core.leader_contact)

@@ -1,4 +1,4 @@
-"""Membership changes that fail half way (§6): H-40, H-41, H-43, J-62, J-63, J-67, J-70."""
+"""Membership changes that fail halfway (§6, H-40, H-41, H-43, J-62, J-63, J-67, J-70)."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ from zlayer_consensus.raft import (
 
 
 class RollbackTests(TestCase):
-    """H-41, J-62, J-63: an uncommitted configuration that is truncated."""
+    """An uncommitted configuration is rolled back when its entry is truncated (H-41, J-62, J-63)."""
 
     def config(self, term: int, index: int, membership: Membership) -> Entry:
         return Entry.make(index, term, EntryKind.CONFIG, membership.encode())
 
-    def test_h41_the_last_configuration_comes_back_at_once(self) -> None:
+    def test_truncation_restores_the_previous_configuration(self) -> None:
+        """An isolated leader's change is overwritten by the next leader (H-41)."""
         c, leader = led(3, 4)
         before = leader.core.membership
         c.isolate(1)
@@ -38,8 +39,8 @@ class RollbackTests(TestCase):
         self.assertEqual(leader.core.membership, before)
         self.assertTrue(all(node.core.membership == before for node in c.nodes.values()))
 
-    def test_j63_several_are_removed_from_the_back(self) -> None:
-        """J-63: a truncation that takes two configurations goes back behind both."""
+    def test_truncation_rolls_back_each_truncated_configuration(self) -> None:
+        """The node goes back to the last configuration that is still in its log (J-63)."""
         c = CoreCluster(3, logs={1: [1]})
         base = c.membership
         one = base.after(AddLearner(member(4)))
@@ -55,8 +56,8 @@ class RollbackTests(TestCase):
         c[1].restart()
         self.assertEqual(c[1].core.membership, base)
 
-    def test_j62_the_configuration_behind_a_purged_log_comes_back(self) -> None:
-        """J-62: the entry of the last committed configuration is purged; the snapshot has it."""
+    def test_truncation_restores_the_configuration_from_the_snapshot(self) -> None:
+        """The entry of the last committed configuration has been purged, so only the snapshot has it (J-62)."""
         c, leader = led(3, 4, max_in_snapshot_log_to_keep=0)
         before = leader.core.membership
         leader.write(b"a", seconds=0.5)
@@ -77,10 +78,10 @@ class RollbackTests(TestCase):
 
 
 class JointTests(TestCase):
-    """H-43, J-67: leaders that fail in the middle of a change."""
+    """The leader fails in the middle of a change (H-43, J-67)."""
 
-    def test_h43_an_election_in_a_joint_configuration_needs_both_majorities(self) -> None:
-        """H-43: neither the old voters nor the new ones alone elect a leader."""
+    def test_election_in_a_joint_configuration_needs_both_majorities(self) -> None:
+        """Neither the old voters nor the new ones can elect a leader alone (H-43)."""
         c, leader = led(3, 4, 5)
         leader.change("change", voters(1, 4, 5))
         c.deliver(*c.sent(AppendRequest))
@@ -98,8 +99,8 @@ class JointTests(TestCase):
         c.advance(10.0)
         self.assertEqual(c.leader().core.committed_membership.voters, {1, 4, 5})
 
-    def test_j67_a_joint_configuration_is_left_only_when_it_is_committed(self) -> None:
-        """J-67: a leader that starts with an uncommitted joint configuration commits it before it leaves it."""
+    def test_joint_configuration_is_left_only_after_it_is_committed(self) -> None:
+        """A leader that starts with an uncommitted joint configuration commits it before it leaves it (J-67)."""
         c, leader = led(3, 4)
         c.cut({1, 2}, {3}, {4})
         leader.change("change", voters(1, 2, 4))
@@ -120,8 +121,8 @@ class JointTests(TestCase):
         c.advance(10.0)
         self.assertEqual(c.leader().core.committed_membership.voters, {1, 4, 5})
 
-    def test_a_leaving_voter_campaigns_until_its_removal_is_committed(self) -> None:
-        """Dissertation §4.2.2: node 2 needs the vote of node 1, whose log is longer, so only node 1 can be elected."""
+    def test_leaving_voter_campaigns_until_its_removal_is_committed(self) -> None:
+        """Node 2 needs the vote of node 1, whose log is longer, so only node 1 can be elected (dissertation §4.2.2)."""
         c, leader = led(2)
         leader.change("change", voters(2))
         final = leader.core.last.index + 1
@@ -135,8 +136,11 @@ class JointTests(TestCase):
 
 
 class CampaignWithOldConfigurationTests(TestCase):
-    def test_j70_two_more_voters_and_a_node_that_knows_none_of_it(self) -> None:
-        """J-70: {1,2,3} + 4 + 5 is committed without node 3; in no split does it or anybody become a second leader."""
+    def test_node_with_an_outdated_configuration_never_becomes_a_second_leader(self) -> None:
+        """Voters 4 and 5 are added without node 3.
+
+        In every partition after that, only the majority has a leader (J-70).
+        """
         steps: tuple[MembershipChange, ...] = (
             AddLearner(member(4)),
             AddLearner(member(5)),
@@ -166,8 +170,8 @@ class CampaignWithOldConfigurationTests(TestCase):
                 c.advance(8.0)
                 self.assertEqual(c[3].core.committed_membership.voters, {1, 2, 3, 4, 5})
 
-    def test_h13_a_learner_that_is_a_voter_by_now_lets_the_others_elect(self) -> None:
-        """H-13: its vote is needed although its own log does not call it a voter yet."""
+    def test_learner_votes_before_it_learns_of_its_promotion(self) -> None:
+        """Its vote may be needed although its own log does not make it a voter yet (H-13)."""
         c, leader = led(1, 2, 3)
         leader.change("change", voters(1, 2, 3))
         c.deliver(*c.sent(AppendRequest, target=2))

@@ -48,7 +48,7 @@ class JointQuorumTests(TestCase):
     ) -> None:
         self.assertEqual([group for group in GROUPS if decides(group)], [group for group in GROUPS if expected(group)])
 
-    def test_commit(self) -> None:
+    def test_commit_needs_both_majorities(self) -> None:
         def commits(group: frozenset[int]) -> bool:
             c, leader = led(3, 4, 5)
             before = leader.core.commit_index
@@ -59,7 +59,7 @@ class JointQuorumTests(TestCase):
 
         self.check(commits)
 
-    def test_pre_vote(self) -> None:
+    def test_pre_vote_needs_both_majorities(self) -> None:
         def raises_its_term(group: frozenset[int]) -> bool:
             c = joint()
             c.restart()
@@ -71,7 +71,7 @@ class JointQuorumTests(TestCase):
 
         self.check(raises_its_term)
 
-    def test_vote(self) -> None:
+    def test_election_needs_both_majorities(self) -> None:
         def is_elected(group: frozenset[int]) -> bool:
             c = joint(enable_prevote=False)
             c.restart()
@@ -93,7 +93,7 @@ class JointQuorumTests(TestCase):
 
         self.check(gives_up, lambda group: not with_node_1(OTHERS - group))
 
-    def test_read_at_the_leader(self) -> None:
+    def test_read_at_the_leader_needs_both_majorities(self) -> None:
         def reads(group: frozenset[int]) -> bool:
             c = joint()
             c.cut({1, *group})
@@ -103,8 +103,8 @@ class JointQuorumTests(TestCase):
 
         self.check(reads)
 
-    def test_read_at_a_follower(self) -> None:
-        """Its request counts as an acknowledgement, but leader and follower are a majority of one half only."""
+    def test_read_at_a_follower_needs_both_majorities(self) -> None:
+        """The request counts as an acknowledgement, but leader and follower are a majority of only one half."""
 
         def reads(group: frozenset[int]) -> bool:
             c = joint()
@@ -116,7 +116,7 @@ class JointQuorumTests(TestCase):
 
         self.check(reads)
 
-    def test_quorum_check(self) -> None:
+    def test_leader_stays_only_with_both_majorities(self) -> None:
         def keeps_leading(group: frozenset[int]) -> bool:
             c = joint()
             c.cut({1, *group})
@@ -125,7 +125,7 @@ class JointQuorumTests(TestCase):
 
         self.check(keeps_leading)
 
-    def test_cluster_time(self) -> None:
+    def test_cluster_time_advances_only_with_both_majorities(self) -> None:
         """The leader gets no tick here, so it is not the quorum check that stops the time."""
 
         def advances(group: frozenset[int]) -> bool:
@@ -142,7 +142,7 @@ class JointQuorumTests(TestCase):
 
         self.check(advances)
 
-    def test_disk_space(self) -> None:
+    def test_proposals_need_disk_space_on_both_majorities(self) -> None:
         def accepts_proposals(group: frozenset[int]) -> bool:
             c = joint()
             for node_id in OTHERS - group:
@@ -152,8 +152,8 @@ class JointQuorumTests(TestCase):
 
         self.check(accepts_proposals)
 
-    def test_stepping_down_for_lack_of_progress(self) -> None:
-        """The leader steps down only if the others can elect a successor."""
+    def test_leader_without_progress_steps_down_only_if_others_have_both_majorities(self) -> None:
+        """Otherwise the others could not elect a successor."""
 
         def steps_down(group: frozenset[int]) -> bool:
             c = joint()
@@ -163,7 +163,7 @@ class JointQuorumTests(TestCase):
 
         self.check(steps_down, without_node_1)
 
-    def test_stepping_down_for_a_stalled_disk(self) -> None:
+    def test_leader_with_stalled_disk_steps_down_only_if_others_have_both_majorities(self) -> None:
         def steps_down(group: frozenset[int]) -> bool:
             c, leader = led(3, 4, 5)
             leader.hold_disk = True

@@ -1,4 +1,4 @@
-"""Membership changes (§6, dissertation §4): H-40 to H-53, J-60 to J-70."""
+"""Membership changes (§6, dissertation §4, H-40 to H-53, J-60 to J-70)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from zlayer_consensus.raft import (
 
 class RefusalTests(TestCase):
     def refused(self, node: Node, change: MembershipChange) -> str:
-        """Return why a change is refused; it must not have touched the log."""
+        """Assert that a change is refused and leaves the log unchanged, and return the reason."""
         last = node.core.last
         node.change("refused", change)
         error = node.refused.pop("refused")
@@ -31,8 +31,8 @@ class RefusalTests(TestCase):
         self.assertEqual(node.core.last, last)
         return error.reason
 
-    def test_h40_no_change_before_an_entry_of_the_own_term_is_committed(self) -> None:
-        """H-40, J-60: the rule that mends the single-server bug holds for every kind of change."""
+    def test_change_is_refused_until_the_leader_has_committed_in_its_term(self) -> None:
+        """This rule, which fixes the single-server bug, applies to every kind of change (H-40, J-60)."""
         c = CoreCluster(3)
         c.advance(1.6)
         c.elect(1)
@@ -45,16 +45,16 @@ class RefusalTests(TestCase):
         c.settle()
         self.assertIn("now", c[2].done)
 
-    def test_j60_one_change_at_a_time(self) -> None:
-        """J-60, H-51: an isolated leader takes one change, and no second one before that is committed."""
+    def test_second_change_is_refused_until_the_first_is_committed(self) -> None:
+        """The leader is isolated, so its first change stays uncommitted (J-60, H-51)."""
         c, leader = led(3, 4)
         c.isolate(1)
         leader.change("first", AddLearner(member(5)))
         for change in (AddLearner(member(6)), voters(1, 2), RemoveLearner(4), ChangeAddress(1, "new:1", "")):
             self.assertEqual(self.refused(leader, change), "in_progress")
 
-    def test_h51_no_change_of_a_joint_configuration(self) -> None:
-        """H-51: while the configuration is joint, committed or not, every change is refused."""
+    def test_change_is_refused_in_a_joint_configuration(self) -> None:
+        """It does not matter whether the joint configuration is committed (H-51)."""
         _, leader = led(3, 4)
         leader.change("first", voters(1, 2, 4))
         self.assertTrue(leader.core.membership.joint)
@@ -62,8 +62,8 @@ class RefusalTests(TestCase):
         with self.assertRaises(MembershipRefused):
             leader.core.membership.after(AddLearner(member(5)))
 
-    def test_h49_an_id_is_never_used_again(self) -> None:
-        """H-49, J-11, J-68: a removed learner's or voter's id is refused for ever, also by later leaders."""
+    def test_id_of_a_removed_member_is_never_reused(self) -> None:
+        """This holds for learners and voters, and also under later leaders (H-49, J-11, J-68)."""
         c, leader = led(4, 5)
         leader.change("learner", RemoveLearner(5))
         c.advance(0.5)
@@ -77,8 +77,10 @@ class RefusalTests(TestCase):
             self.assertEqual(self.refused(c[2], AddLearner(again)), "tombstoned")
             self.assertEqual(self.refused(c[2], voters(1, 2, 3, gone)), "unknown_member")
 
-    def test_h50_configurations_that_make_no_sense(self) -> None:
-        """H-50: no voters, the same voters, strangers, an id or an address that is taken, impossible members."""
+    def test_invalid_changes_are_refused_with_a_reason(self) -> None:
+        """The cases are no voters, the same voters, unknown members, a duplicate id or address, and invalid fields
+        (H-50).
+        """
         _, leader = led(3, 4)
         for change, reason in (
             (voters(), "empty"),
@@ -98,15 +100,15 @@ class RefusalTests(TestCase):
         ):
             self.assertEqual(self.refused(leader, change), reason, change)
 
-    def test_members_that_have_changed_places(self) -> None:
-        """One was found at another's address: that one is not there, and perhaps where the first was."""
+    def test_taking_the_address_of_another_member_swaps_their_addresses(self) -> None:
+        """The other member cannot be at that address any more, and may be at the address of the first."""
         before = Membership.initial([member(1), member(2), member(3)])
         after = before.after(ChangeAddress(1, "n2:7000", ""))
         where = {each.node_id: (each.peer_address, each.former_address) for each in after.members.values()}
         self.assertEqual(where, {1: ("n2:7000", "n1:7000"), 2: ("n1:7000", "n2:7000"), 3: ("n3:7000", "")})
 
-    def test_h44_a_learner_that_lacks_too_much_is_not_promoted(self) -> None:
-        """H-44: neither one that never answered, nor one that is behind by more than the threshold."""
+    def test_lagging_learner_is_not_promoted(self) -> None:
+        """This covers a learner that never replied, and one that lags by more than the threshold (H-44)."""
         c, leader = led(3, _replication_lag_threshold=10)
         leader.change("dead", AddLearner(member(4)))
         c.advance(0.5)
@@ -121,8 +123,8 @@ class RefusalTests(TestCase):
         c.settle()
         self.assertIn("promote", leader.done)
 
-    def test_h44_an_empty_node_does_not_stop_a_small_cluster(self) -> None:
-        """H-44: one voter, one node that never came: still writable, and the promotion is refused."""
+    def test_absent_learner_does_not_block_a_single_voter(self) -> None:
+        """Its promotion is refused, so the cluster stays writable (H-44)."""
         c, leader = led(1)
         leader.change("add", AddLearner(member(2)))
         c.advance(0.5)
@@ -130,8 +132,8 @@ class RefusalTests(TestCase):
         leader.write(b"a")
         self.assertEqual(leader.commands, [b"a"])
 
-    def test_h45_a_change_that_would_lose_the_quorum(self) -> None:
-        """H-45: with one of three dead, removing a live one is refused; `force` overrides; the dead one may go."""
+    def test_change_that_would_lose_the_quorum_is_refused_unless_forced(self) -> None:
+        """With one of three voters down, that voter may be removed, but a live one only with ``force`` (H-45)."""
         c, leader = led(3)
         c[3].crash()
         c.advance(3.5)
@@ -145,15 +147,15 @@ class RefusalTests(TestCase):
         leader.change("forced", voters(1, 3, force=True))
         self.assertTrue(leader.core.membership.joint)
 
-    def test_a_follower_refuses_and_names_the_leader(self) -> None:
+    def test_follower_refuses_a_change_and_names_the_leader(self) -> None:
         c, _ = led(3)
         c[2].change("there", AddLearner(member(4)))
         error = c[2].refused["there"]
         assert isinstance(error, NotLeader)
         self.assertEqual(error.leader_id, 1)
 
-    def test_no_change_while_leadership_is_handed_over(self) -> None:
-        """H-95: a change would be one more entry that the target lacks."""
+    def test_change_is_refused_during_a_leadership_transfer(self) -> None:
+        """A change would add an entry that the transfer target lacks (H-95)."""
         c, leader = led(3)
         c.isolate(1)
         leader.input("transfer", "t", 2)
@@ -162,9 +164,9 @@ class RefusalTests(TestCase):
 
 
 class ChangeTests(TestCase):
-    """§6: through joint consensus, finished by the leader itself."""
+    """Changes go through a joint configuration, which the leader leaves by itself (§6)."""
 
-    def test_a_voter_is_added(self) -> None:
+    def test_voter_is_added_through_a_joint_configuration(self) -> None:
         c, leader = led(3, 4)
         leader.change("vote", voters(1, 2, 3, 4))
         self.assertEqual((leader.core.membership.voters, leader.core.membership.outgoing), ({1, 2, 3, 4}, {1, 2, 3}))
@@ -176,8 +178,8 @@ class ChangeTests(TestCase):
             self.assertFalse(node.core.membership.joint)
         self.assertEqual(c[4].role, Role.FOLLOWER)
 
-    def test_all_voters_are_replaced(self) -> None:
-        """§6: {1,2,3} becomes {4,5,6}; the old ones learn of it, the new ones elect a leader at once."""
+    def test_all_voters_can_be_replaced_in_one_change(self) -> None:
+        """The old voters learn of their removal, and the new ones elect a leader at once (§6)."""
         c, leader = led(3, 4, 5, 6)
         leader.propose(b"before")
         leader.change("swap", voters(4, 5, 6))
@@ -198,8 +200,8 @@ class ChangeTests(TestCase):
         leader.write(b"a", seconds=0.5)
         self.assertEqual(c[3].commands, [b"a"])
 
-    def test_a_learner_is_promoted_by_its_flag(self) -> None:
-        """design, "Members": once it has caught up, without anybody asking; at once neither before nor twice."""
+    def test_learner_with_auto_promote_becomes_a_voter_when_caught_up(self) -> None:
+        """It is promoted without a further request, and only once."""
         c, leader = led(3, _replication_lag_threshold=0)
         leader.propose(*(b"%d" % n for n in range(20)))
         leader.change("add", AddLearner(member(4), auto_promote=True))
@@ -213,7 +215,7 @@ class ChangeTests(TestCase):
         c.advance(5.0)
         self.assertEqual(leader.core.last, last)
 
-    def test_an_address_is_changed(self) -> None:
+    def test_changed_address_reaches_all_nodes(self) -> None:
         c, leader = led(3)
         old = leader.core.membership.members[2].peer_address
         leader.change("move", ChangeAddress(2, "new:1", "new:2"))
@@ -223,8 +225,8 @@ class ChangeTests(TestCase):
                 node.core.membership.members[2], Member(2, b"\x02" * 16, "new:1", "new:2", former_address=old)
             )
 
-    def test_a_name_passes_to_the_successor(self) -> None:
-        """And no two members have the same, whoever was called so before."""
+    def test_new_member_takes_over_the_name_of_an_existing_member(self) -> None:
+        """The existing member is renamed, so that names stay unique."""
         members = Membership.initial(Member(i, bytes(16), f"{i}:1", name=name) for i, name in ((1, "a"), (2, "b")))
         after = members.after(AddLearner(Member(3, bytes(16), "3:1", name="a")))
         self.assertEqual({1: "a~1", 2: "b", 3: "a"}, {i: each.name for i, each in after.members.items()})
@@ -235,8 +237,8 @@ class ChangeTests(TestCase):
         twins = Membership.initial(Member(i, bytes(16), f"{i}:1", name="a") for i in (1, 2))
         self.assertRaises(ValueError, Membership.decode, twins.encode())
 
-    def test_j66_a_learner_is_never_counted(self) -> None:
-        """J-66: five learners that have an entry do not commit it, and cannot elect anybody."""
+    def test_learners_do_not_count_towards_a_quorum(self) -> None:
+        """With five learners but no other voter, the leader can neither commit, serve a read, nor stay leader (J-66)."""
         c, leader = led(3, 4, 5, 6, 7, 8)
         c.cut({1, 4, 5, 6, 7, 8}, {2}, {3})
         commit = leader.core.commit_index
@@ -247,8 +249,8 @@ class ChangeTests(TestCase):
         c.advance(3.0)
         self.assertNotEqual(leader.role, Role.LEADER)
 
-    def test_h46_two_become_one(self) -> None:
-        """H-46: the one that is removed has to acknowledge it; if it is dead, the other cannot go on alone."""
+    def test_removing_one_of_two_voters_needs_both(self) -> None:
+        """The removed voter has to acknowledge the change. If it is down, the other cannot continue alone (H-46)."""
         c, leader = led(2)
         leader.change("alone", voters(1))
         c.advance(0.5)
@@ -262,8 +264,8 @@ class ChangeTests(TestCase):
         self.assertIsInstance(leader.refused["alone"], OutcomeUnknown)
         self.assertNotEqual(leader.role, Role.LEADER)
 
-    def test_j44_a_change_of_a_deposed_leader_has_an_unknown_outcome(self) -> None:
-        """J-44, J-45: it was appended, and may yet be committed by the next leader."""
+    def test_change_of_a_deposed_leader_has_an_unknown_outcome(self) -> None:
+        """The change was appended, so the next leader may still commit it (J-44, J-45)."""
         c, leader = led(3)
         c.isolate(1)
         leader.change("change", AddLearner(member(4)))
@@ -271,8 +273,8 @@ class ChangeTests(TestCase):
         self.assertIsInstance(leader.refused["change"], OutcomeUnknown)
         self.assertNotIn("change", leader.done)
 
-    def test_h53_a_configuration_counts_from_its_append(self) -> None:
-        """H-53: at the leader and at a follower, before it is committed."""
+    def test_configuration_takes_effect_when_it_is_appended(self) -> None:
+        """Both the leader and a follower use it before it is committed (H-53)."""
         c, leader = led(3, 4)
         c.hold_transfers = True
         leader.change("vote", voters(1, 2, 3, 4))
@@ -284,8 +286,8 @@ class ChangeTests(TestCase):
 
 
 class RemovalTests(TestCase):
-    def test_h42_a_leader_removes_itself(self) -> None:
-        """H-42: it manages until C_new is committed, does not count itself in it, tells the others, and steps down."""
+    def test_leader_can_remove_itself(self) -> None:
+        """It leads until the new configuration is committed, notifies the others, and steps down (H-42)."""
         c, leader = led(3)
         leader.change("go", voters(2, 3))
         leader.write(b"meanwhile")
@@ -299,8 +301,8 @@ class RemovalTests(TestCase):
         c.leader().write(b"after", seconds=0.5)
         self.assertEqual(c.leader().commands, [b"meanwhile", b"after"])
 
-    def test_h42_a_leader_that_removes_itself_under_load_has_a_successor_at_once(self) -> None:
-        """H-42: entries after C_new could give another voter a longer log than the heir, who would then lose."""
+    def test_leader_that_removes_itself_under_load_has_a_successor_at_once(self) -> None:
+        """Entries after the new configuration could give another voter a longer log than the transfer target (H-42)."""
         for seed in range(20):
             c, leader = led(3)
             random = Random(seed)
@@ -313,8 +315,8 @@ class RemovalTests(TestCase):
             self.assertEqual(len(c.leader().commands), accepted)
             self.assertEqual(len(leader.commands), accepted, "no outcome is unknown")
 
-    def test_h42_the_leader_does_not_count_itself_in_the_new_configuration(self) -> None:
-        """H-42: of {2,3} both have to have it; the leader and one of them are no majority."""
+    def test_removed_leader_does_not_count_itself_in_the_new_configuration(self) -> None:
+        """Both new voters must have the entry. The leader and one of them are not a majority (H-42)."""
         c, leader = led(3)
         c.cut({1, 2}, {3})
         leader.change("go", voters(2, 3))
@@ -325,8 +327,8 @@ class RemovalTests(TestCase):
         c.advance(6.0)
         self.assertIn("go", leader.done)
 
-    def test_h42_a_leader_makes_itself_a_learner(self) -> None:
-        """H-42: with `retain` it stays, follows, and is not tombstoned."""
+    def test_leader_can_demote_itself_to_a_learner(self) -> None:
+        """With ``retain`` it remains a member and keeps receiving entries (H-42)."""
         c, leader = led(3)
         leader.change("demote", voters(2, 3, retain=True))
         c.advance(1.0)
@@ -334,8 +336,8 @@ class RemovalTests(TestCase):
         c.leader().write(b"a", seconds=0.5)
         self.assertEqual(leader.commands, [b"a"])
 
-    def test_h47_a_removed_node_hears_of_it(self) -> None:
-        """H-47: its last append and a heartbeat carry the commit of its removal; then it is left alone."""
+    def test_removed_node_learns_of_its_removal(self) -> None:
+        """The leader sends it the commit of its removal, and then stops sending to it (H-47)."""
         c, leader = led(3)
         leader.change("remove", voters(1, 2))
         c.advance(1.0)
@@ -344,8 +346,10 @@ class RemovalTests(TestCase):
         c.advance(10.0)
         self.assertEqual((leader.role, leader.core.term), (Role.LEADER, 1))
 
-    def test_h47_a_removed_node_that_never_learns_disturbs_nobody(self) -> None:
-        """H-47, H-10, J-65: removed while partitioned, it asks for votes when it is back; the term stays."""
+    def test_removed_node_that_missed_its_removal_does_not_disrupt_the_cluster(self) -> None:
+        """It was removed during a partition and asks for votes afterwards, but the term stays the same (H-47, H-10,
+        J-65).
+        """
         for prevote in (True, False):
             c, leader = led(3, enable_prevote=prevote)
             c.isolate(3)
@@ -357,8 +361,8 @@ class RemovalTests(TestCase):
             self.assertEqual((leader.role, leader.core.term, c[2].core.term), (Role.LEADER, 1, 1), prevote)
             self.assertEqual(set(leader.core.progress()), {2})
 
-    def test_j65_a_removed_node_restarts_with_its_old_log(self) -> None:
-        """J-65: what it has in its log gives it no part in the cluster, which is not disturbed."""
+    def test_restarted_removed_node_does_not_disrupt_the_cluster(self) -> None:
+        """Its log records its removal, so it takes no part in elections (J-65)."""
         c, leader = led(3)
         leader.change("remove", voters(1, 2))
         c.advance(1.0)
@@ -367,8 +371,8 @@ class RemovalTests(TestCase):
         self.assertIn(3, c[3].core.membership.tombstones)
         self.assertEqual((leader.role, leader.core.term, c[2].core.term), (Role.LEADER, 1, 1))
 
-    def test_h48_a_removed_leader_in_a_minority(self) -> None:
-        """H-48: it steps down for want of a quorum, and its reads fail."""
+    def test_isolated_leader_that_was_removed_steps_down_and_fails_reads(self) -> None:
+        """It steps down because it has no quorum (H-48)."""
         c, leader = led(3)
         c.isolate(1)
         c.elect(2)

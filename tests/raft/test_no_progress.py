@@ -1,4 +1,4 @@
-"""A leader steps down if its heartbeats are answered, but its entries do not arrive."""
+"""A leader steps down if its heartbeats get replies, but its entries do not arrive."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def stuck(size: int = 3) -> tuple[CoreCluster, Node]:
 
 
 class NoProgressTests(TestCase):
-    def test_another_voter_takes_over(self) -> None:
+    def test_leader_without_progress_is_replaced(self) -> None:
         c, lead = stuck()
         c.advance(LIMIT - 0.1)
         self.assertIs(lead.role, Role.LEADER)
@@ -33,8 +33,8 @@ class NoProgressTests(TestCase):
         c.advance(4.0)
         self.assertNotEqual(c.leader().id, 1)
 
-    def test_it_stands_again_later(self) -> None:
-        """Its log is the longest, so after the loss of another voter only it can be elected."""
+    def test_deposed_leader_campaigns_again_later(self) -> None:
+        """Its log is the longest, so it is the only node that can be elected after another voter fails."""
         c, lead = stuck()
         c.advance(LIMIT + 0.4)
         c[3].crash()
@@ -44,7 +44,7 @@ class NoProgressTests(TestCase):
         c.advance(5.0)
         self.assertEqual(c[2].commands, [b"large"])
 
-    def test_new_bytes_count_and_repeated_ones_do_not(self) -> None:
+    def test_only_newly_received_bytes_count_as_progress(self) -> None:
         c, lead = stuck()
         after = lead.core.commit_index
         for size in range(1, 30):
@@ -56,19 +56,19 @@ class NoProgressTests(TestCase):
             c.advance(1.0)
         self.assertIsNot(lead.role, Role.LEADER)
 
-    def test_not_if_the_others_are_no_majority(self) -> None:
+    def test_leader_stays_if_the_others_are_not_a_majority(self) -> None:
         c, lead = stuck(2)
         c.advance(60.0)
         self.assertEqual(lead.stepped_down, [])
 
-    def test_not_because_of_slow_disks(self) -> None:
+    def test_leader_stays_if_only_the_disks_of_followers_are_slow(self) -> None:
         c, lead = led()
         c[2].hold_disk = c[3].hold_disk = True
         lead.write(b"x")
         c.advance(60.0)
         self.assertEqual(lead.stepped_down, [])
 
-    def test_not_in_an_idle_cluster(self) -> None:
+    def test_idle_time_does_not_count_as_lack_of_progress(self) -> None:
         c, lead = led()
         c.advance(60.0)
         c.loses = lambda envelope: isinstance(envelope.message, AppendRequest)
@@ -78,7 +78,7 @@ class NoProgressTests(TestCase):
 
 
 class SecondFaultTests(TestCase):
-    """A second fault does not keep a stuck leader in office while a majority of the voters is healthy."""
+    """A stuck leader is replaced despite a second fault, as long as a majority of the voters is healthy."""
 
     def check_replaced(self, c: CoreCluster, lead: Node) -> None:
         c.advance(LIMIT + 0.5)
@@ -87,12 +87,12 @@ class SecondFaultTests(TestCase):
         c.leader().write(b"next", seconds=0.5)
         self.assertEqual(c[3].commands[-1:], [b"next"])
 
-    def test_steps_down_although_a_follower_is_full(self) -> None:
+    def test_leader_steps_down_although_the_disk_of_a_follower_is_full(self) -> None:
         c, lead = stuck(5)
         c[5].input("space", True)
         self.check_replaced(c, lead)
 
-    def test_steps_down_although_the_disk_of_a_follower_hangs(self) -> None:
+    def test_leader_steps_down_although_the_disk_of_a_follower_hangs(self) -> None:
         c, lead = led(5)
         c[5].hold_disk = True
         lead.write(b"small")
@@ -100,25 +100,25 @@ class SecondFaultTests(TestCase):
         lead.write(b"large")
         self.check_replaced(c, lead)
 
-    def test_steps_down_although_one_follower_receives_bytes(self) -> None:
+    def test_leader_steps_down_although_one_follower_receives_bytes(self) -> None:
         c, lead = stuck(5)
         for size in range(1, 11):
             lead.core.progressed(5, (lead.core.commit_index, size), c.now)
             c.advance(1.0)
         self.assertEqual([each.reason for each in lead.stepped_down], ["no_progress"])
 
-    def test_steps_down_although_its_own_disk_is_full(self) -> None:
+    def test_leader_steps_down_although_its_own_disk_is_full(self) -> None:
         c, lead = stuck()
         lead.input("space", True)
         self.check_replaced(c, lead)
 
-    def test_steps_down_although_its_own_disk_hangs(self) -> None:
+    def test_leader_steps_down_although_its_own_disk_hangs(self) -> None:
         c, lead = led()
         c.loses, lead.hold_disk = is_append_of_node_1, True
         lead.write(b"large")
         self.check_replaced(c, lead)
 
-    def test_stays_if_the_healthy_voters_are_no_majority(self) -> None:
+    def test_leader_stays_if_the_healthy_voters_are_not_a_majority(self) -> None:
         c, lead = stuck(5)
         c[4].input("space", True)
         c[5].input("space", True)

@@ -1,4 +1,4 @@
-"""Messages of nodes that are in no configuration: what they may do, and what changes nothing (A-21, H-05, H-15)."""
+"""Which messages from non-members are accepted, and which are refused without effect (A-21, H-05, H-15)."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from zlayer_consensus.raft import (
 
 CONFIG = LogId(0, 1)
 """Where the bootstrapped log ends."""
-FAR = 1 << 32
-STRANGER = 9
+MAX_TERM_JUMP = 1 << 32
+NON_MEMBER = 9
 
 
 def state(node: Node) -> object:
@@ -46,15 +46,15 @@ class TermTests(TestCase):
     def refused(self, c: CoreCluster, target: int, message: object) -> None:
         before = state(c[target])
         with self.assertRaises(InvalidMessage):
-            c[target].core.request("token", STRANGER, message, c.now)  # type: ignore[arg-type]
+            c[target].core.request("token", NON_MEMBER, message, c.now)  # type: ignore[arg-type]
         self.assertEqual(before, state(c[target]))
 
-    def test_a_stranger_cannot_use_up_the_terms(self) -> None:
-        """One message with the greatest term would end elections for ever, also after a restart."""
+    def test_non_member_cannot_exhaust_the_terms(self) -> None:
+        """One message with the maximum term would prevent elections forever, even after a restart."""
         c = CoreCluster(3)
         leader = c.elect(1)
         last = leader.core.last
-        for term in (leader.core.term + FAR + 1, MAX_TERM):
+        for term in (leader.core.term + MAX_TERM_JUMP + 1, MAX_TERM):
             for target in c.nodes:
                 for message in (
                     VoteRequest(term, LogId(term, 99), 1),
@@ -67,23 +67,23 @@ class TermTests(TestCase):
                 ):
                     self.refused(c, target, message)
                 with self.assertRaises(InvalidMessage):
-                    c[target].core.snapshot_offered(STRANGER, term, LogId(term, 99), c.now)
+                    c[target].core.snapshot_offered(NON_MEMBER, term, LogId(term, 99), c.now)
         c.advance(5)
         self.assertEqual((leader.role, leader.core.term), (Role.LEADER, 1))
         leader.propose(b"x")
         c.advance(1)
         self.assertEqual([node.commands for node in c.nodes.values()], [[b"x"]] * 3)
 
-    def test_a_stranger_within_reach_gets_votes_and_leads(self) -> None:
+    def test_non_member_with_a_plausible_term_gets_votes_and_can_lead(self) -> None:
         """A voter that lags behind may not know its new leader yet."""
         c = CoreCluster(3)
-        self.assertTrue(c.ask(1, STRANGER, VoteRequest(FAR, CONFIG, 1)).granted)
-        self.assertEqual(c.ask(1, STRANGER, HeartbeatRequest(FAR, 0, 1)).term, FAR)
-        entry = Entry.make(2, FAR, EntryKind.COMMAND, b"x")
-        self.assertTrue(c.ask(1, STRANGER, AppendRequest(FAR, 1, 0, CONFIG, (entry,), 2)).success)
-        self.assertEqual((c[1].core.leader_id, c[1].commands), (STRANGER, [b"x"]))
+        self.assertTrue(c.ask(1, NON_MEMBER, VoteRequest(MAX_TERM_JUMP, CONFIG, 1)).granted)
+        self.assertEqual(c.ask(1, NON_MEMBER, HeartbeatRequest(MAX_TERM_JUMP, 0, 1)).term, MAX_TERM_JUMP)
+        entry = Entry.make(2, MAX_TERM_JUMP, EntryKind.COMMAND, b"x")
+        self.assertTrue(c.ask(1, NON_MEMBER, AppendRequest(MAX_TERM_JUMP, 1, 0, CONFIG, (entry,), 2)).success)
+        self.assertEqual((c[1].core.leader_id, c[1].commands), (NON_MEMBER, [b"x"]))
 
-    def test_members_are_followed_at_any_term(self) -> None:
+    def test_any_term_is_accepted_from_a_member(self) -> None:
         c = CoreCluster(3)
         self.assertTrue(c.ask(1, 2, VoteRequest(MAX_TERM - 1, CONFIG, 1)).granted)
         self.assertEqual(c.ask(1, 3, HeartbeatRequest(MAX_TERM, 0, 1)).term, MAX_TERM)
@@ -93,8 +93,8 @@ class TermTests(TestCase):
         c[2].input("response", 1, request, HeartbeatReply(MAX_TERM, request.round, 0, 0))
         self.assertEqual((c[2].role, c[2].core.term), (Role.FOLLOWER, MAX_TERM))
 
-    def test_a_node_that_was_just_added_follows_its_leader_at_any_term(self) -> None:
-        """It has no configuration yet, so everybody is a stranger to it. But it votes for none that is far ahead."""
+    def test_newly_added_node_follows_its_leader_at_any_term(self) -> None:
+        """The node has no configuration yet, so it knows no members. It still refuses to vote in a far higher term."""
         c = CoreCluster(3, terms={1: MAX_TERM - 9, 2: MAX_TERM - 9, 3: MAX_TERM - 9}, logs={})
         leader = c.elect(1)
         c.settle()
@@ -105,12 +105,12 @@ class TermTests(TestCase):
         self.assertEqual(c[4].core.term, leader.core.term)
         self.assertEqual(c[4].core.last, leader.core.last)
 
-    def test_a_learner_that_believed_a_stranger_does_not_depose_the_leader(self) -> None:
-        """Whoever reaches a blank node before its leader could otherwise end the cluster through it."""
+    def test_learner_with_a_term_from_a_non_member_does_not_depose_the_leader(self) -> None:
+        """Otherwise anyone who reaches a blank node before its leader does could use it to disable the cluster."""
         c = CoreCluster(3)
         leader = c.elect(1)
         c.add_blank(4)
-        c.ask(4, STRANGER, HeartbeatRequest(MAX_TERM, 0, 1))
+        c.ask(4, NON_MEMBER, HeartbeatRequest(MAX_TERM, 0, 1))
         self.assertEqual(c[4].core.term, MAX_TERM)
         leader.change("add", AddLearner(member(4)))
         c.advance(5)
@@ -119,15 +119,15 @@ class TermTests(TestCase):
 
 
 class TransferTests(TestCase):
-    def test_only_members_can_say_that_the_leader_wants_an_election(self) -> None:
-        """H-09: who hears from a leader votes for nobody, unless the leader itself asked for the election."""
+    def test_transfer_vote_from_a_non_member_is_refused(self) -> None:
+        """A transfer vote bypasses leader stickiness, so only members may ask for one (H-09)."""
         c = CoreCluster(3)
         leader = c.elect(1)
         c.settle()
         request = VoteRequest(2, LogId(5, 99), 1, transfer=True)
         for target in (1, 2):
             before = state(c[target])
-            reply = c.ask(target, STRANGER, request)
+            reply = c.ask(target, NON_MEMBER, request)
             self.assertEqual(reply, VoteReply(1, 1, False, False))
             self.assertEqual(before, state(c[target]))
         self.assertTrue(c.ask(2, 3, request).granted)
@@ -135,7 +135,9 @@ class TransferTests(TestCase):
 
 
 class ClaimTests(TestCase):
-    """A member that contradicts an invariant stops this one; a stranger is not believed (H-05, J-28, H-25)."""
+    """A message that violates an invariant stops the node if a member sent it, and is refused otherwise (H-05, J-28,
+    H-25).
+    """
 
     def setUp(self) -> None:
         self.c = CoreCluster(3)
@@ -143,20 +145,20 @@ class ClaimTests(TestCase):
         self.leader.propose(b"x")
         self.c.advance(1)
 
-    def test_a_second_leader_in_a_term(self) -> None:
+    def test_non_member_claiming_to_be_a_second_leader_is_refused(self) -> None:
         c, last = self.c, self.leader.core.last
         for target in (1, 2):
             before = state(c[target])
             for message in (HeartbeatRequest(1, 0, 1), AppendRequest(1, 1, 0, last, (), 0)):
                 with self.assertRaises(InvalidMessage):
-                    c[target].core.request("token", STRANGER, message, c.now)
+                    c[target].core.request("token", NON_MEMBER, message, c.now)
             with self.assertRaises(InvalidMessage):
-                c[target].core.snapshot_offered(STRANGER, 1, LogId(1, 99), c.now)
+                c[target].core.snapshot_offered(NON_MEMBER, 1, LogId(1, 99), c.now)
             self.assertEqual(before, state(c[target]))
         with self.assertRaises(InvariantBroken):
             c.ask(2, 3, HeartbeatRequest(1, 0, 1))
 
-    def test_a_contradiction_to_a_committed_entry(self) -> None:
+    def test_non_member_contradicting_a_committed_entry_is_refused(self) -> None:
         c, last = self.c, self.leader.core.last
         forged = Entry.make(last.index, 2, EntryKind.COMMAND, b"forged")
         for target in (1, 2):
@@ -166,17 +168,17 @@ class ClaimTests(TestCase):
                 AppendRequest(2, 1, 0, LogId(1, last.index - 1), (forged,), 0),
             ):
                 with self.assertRaises(InvalidMessage):
-                    c[target].core.request("token", STRANGER, message, c.now)
+                    c[target].core.request("token", NON_MEMBER, message, c.now)
             with self.assertRaises(InvalidMessage):
-                c[target].core.snapshot_offered(STRANGER, 2, LogId(2, last.index), c.now)
+                c[target].core.snapshot_offered(NON_MEMBER, 2, LogId(2, last.index), c.now)
             self.assertEqual(before, state(c[target]))
 
-    def test_the_true_leader_of_a_term_that_a_stranger_has_claimed(self) -> None:
-        """Members follow the member, and drop what the stranger has sent them: it has the same positions."""
+    def test_real_leader_replaces_a_non_member_that_claimed_its_term(self) -> None:
+        """The follower drops the non-member's entries, because they have the same positions as the real ones."""
         c, last = self.c, self.leader.core.last
         forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, b"forged")
-        self.assertTrue(c.ask(3, STRANGER, AppendRequest(2, 1, 0, last, (forged,), 0)).success)
-        self.assertEqual((c[3].core.leader_id, c[3].core.last), (STRANGER, LogId(2, last.index + 1)))
+        self.assertTrue(c.ask(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0)).success)
+        self.assertEqual((c[3].core.leader_id, c[3].core.last), (NON_MEMBER, LogId(2, last.index + 1)))
         self.leader.crash()
         self.leader.start()
         c.elect(2)
@@ -185,8 +187,8 @@ class ClaimTests(TestCase):
         c.advance(1)
         self.assertEqual([node.commands for node in c.nodes.values()], [[b"x", b"y"]] * 3)
 
-    def test_a_stranger_does_not_cost_a_member_what_the_true_leader_has_sent(self) -> None:
-        """After a restart, a member does not know who leads its term, and perhaps not what is committed."""
+    def test_entries_of_the_real_leader_survive_an_append_from_a_non_member(self) -> None:
+        """After a restart, a member does not know the leader of its term, and may not know the commit index."""
         for knows_commit, forges in product((False, True), repeat=2):
             with self.subTest(knows_commit=knows_commit, forges=forges):
                 c = CoreCluster(3)
@@ -196,26 +198,26 @@ class ClaimTests(TestCase):
                 last = c[3].core.last
                 self.assertEqual((leader.core.commit_index, c[3].core.commit_index > 1), (last.index, knows_commit))
                 forged = (Entry.make(last.index + 1, 1, EntryKind.COMMAND, b"forged"),) if forges else ()
-                self.assertTrue(c.ask(3, STRANGER, AppendRequest(1, 1, 0, last, forged, 0)).success)
+                self.assertTrue(c.ask(3, NON_MEMBER, AppendRequest(1, 1, 0, last, forged, 0)).success)
                 c.ask(3, 1, HeartbeatRequest(1, 0, 9))
                 self.assertEqual((c[3].core.leader_id, c[3].core.last), (1, last))
 
-    def test_the_entries_of_a_stranger_go_even_if_it_has_fallen_silent(self) -> None:
+    def test_entries_of_a_non_member_are_dropped_even_after_it_goes_silent(self) -> None:
         c, last = self.c, self.leader.core.last
         forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, b"forged")
         c.isolate(3)
         for _ in range(2):
-            c.ask(3, STRANGER, AppendRequest(2, 1, 0, last, (forged,), 0))
+            c.ask(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0))
             c.advance(c.config.election_timeout_max)
         self.assertIsNone(c[3].core.leader_id)
         c.ask(3, 2, HeartbeatRequest(2, 0, 1))
         self.assertEqual(c[3].core.last, last)
 
-    def test_the_time_of_a_stranger(self) -> None:
-        """Its entries are truncated when a member leads the term, and their cluster time goes with them."""
+    def test_cluster_time_from_a_non_member_is_dropped_with_its_entries(self) -> None:
+        """The entries are truncated when a member turns out to lead the term."""
         c = self.c
         last, before = c[3].core.last, c[3].core.elapsed_ms
         forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, elapsed_ms=1 << 50)
-        c.ask(3, STRANGER, AppendRequest(2, 1, 0, last, (forged,), 0))
+        c.ask(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0))
         c.ask(3, 2, HeartbeatRequest(2, 0, 1))
         self.assertEqual((c[3].core.last, c[3].core.elapsed_ms), (last, before))

@@ -25,21 +25,21 @@ CONFIGURATIONS = [
 
 
 class QuorumTests(TestCase):
-    def test_j64_has_quorum_in_every_configuration(self) -> None:
-        """J-64, J-66: a set decides exactly if it has a majority of each half, whoever else is in it."""
+    def test_has_quorum_matches_the_definition_in_every_configuration(self) -> None:
+        """A set of nodes is a quorum exactly if it contains a majority of each half (J-64, J-66)."""
         for membership in CONFIGURATIONS:
             for ids in SETS:
                 self.assertIs(has_quorum(membership, ids), is_quorum(membership, ids), (membership, ids))
 
-    def test_j64_a_vote_is_lost_exactly_when_the_rest_is_no_quorum(self) -> None:
-        """J-64: a candidate gives up when those who have not refused cannot decide any more, and not before."""
+    def test_election_is_lost_exactly_when_the_remaining_voters_are_no_quorum(self) -> None:
+        """A candidate gives up when the voters that have not refused can no longer elect it (J-64)."""
         for membership in CONFIGURATIONS:
             for refused in SETS:
                 rest = frozenset(IDS) - refused
                 self.assertIs(is_lost(membership, refused), not is_quorum(membership, rest), (membership, refused))
 
-    def test_j64_the_agreed_index_in_every_configuration(self) -> None:
-        """J-64: the agreed index is the greatest one that a deciding set has reached."""
+    def test_agreed_index_is_the_highest_index_reached_by_a_quorum(self) -> None:
+        """This is checked for every configuration and many combinations of match indexes (J-64)."""
         reached = {(), *permutations((1, 2, 3, 4, 5)), *product((0, 3, 9), repeat=5)} - {()}
         for membership in CONFIGURATIONS:
             quorums = [ids for ids in SETS if is_quorum(membership, ids)]
@@ -50,8 +50,8 @@ class QuorumTests(TestCase):
                 if agreed_index(membership, match) != expected:
                     self.fail(f"{membership}: {match}")
 
-    def test_without_voters_nothing_is_decided(self) -> None:
-        """A node that is in no configuration yet can never believe that it has a majority."""
+    def test_configuration_without_voters_has_no_quorum(self) -> None:
+        """A node that has no configuration yet must never believe that it has a majority."""
         self.assertFalse(has_quorum(Membership(), set(IDS)))
         self.assertTrue(is_lost(Membership(), set()))
         self.assertEqual(agreed_index(Membership(), dict.fromkeys(IDS, 7)), 0)

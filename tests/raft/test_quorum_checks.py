@@ -1,4 +1,4 @@
-"""When a leader steps down, and who stays (design, "The core"): H-08, H-12, H-14, J-14, J-15."""
+"""When a leader steps down, and when it stays (H-08, H-12, H-14, J-14, J-15)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from zlayer_consensus.raft import (
 
 
 class QuorumCheckTests(TestCase):
-    def test_h08_a_leader_without_a_majority_steps_down(self) -> None:
-        """H-08: within an election timeout (and a heartbeat), and not before."""
+    def test_leader_without_a_majority_steps_down(self) -> None:
+        """It does so after an election timeout and at most one heartbeat interval, and not before (H-08)."""
         c = CoreCluster(5, leader=1)
         c.cut({1, 2}, {3, 4, 5})
         c.advance(2.5)
@@ -25,15 +25,15 @@ class QuorumCheckTests(TestCase):
         c.advance(3.0)
         self.assertIn(c.leader().id, (3, 4, 5))
 
-    def test_h08_a_leader_with_a_majority_stays(self) -> None:
-        """H-08: two of five lost is no reason to step down."""
+    def test_leader_with_a_majority_stays(self) -> None:
+        """Losing two of five voters is no reason to step down (H-08)."""
         c = CoreCluster(5, leader=1)
         c.cut({1, 2, 3}, {4}, {5})
         c.advance(60.0)
         self.assertEqual((c[1].role, c[1].core.term), (Role.LEADER, 1))
 
-    def test_h08_five_nodes_on_a_line(self) -> None:
-        """H-08: 1–2–3–4–5 in a row and the leader at an end; the middle one, which has a majority, gets to lead."""
+    def test_five_nodes_connected_in_a_line_elect_a_stable_leader(self) -> None:
+        """Each node reaches only its neighbors. The first leader is at one end, so it has no majority (H-08)."""
         c = CoreCluster(5)
         c.elect(1).write(b"a")
         c.cut()
@@ -44,11 +44,11 @@ class QuorumCheckTests(TestCase):
         self.assertTrue(c.leader().core.leads)
         term = c.leader().core.term
         c.advance(60.0)
-        self.assertEqual(c.leader().core.term, term, "the line does not come to rest")
+        self.assertEqual(c.leader().core.term, term, "the elections do not end")
         self.assertLess(term, 12)
 
-    def test_h08_the_leader_sees_one_of_three(self) -> None:
-        """H-08: A–B–C with the leader at A: B hears it, so C cannot depose it; A has its majority and stays."""
+    def test_leader_stays_when_it_reaches_only_one_of_two_followers(self) -> None:
+        """Node 2 still hears from the leader, so node 3 cannot win an election (H-08)."""
         c = CoreCluster(3, leader=1)
         c.cut_link(1, 3)
         c.advance(60.0)
@@ -57,8 +57,8 @@ class QuorumCheckTests(TestCase):
         c.advance(0.1)
         self.assertEqual(c[2].commands, [b"a"])
 
-    def test_h12_a_leader_that_cannot_receive(self) -> None:
-        """H-12: its heartbeats keep the others quiet, but it steps down for want of replies, and another leads."""
+    def test_leader_that_cannot_receive_is_replaced(self) -> None:
+        """Its heartbeats keep the others from campaigning, so it has to step down when it gets no replies (H-12)."""
         c = CoreCluster(3, leader=1)
         c.cut_link(2, 1, both=False)
         c.cut_link(3, 1, both=False)
@@ -68,8 +68,8 @@ class QuorumCheckTests(TestCase):
         c.advance(60.0)
         self.assertEqual(c.leader().core.term, term)
 
-    def test_h12_a_leader_that_cannot_send(self) -> None:
-        """H-12: the others elect one of them, and it stays."""
+    def test_leader_that_cannot_send_is_replaced(self) -> None:
+        """The others elect a new leader, which then stays (H-12)."""
         c = CoreCluster(3, leader=1)
         c.cut_link(1, 2, both=False)
         c.cut_link(1, 3, both=False)
@@ -79,16 +79,16 @@ class QuorumCheckTests(TestCase):
         c.advance(60.0)
         self.assertEqual((c.leader().core.term, c[1].role is Role.LEADER), (term, False))
 
-    def test_h12_a_follower_that_cannot_receive(self) -> None:
-        """H-12: it asks and asks; nobody minds."""
+    def test_follower_that_cannot_receive_does_not_disrupt_the_cluster(self) -> None:
+        """Its repeated pre-votes are refused, so no term changes (H-12)."""
         c = CoreCluster(3, leader=1)
         c.cut_link(1, 3, both=False)
         c.cut_link(2, 3, both=False)
         c.advance(60.0)
         self.assertEqual((c[1].role, c[1].core.term, c[3].core.term), (Role.LEADER, 1, 1))
 
-    def test_j14_the_quorum_clock_starts_with_the_office(self) -> None:
-        """J-14: a leader elected long after the last contact with anybody is not at once deposed by its own check."""
+    def test_quorum_check_timer_starts_when_the_leader_is_elected(self) -> None:
+        """A leader that is elected after a long silence must not be deposed at once by its own check (J-14)."""
         c = CoreCluster(3, leader=1)
         c.sleep(100.0)
         c[2].input("campaign")
@@ -98,8 +98,8 @@ class QuorumCheckTests(TestCase):
         c.advance(1.0)
         self.assertEqual(c[2].role, Role.LEADER)
 
-    def test_j15_a_healthy_cluster_keeps_its_leader(self) -> None:
-        """J-15: two minutes without a change of role, term or leader."""
+    def test_healthy_cluster_keeps_its_leader(self) -> None:
+        """No role, term or leader changes in two minutes (J-15)."""
         c = CoreCluster(5, leader=1)
         c.advance(1.0)
         for node in c.nodes.values():
@@ -107,7 +107,7 @@ class QuorumCheckTests(TestCase):
         c.advance(120.0)
         self.assertEqual([node.changes for node in c.nodes.values()], [[]] * 5)
 
-    def test_it_says_why(self) -> None:
+    def test_leader_reports_why_it_stepped_down(self) -> None:
         c = CoreCluster(3, leader=1)
         c.isolate(1)
         c.advance(4.0)
@@ -133,8 +133,8 @@ class QuorumCheckTests(TestCase):
         c[1].input("request", 99, 3, HeartbeatRequest(7, 0, 1))
         self.assertEqual(c[1].stepped_down, [SteppedDown("newer_term", 3)])
 
-    def test_who_has_no_majority_beside_itself_never_steps_down(self) -> None:
-        """design, "The core": a sole voter, or one of two, whose disk stalls."""
+    def test_leader_with_stalled_disk_stays_if_the_others_are_not_a_majority(self) -> None:
+        """The leader is the only voter, or one of two, so no other node could take over."""
         for size in (1, 2):
             c = CoreCluster(size, leader=1)
             c.advance(1.0)
@@ -148,8 +148,8 @@ class QuorumCheckTests(TestCase):
 
 
 class PauseTests(TestCase):
-    def test_h14_a_paused_follower_does_not_campaign_at_once(self) -> None:
-        """H-14: after a pause it first reads what waits for it; the term stays."""
+    def test_paused_follower_does_not_campaign_at_once(self) -> None:
+        """After a pause, it first gives waiting messages time to arrive (H-14)."""
         c = CoreCluster(3, leader=1)
         c.sleep(10.0)
         c[2].input("tick")
@@ -157,8 +157,8 @@ class PauseTests(TestCase):
         c.advance(0.0)
         self.assertEqual(c[2].core.term, 1)
 
-    def test_h14_a_paused_leader_steps_down_before_it_does_anything_else(self) -> None:
-        """H-14: a leader that slept longer than an election timeout has no quorum to speak for."""
+    def test_paused_leader_steps_down_before_sending_heartbeats(self) -> None:
+        """After a pause longer than an election timeout, it cannot assume that it has a quorum (H-14)."""
         c = CoreCluster(3, leader=1)
         c.advance(0.1)
         c.isolate(1)
@@ -167,8 +167,8 @@ class PauseTests(TestCase):
         self.assertEqual(c[1].role, Role.FOLLOWER)
         self.assertEqual(c.sent(HeartbeatRequest, source=1), [])
 
-    def test_h14_a_late_tick_fires_once(self) -> None:
-        """H-14: fifty missed heartbeats are made up for by one."""
+    def test_late_tick_sends_only_one_round_of_heartbeats(self) -> None:
+        """The heartbeats that were missed during the pause are not made up for (H-14)."""
         c = CoreCluster(3, leader=1)
         c.advance(0.1)
         c.sleep(2.8)
@@ -178,8 +178,8 @@ class PauseTests(TestCase):
         assert wake is not None
         self.assertAlmostEqual(wake, c.now + 0.2)
 
-    def test_h14_time_never_runs_backwards(self) -> None:
-        """H-14: a `now` before the last one counts as the last one."""
+    def test_clock_that_goes_backwards_is_ignored(self) -> None:
+        """A ``now`` that is earlier than the previous one is treated as the previous one (H-14)."""
         c = CoreCluster(3, leader=1)
         wake = c[1].core.next_wake
         c[1].core.tick(c.now - 1000.0)
@@ -187,10 +187,10 @@ class PauseTests(TestCase):
 
 
 class StalledDiskTests(TestCase):
-    """design, "The core": a leader whose disk stalls beyond an election timeout."""
+    """A disk stalls for longer than an election timeout."""
 
-    def test_it_steps_down_while_a_majority_without_it_makes_progress(self) -> None:
-        """S-21: after an election timeout, and not before."""
+    def test_leader_with_stalled_disk_steps_down_if_the_others_make_progress(self) -> None:
+        """It does so after an election timeout, and not before (S-21)."""
         c = CoreCluster(3, leader=1)
         c[1].hold_disk = True
         c[1].propose(b"a")
@@ -201,7 +201,7 @@ class StalledDiskTests(TestCase):
         c.advance(5.0)
         self.assertIn(c.leader().id, (2, 3))
 
-    def test_it_does_not_campaign_until_a_write_completes(self) -> None:
+    def test_former_leader_does_not_campaign_until_a_write_completes(self) -> None:
         c = CoreCluster(3, leader=1)
         c[1].hold_disk = True
         c[1].propose(b"a")
@@ -215,8 +215,8 @@ class StalledDiskTests(TestCase):
         c.advance(5.0)
         self.assertEqual(c[1].role, Role.PRE_CANDIDATE)
 
-    def test_it_stays_when_the_others_lack_the_entries_too(self) -> None:
-        """Its disk and another one stall: nobody could do better, so it stays."""
+    def test_leader_with_stalled_disk_stays_if_the_others_lack_the_entries_too(self) -> None:
+        """The disk of a follower stalls as well, so no other leader could commit either."""
         c = CoreCluster(3, leader=1)
         c[1].hold_disk = c[2].hold_disk = True
         c[1].propose(b"a")
@@ -226,7 +226,7 @@ class StalledDiskTests(TestCase):
         c.advance(1.0)
         self.assertEqual(c[3].commands, [b"a"])
 
-    def test_a_slow_disk_is_not_a_stalled_one(self) -> None:
+    def test_leader_with_a_slow_disk_stays(self) -> None:
         """Writes that take less than an election timeout change nothing, however many there are."""
         c = CoreCluster(3, leader=1)
         c[1].hold_disk = True

@@ -1,4 +1,4 @@
-"""Linearizable reads (§8, dissertation §6.4): H-70 to H-76, J-50 to J-54."""
+"""Linearizable reads (§8, dissertation §6.4, H-70 to H-76, J-50 to J-54)."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from zlayer_consensus.raft import (
 
 
 class LeaderReadTests(TestCase):
-    def test_h70_a_fresh_leader_holds_reads_back(self) -> None:
-        """H-70, J-50, J-52: until an entry of its own term is committed it does not know what is committed."""
+    def test_new_leader_delays_reads_until_it_commits_in_its_term(self) -> None:
+        """Until then, it does not know which entries are committed (H-70, J-50, J-52)."""
         c = CoreCluster(3)
         c.elect(1).write(b"a")
         c.elect(2, settle=False)
@@ -36,8 +36,8 @@ class LeaderReadTests(TestCase):
         self.assertGreater(c[2].core.commit_index, c[1].core.term_at(1) or 0)
         self.assertIn(b"a", c[2].commands)
 
-    def test_h71_a_deposed_leader_never_answers(self) -> None:
-        """H-71: cut off, with a newer leader writing elsewhere, its reads fail when it steps down."""
+    def test_isolated_leader_never_serves_a_read(self) -> None:
+        """A newer leader accepts writes meanwhile. The reads fail when the old leader steps down (H-71)."""
         c, leader = led(3)
         c.isolate(1)
         c.elect(2)
@@ -51,8 +51,8 @@ class LeaderReadTests(TestCase):
         self.assertEqual(leader.reads, {})
         self.assertTrue(all(isinstance(leader.refused[token], NotLeader) for token in range(5)))
 
-    def test_h71_a_deposed_leader_that_comes_back_does_not_answer_either(self) -> None:
-        """H-71: the replies of those who follow another leader now depose it, they do not confirm it."""
+    def test_deposed_leader_does_not_serve_a_read_after_reconnecting(self) -> None:
+        """The replies of nodes that follow a newer leader depose it instead of confirming it (H-71)."""
         c, leader = led(3)
         c.isolate(1)
         leader.input("read", "r")
@@ -62,8 +62,8 @@ class LeaderReadTests(TestCase):
         self.assertEqual(leader.reads, {})
         self.assertIn("r", leader.refused)
 
-    def test_h72_only_heartbeats_sent_after_the_read_count(self) -> None:
-        """H-72, J-51: a reply to a heartbeat from before the read releases nothing, however late it comes."""
+    def test_only_heartbeats_sent_after_a_read_confirm_it(self) -> None:
+        """The reply to an earlier heartbeat does not count, however late it arrives (H-72, J-51)."""
         c, leader = led(3)
         leader.input("heartbeat")
         old = c.sent(HeartbeatRequest)
@@ -76,8 +76,10 @@ class LeaderReadTests(TestCase):
         c.settle()
         self.assertIn("r", leader.reads)
 
-    def test_h72_a_paused_leader_confirms_its_quorum_anew(self) -> None:
-        """H-72, H-14, J-51: replies that waited while the process was stopped do not release a read made since."""
+    def test_paused_leader_confirms_its_quorum_again_before_a_read(self) -> None:
+        """Replies that were queued while the process was stopped do not confirm a read that started later (H-72, H-14,
+        J-51).
+        """
         c, leader = led(3)
         leader.input("heartbeat")
         c.deliver(*c.sent(HeartbeatRequest))
@@ -98,8 +100,8 @@ class LeaderReadTests(TestCase):
         c.advance(5.0)
         self.assertIn("r", leader.refused)
 
-    def test_h72_each_read_depends_on_a_round_of_its_own_time(self) -> None:
-        """H-72: the confirmation of an older read does not release a younger one whose round is still out."""
+    def test_each_read_waits_for_its_own_heartbeat_round(self) -> None:
+        """The confirmation of an earlier read does not release a later one (H-72)."""
         c, leader = led(3)
         leader.input("read", "first")
         first = c.sent(HeartbeatRequest, target=2)
@@ -110,8 +112,8 @@ class LeaderReadTests(TestCase):
         c.settle()
         self.assertEqual(list(leader.reads), ["first", "second"])
 
-    def test_reads_are_batched(self) -> None:
-        """design, "The core": a thousand concurrent reads take a few heartbeats, not a thousand."""
+    def test_concurrent_reads_share_heartbeats(self) -> None:
+        """A thousand concurrent reads need fewer than ten heartbeats."""
         c, leader = led(3)
         before = c.delivered[HeartbeatRequest]
         for token in range(1000):
@@ -120,8 +122,8 @@ class LeaderReadTests(TestCase):
         self.assertEqual(len(leader.reads), 1000)
         self.assertLess(c.delivered[HeartbeatRequest] - before, 10)
 
-    def test_a_read_does_not_wait_for_the_slowest(self) -> None:
-        """One of three that hangs, with both its heartbeat slots taken, holds no read up."""
+    def test_read_does_not_wait_for_the_slowest_follower(self) -> None:
+        """One of the three nodes hangs, with both of its heartbeat slots in use."""
         c, leader = led(3)
         for token in range(5):
             leader.input("read", token)
@@ -130,8 +132,8 @@ class LeaderReadTests(TestCase):
         self.assertEqual(len(leader.reads), 5)
         self.assertLessEqual(len(c.sent(HeartbeatRequest, target=3)), 2)
 
-    def test_h73_the_read_index_may_be_ahead_of_what_is_applied(self) -> None:
-        """H-73: the read index is the commit index, whatever the state machine has got to."""
+    def test_read_index_may_be_ahead_of_the_last_applied_entry(self) -> None:
+        """The read index is the commit index, however far the state machine has got (H-73)."""
         c, leader = led(3)
         leader.hold_apply = True
         leader.write(b"a")
@@ -139,8 +141,8 @@ class LeaderReadTests(TestCase):
         c.settle()
         self.assertGreater(leader.reads["r"], len(leader.machine))
 
-    def test_h76_a_single_node_reads_after_its_no_op(self) -> None:
-        """H-76: at once when it is ready, not before."""
+    def test_single_node_serves_reads_once_its_no_op_is_committed(self) -> None:
+        """Earlier reads wait for the commit, and later ones are served at once (H-76)."""
         c = CoreCluster(1)
         c[1].hold_disk = True
         c[1].input("tick")
@@ -152,8 +154,8 @@ class LeaderReadTests(TestCase):
         c[1].input("read", "late")
         self.assertEqual(c[1].reads["late"], 2)
 
-    def test_j53_reads_fail_when_leadership_is_handed_over(self) -> None:
-        """J-53, J-54: a read that is not confirmed by then is refused; none is answered from the old office."""
+    def test_unconfirmed_reads_fail_when_leadership_is_transferred(self) -> None:
+        """A former leader must not serve a read that it had not confirmed before it stepped down (J-53, J-54)."""
         c, leader = led(3)
         c.cut_link(1, 3)
         leader.input("read", "before")
@@ -168,8 +170,8 @@ class LeaderReadTests(TestCase):
         self.assertEqual(leader.reads, {})
         self.assertEqual(set(leader.refused), {"before", "during"})
 
-    def test_j54_a_read_during_a_transfer_is_confirmed_by_a_quorum(self) -> None:
-        """J-54: there is no lease that could outlive the transfer; the read index is as good as ever."""
+    def test_read_during_a_transfer_is_confirmed_by_a_quorum(self) -> None:
+        """Reads do not rely on a leader lease, so they remain safe during a transfer (J-54)."""
         c, leader = led(3)
         c.cut_link(1, 3)
         leader.write(b"a")
@@ -178,8 +180,7 @@ class LeaderReadTests(TestCase):
         c.settle()
         self.assertEqual(leader.reads, {"r": leader.core.commit_index})
 
-    def test_reads_end_when_the_node_stops(self) -> None:
-        """Every operation ends: reads, changes and transfers of a node that stops."""
+    def test_pending_reads_and_transfers_fail_when_the_node_stops(self) -> None:
         c, leader = led(3)
         leader.input("read", "r")
         c[2].input("read", "there")
@@ -193,9 +194,10 @@ class LeaderReadTests(TestCase):
 
 
 class FollowerReadTests(TestCase):
-    """H-75: the same guarantees at a follower, which asks its leader."""
+    """A follower asks its leader for the read index, and gives the same guarantees (H-75)."""
 
-    def test_h75_a_follower_reads_what_is_committed(self) -> None:
+    def test_follower_read_gets_the_commit_index_of_the_leader(self) -> None:
+        """This holds even if the follower lacks the latest entry (H-75)."""
         c, leader = led(3)
         c.cut_link(1, 2)
         leader.write(b"a")
@@ -204,8 +206,8 @@ class FollowerReadTests(TestCase):
         c.settle()
         self.assertEqual(c[2].reads, {"r": leader.core.commit_index})
 
-    def test_h75_among_three_the_request_is_enough(self) -> None:
-        """It shows that the follower had voted for no later leader when the read began."""
+    def test_follower_read_needs_no_heartbeat_with_three_voters(self) -> None:
+        """The request itself shows that the follower had not voted for a later leader when the read started (H-75)."""
         c, leader = led(3)
         c.cut_link(1, 3)
         leader.write(b"a")
@@ -217,12 +219,12 @@ class FollowerReadTests(TestCase):
         self.assertEqual(c[2].reads, dict.fromkeys((False, True), leader.core.commit_index))
         self.assertEqual((c.delivered[HeartbeatRequest], c.sent(HeartbeatRequest, target=2)), (before, []))
 
-    def test_h72_a_request_that_is_no_acknowledgement_needs_heartbeats(self) -> None:
-        """The sender has no vote, or may have forgotten one, or is not a majority with the leader."""
+    def test_follower_read_needs_heartbeats_if_the_request_proves_no_quorum(self) -> None:
+        """The sender is not a voter, may have forgotten a vote, or is not a majority together with the leader (H-72)."""
         for what, nodes, missing, sender in (
             ("five voters", 5, 0, 2),
             ("a log that lacks what was acknowledged", 3, 1, 2),
-            ("a stranger", 3, 0, 77),
+            ("a non-member", 3, 0, 77),
         ):
             with self.subTest(what):
                 c, leader = led(nodes)
@@ -231,8 +233,8 @@ class FollowerReadTests(TestCase):
                 self.assertIsNone(c.ask(1, sender, request))
                 self.assertEqual(len(c.sent(HeartbeatRequest)), nodes - 1)
 
-    def test_h72_half_of_a_joint_configuration_is_not_enough(self) -> None:
-        """Leader and follower are a majority of the voters before or after the change, but not of both."""
+    def test_follower_read_is_not_confirmed_by_half_of_a_joint_configuration(self) -> None:
+        """Leader and follower are a majority of the old or of the new voters, but not of both (H-72)."""
         c, leader = led(3, 4, 5)
         for learner in (4, 5):
             c.cut_link(1, learner)
@@ -244,8 +246,8 @@ class FollowerReadTests(TestCase):
             request = ReadIndexRequest(leader.core.term, 77, leader.core.last.index)
             self.assertIsNone(c.ask(1, reader, request), reader)
 
-    def test_h70_a_fresh_leader_holds_a_followers_read_back(self) -> None:
-        """The request acknowledges the leader, which does not know yet what is committed."""
+    def test_new_leader_delays_a_follower_read_until_it_commits_in_its_term(self) -> None:
+        """The request confirms the leader, but the leader does not yet know which entries are committed (H-70)."""
         c = CoreCluster(3)
         c.elect(1).write(b"a")
         leader = c.elect(2, settle=False)
@@ -255,8 +257,11 @@ class FollowerReadTests(TestCase):
         c.settle()
         self.assertEqual(c.ask(2, 3, ReadIndexRequest(leader.core.term, 78, last)).index, last)
 
-    def test_h75_a_request_may_arrive_late_and_twice(self) -> None:
-        """In a later term of the same leader, too: the sender has lost its reads, and ignores the answer."""
+    def test_late_duplicated_read_index_request_is_harmless(self) -> None:
+        """It arrives in a later term of the same leader.
+
+        The sender has failed its reads, and ignores the reply (H-75).
+        """
         c, leader = led(3)
         c[2].input("read", "r")
         [late] = c.sent(ReadIndexRequest)
@@ -272,8 +277,8 @@ class FollowerReadTests(TestCase):
         c.settle()
         self.assertEqual(c[2].reads, {"next": leader.core.commit_index})
 
-    def test_h75_the_index_moves_the_followers_commit_index(self) -> None:
-        """A follower that has the entry applies it at once, without waiting for the next notice."""
+    def test_read_index_advances_the_commit_index_of_the_follower(self) -> None:
+        """A follower that has the entry applies it at once, without waiting for the next heartbeat (H-75)."""
         c, leader = led(3)
         leader.write(b"a")
         self.assertEqual(c[2].commands, [])
@@ -281,7 +286,8 @@ class FollowerReadTests(TestCase):
         c.settle()
         self.assertEqual(c[2].commands, [b"a"])
 
-    def test_h75_many_reads_are_one_request_at_a_time(self) -> None:
+    def test_follower_batches_reads_into_one_request_at_a_time(self) -> None:
+        """Reads that arrive while a request is in flight share the next request (H-75)."""
         c, _ = led(3)
         for token in range(100):
             c[2].input("read", token)
@@ -290,12 +296,14 @@ class FollowerReadTests(TestCase):
         self.assertEqual(len(c[2].reads), 100)
         self.assertEqual(c.delivered[ReadIndexRequest], 2)
 
-    def test_h75_without_a_leader_it_is_refused_at_once(self) -> None:
+    def test_follower_without_a_leader_refuses_a_read_at_once(self) -> None:
+        """There is no node that it could ask for the read index (H-75)."""
         c = CoreCluster(3)
         c[2].input("read", "r")
         self.assertIsInstance(c[2].refused["r"], NotLeader)
 
-    def test_h75_a_lost_request_refuses_its_reads_and_asks_for_the_others(self) -> None:
+    def test_lost_request_fails_only_the_reads_that_it_carried(self) -> None:
+        """Reads that arrived later are sent with the next request (H-75)."""
         c, _ = led(3)
         c[2].input("read", "lost")
         c[2].input("read", "next")
@@ -305,8 +313,8 @@ class FollowerReadTests(TestCase):
         c.settle()
         self.assertEqual(set(c[2].reads), {"next"})
 
-    def test_h75_a_new_leader_refuses_what_was_asked_of_the_old_one(self) -> None:
-        """H-75, J-53: an index from a leader that is none any more is not used."""
+    def test_leader_change_fails_pending_follower_reads(self) -> None:
+        """A read index from the former leader is not used (H-75, J-53)."""
         c, leader = led(3)
         c[3].input("read", "r")
         request = c.sent(ReadIndexRequest)[0]
@@ -318,12 +326,13 @@ class FollowerReadTests(TestCase):
         c[3].input("response", 1, request.message, ReadIndexReply(1, request.message.context, leader.core.commit_index))
         self.assertEqual(c[3].reads, {})
 
-    def test_h75_a_node_that_does_not_lead_refuses(self) -> None:
+    def test_follower_refuses_a_read_index_request(self) -> None:
+        """An index of 0 in the reply is a refusal (H-75)."""
         c, _ = led(3)
         self.assertEqual(c.ask(3, 2, ReadIndexRequest(1, 77)), ReadIndexReply(1, 77, 0))
 
-    def test_h75_a_leader_that_steps_down_answers_with_a_refusal(self) -> None:
-        """J-53: exactly one answer, whatever becomes of the leader."""
+    def test_leader_that_steps_down_refuses_pending_read_index_requests(self) -> None:
+        """Every request gets a reply, whatever happens to the leader (J-53, H-75)."""
         c, leader = led(5)
         c[2].input("read", "r")
         c.deliver(*c.sent(ReadIndexRequest))
@@ -334,8 +343,8 @@ class FollowerReadTests(TestCase):
         c.settle()
         self.assertIn("r", c[2].refused)
 
-    def test_h75_contexts_are_never_used_again(self) -> None:
-        """H-72, J-51: a reply to an earlier request does not answer a later one."""
+    def test_reply_to_an_earlier_request_does_not_release_a_later_read(self) -> None:
+        """Each request has a new context, which the reply has to repeat (H-72, J-51, H-75)."""
         c, _ = led(3)
         c[2].input("read", "a")
         old = c.sent(ReadIndexRequest)[0]
@@ -347,8 +356,8 @@ class FollowerReadTests(TestCase):
         c[2].input("response", 1, new.message, ReadIndexReply(1, old.message.context, 1))
         self.assertEqual(set(c[2].reads), {"a"})
 
-    def test_h75_a_wiped_answer_of_another_term_is_refused(self) -> None:
-        """H-75: the reply's term has to be the follower's."""
+    def test_read_index_reply_from_another_term_fails_the_read(self) -> None:
+        """The term of the reply has to be the follower's term (H-75)."""
         c, _ = led(3)
         c[2].input("read", "a")
         request = c.sent(ReadIndexRequest)[0].message
@@ -356,10 +365,10 @@ class FollowerReadTests(TestCase):
         self.assertEqual((set(c[2].refused), c[2].reads), ({"a"}, {}))
 
 
-class PatientReadTests(TestCase):
-    """A read that nobody waits for is as linearizable, and costs an idle cluster next to nothing."""
+class LazyReadTests(TestCase):
+    """A lazy read is linearizable too, but it waits for the regular heartbeats instead of causing extra ones."""
 
-    def test_it_rides_on_the_regular_heartbeats(self) -> None:
+    def test_lazy_read_waits_for_the_regular_heartbeats(self) -> None:
         for reader in (1, 2):
             with self.subTest(reader=reader):
                 c, leader = led(5)
@@ -373,8 +382,8 @@ class PatientReadTests(TestCase):
                 self.assertEqual(c[reader].reads, {"r": leader.core.commit_index})
                 self.assertEqual(c.delivered[HeartbeatRequest], before + 4)
 
-    def test_it_holds_up_no_other(self) -> None:
-        """A follower has one ordinary question under way at a time; a lazy one is none of them."""
+    def test_lazy_read_does_not_delay_an_ordinary_read(self) -> None:
+        """A follower has one ordinary request in flight at a time, and a lazy request does not count as one."""
         c, _ = led(3)
         c[2].input("read", "lazy", lazy=True)
         c[2].input("read", "urgent")
@@ -382,7 +391,7 @@ class PatientReadTests(TestCase):
         c.settle()
         self.assertIn("urgent", c[2].reads)
 
-    def test_its_loss_refuses_it_alone(self) -> None:
+    def test_lost_lazy_request_fails_only_the_lazy_read(self) -> None:
         c, _ = led(3)
         c[2].input("read", "lazy", lazy=True)
         c.drop(*c.sent(ReadIndexRequest))
@@ -391,7 +400,7 @@ class PatientReadTests(TestCase):
         c.settle()
         self.assertEqual((set(c[2].refused), set(c[2].reads)), ({"lazy"}, {"urgent"}))
 
-    def test_without_a_quorum_it_is_never_answered(self) -> None:
+    def test_lazy_read_fails_without_a_quorum(self) -> None:
         c, leader = led(3)
         c.isolate(1)
         leader.input("read", "r", lazy=True)

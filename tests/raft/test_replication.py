@@ -1,4 +1,4 @@
-"""Sending appends and committing (§5.3, §5.4.2): H-20 to H-35, J-20 to J-34, with figure 7 of the paper."""
+"""How a leader sends appends and commits entries (§5.3, §5.4.2, H-20 to H-35, J-20 to J-34)."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from zlayer_consensus.raft import (
 
 
 class CommitTests(TestCase):
-    def test_h21_a_new_leader_appends_a_no_op(self) -> None:
-        """H-21: what an earlier leader left uncommitted is committed without a new proposal."""
+    def test_new_leader_appends_a_no_op(self) -> None:
+        """This commits the entries of earlier leaders without a new proposal (H-21)."""
         c = CoreCluster(3, logs={1: [1, 1], 2: [1, 1], 3: [1]}, leader=1)
         c.advance(0.1)
         self.assertEqual([node.commands for node in c.nodes.values()], [[b"1-2", b"1-3"]] * 3)
         self.assertEqual(c[1].machine[-1].kind, EntryKind.NOOP)
 
-    def test_h34_nothing_is_committed_before_a_majority_has_it_durable(self) -> None:
-        """H-34, J-21, J-22: neither sending nor receiving commits, only completed writes, the leader's own included."""
+    def test_entry_is_not_committed_until_it_is_durable_on_a_majority(self) -> None:
+        """Only completed writes count, and that includes the leader's own write (H-34, J-21, J-22)."""
         c = CoreCluster(3, leader=1)
         for node in c.nodes.values():
             node.hold_disk = True
@@ -41,8 +41,8 @@ class CommitTests(TestCase):
         c.settle()
         self.assertEqual(c[1].core.commit_index, commit + 1)
 
-    def test_j21_a_single_node_commits_after_its_own_fsync(self) -> None:
-        """J-21: alone, the own disk is the majority."""
+    def test_single_node_commits_only_after_its_own_fsync(self) -> None:
+        """Its own disk is the majority, so a crash before the fsync loses only an uncommitted entry (J-21)."""
         c = CoreCluster(1)
         c.advance(0.0)
         c[1].hold_disk = True
@@ -53,8 +53,8 @@ class CommitTests(TestCase):
         c.advance(0.0)
         self.assertEqual((c[1].role, c[1].commands), (Role.LEADER, []))
 
-    def test_the_leaders_disk_runs_beside_replication(self) -> None:
-        """design, "The core": a majority of others commits an entry that the leader's own disk still has to write."""
+    def test_entry_can_commit_before_the_leader_has_written_it(self) -> None:
+        """The leader writes in parallel with replication, and a majority of followers is enough."""
         c = CoreCluster(3, leader=1)
         c[1].hold_disk = True
         c[1].write(b"a")
@@ -65,8 +65,8 @@ class CommitTests(TestCase):
             state = write.write.hard_state
             self.assertTrue(state is None or state.commit <= c[1].core.durable)
 
-    def test_j22_all_nodes_lose_power_after_an_acknowledgement(self) -> None:
-        """J-22: whatever was committed is there when all restart from what was durable."""
+    def test_committed_entries_survive_a_power_failure_of_all_nodes(self) -> None:
+        """All nodes restart with only what was durable (J-22)."""
         c = CoreCluster(3, leader=1)
         done = 0
         for number in range(30):
@@ -80,7 +80,7 @@ class CommitTests(TestCase):
         self.assertEqual(done, 30)
 
     def test_a_follower_that_restarts_within_a_term_learns_the_commit_index(self) -> None:
-        """It has to verify its log again; the leader sees from its heartbeat replies that it needs an append."""
+        """The follower has to verify its log again. Its heartbeat replies show the leader that it needs an append."""
         c = CoreCluster(3, leader=1)
         c[1].write(b"a")
         c[2].restart()
@@ -89,8 +89,8 @@ class CommitTests(TestCase):
 
 
 class ConvergenceTests(TestCase):
-    def test_figure_7_every_log_becomes_the_leaders(self) -> None:
-        """§5.3, figure 7: followers that lack entries, have too many, or others."""
+    def test_divergent_follower_logs_converge_to_the_log_of_the_leader(self) -> None:
+        """As in figure 7 of the Raft paper, followers have missing, extra or conflicting entries (§5.3)."""
         logs = {
             1: [1, 1, 1, 4, 4, 5, 5, 6, 6, 6],
             2: [1, 1, 1, 4, 4, 5, 5, 6, 6],
@@ -107,14 +107,14 @@ class ConvergenceTests(TestCase):
                 self.assertTrue(node.disk.written.entries == c[1].disk.written.entries)
                 self.assertEqual(node.core.commit_index, c[1].core.last.index)
 
-    def test_conflicts_are_found_in_a_few_steps(self) -> None:
-        """§5.3: a hundred entries of three foreign terms take a probe a term, not one an entry."""
+    def test_conflict_is_found_with_few_appends(self) -> None:
+        """The leader needs one probe for each conflicting term, not one for each entry (§5.3)."""
         c = CoreCluster(2, logs={1: [1, *[5] * 100], 2: [1, *[2] * 40, *[3] * 40, *[4] * 40]}, terms={2: 5}, leader=1)
         self.assertTrue(c[2].disk.written.entries == c[1].disk.written.entries)
         self.assertLess(c.delivered[AppendRequest], 8)
 
     def test_old_entries_are_read_from_the_store(self) -> None:
-        """What is not in memory any more is read in bounded pieces, one at a time."""
+        """Entries that are no longer in memory are read in bounded batches, one batch at a time."""
         c = CoreCluster(3, _log_cache_bytes=0, max_payload_entries=7, leader=1)
         c.cut({1, 2}, {3})
         for number in numbers(50):
@@ -123,8 +123,8 @@ class ConvergenceTests(TestCase):
         c.advance(8.0)
         self.assertEqual(c[3].commands, numbers(50))
 
-    def test_j27_entries_from_the_store_that_are_not_the_logs_stop_the_leader(self) -> None:
-        """J-27: a store that returns something else is broken; nothing is sent."""
+    def test_wrong_entries_from_the_store_stop_the_leader(self) -> None:
+        """A store that returns other entries than the log has is broken, so they are not sent (J-27)."""
         for wrong in (
             lambda entries: entries[1:],
             lambda entries: [entry._replace(term=9) for entry in entries],
@@ -146,9 +146,9 @@ class ConvergenceTests(TestCase):
             c[1].input("log_read", request, wrong(entries))
         self.assertEqual([e for e in c.wire if e.source == 1 and e.target == 3], [])
 
-    def test_any_loss_in_a_window_is_made_up_for(self) -> None:
-        """§5.3: each single request, and each single reply, of eight appends."""
-        for place in range(8):
+    def test_follower_catches_up_after_any_single_loss_in_a_window(self) -> None:
+        """Each request and each reply of eight appends is lost in turn (§5.3)."""
+        for position in range(8):
             for kind in (AppendRequest, AppendReply):
                 c = CoreCluster(3, max_payload_entries=1, leader=1)
                 c.advance(0.1)
@@ -159,19 +159,19 @@ class ConvergenceTests(TestCase):
                     envelope = c.wire[0]
                     if isinstance(envelope.message, kind) and 3 in (envelope.source, envelope.target):
                         seen += 1
-                        if seen == place + 1:
+                        if seen == position + 1:
                             c.drop(envelope)
                             continue
                     c.deliver(envelope)
                     c.sync()
-                self.assertGreater(seen, place)
+                self.assertGreater(seen, position)
                 c.advance(6.0)
-                self.assertEqual(c[3].commands, numbers(8), (place, kind))
+                self.assertEqual(c[3].commands, numbers(8), (position, kind))
 
 
 class ProposalTests(TestCase):
-    def test_h33_a_follower_refuses_and_names_the_leader(self) -> None:
-        """H-33: definite, with the leader's addresses; nothing is appended."""
+    def test_follower_refuses_a_proposal_and_names_the_leader(self) -> None:
+        """The error has the leader's addresses, and nothing is appended (H-33)."""
         c = CoreCluster(3, leader=1)
         self.assertIsNone(c[2].propose(b"a"))
         error = c[2].refused["propose"]
@@ -181,8 +181,8 @@ class ProposalTests(TestCase):
         )
         self.assertEqual(c[2].log, [])
 
-    def test_h88_a_batch_keeps_its_order(self) -> None:
-        """H-88: indexes are consecutive, in the order of the proposals and of the calls."""
+    def test_proposals_get_consecutive_indexes_in_order(self) -> None:
+        """The order is kept both within a batch and between batches (H-88)."""
         c = CoreCluster(3, leader=1)
         first, second = c[1].propose(*numbers(3)), c[1].propose(b"x")
         assert first is not None and second is not None
@@ -190,14 +190,14 @@ class ProposalTests(TestCase):
         c.advance(0.1)
         self.assertEqual(c[2].commands, [*numbers(3), b"x"])
 
-    def test_an_empty_batch_is_nothing(self) -> None:
+    def test_empty_batch_appends_nothing(self) -> None:
         c = CoreCluster(3, leader=1)
         last = c[1].core.last
         self.assertIsNone(c[1].propose())
         self.assertEqual((c[1].core.last, c[1].refused), (last, {}))
 
-    def test_h34_an_entry_of_a_crashed_leader_is_committed_or_gone(self) -> None:
-        """H-34: whether anybody had received it decides; nobody was told it succeeded."""
+    def test_entry_of_a_crashed_leader_survives_only_if_it_was_replicated(self) -> None:
+        """Either outcome is correct, because the entry was never reported as committed (H-34)."""
         for received in (False, True):
             c = CoreCluster(3, leader=1)
             c.advance(0.1)

@@ -9,14 +9,14 @@ from zlayer_consensus.raft import AppendRequest
 
 
 class ReportedCommitTests(TestCase):
-    def test_commits_an_entry_of_the_current_leader(self) -> None:
+    def test_follower_commits_an_entry_of_the_current_leader(self) -> None:
         c, lead = led()
         lead.write(b"x")
         self.assertEqual(c[2].commands, [])
         c[2].input("reported_commit", 1, lead.core.term, lead.core.commit_index)
         self.assertEqual(c[2].commands, [b"x"])
 
-    def test_commits_an_entry_that_arrives_after_the_reply(self) -> None:
+    def test_follower_commits_an_entry_that_arrives_after_the_reply(self) -> None:
         c, lead = led()
         lead.propose(b"x")
         c[2].input("reported_commit", 1, lead.core.term, lead.core.last.index)
@@ -24,7 +24,7 @@ class ReportedCommitTests(TestCase):
         c.settle()
         self.assertEqual((c[2].commands, c[3].commands), ([b"x"], []))
 
-    def test_ignores_other_senders_and_terms(self) -> None:
+    def test_follower_ignores_other_senders_and_terms(self) -> None:
         c, lead = led()
         lead.write(b"x")
         term = lead.core.term
@@ -32,7 +32,7 @@ class ReportedCommitTests(TestCase):
             c[2].input("reported_commit", sender, its_term, lead.core.commit_index)
         self.assertEqual(c[2].commands, [])
 
-    def test_does_not_commit_an_entry_of_another_term(self) -> None:
+    def test_follower_does_not_commit_an_entry_of_another_term(self) -> None:
         c, former = led()
         c.isolate(1)
         former.write(b"lost", b"lost", b"lost")

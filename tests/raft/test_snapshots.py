@@ -1,4 +1,4 @@
-"""Snapshots and purging (§7): H-52, H-60 to H-68, J-32, J-61, J-84 to J-88."""
+"""Snapshots and purging (§7, H-52, H-60 to H-68, J-32, J-61, J-84 to J-88)."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from zlayer_consensus.raft import (
 )
 
 
-def behind(**settings: int) -> tuple[CoreCluster, Node]:
-    """Return a cluster whose leader has purged what node 3, which was cut off and is back, still needs."""
+def with_lagging_follower(**settings: int) -> tuple[CoreCluster, Node]:
+    """Return a cluster whose leader has purged entries that node 3 missed during a partition."""
     c, leader = led(3, **{"max_in_snapshot_log_to_keep": 0, **settings})
     c.cut({1, 2}, {3})
     leader.write(*numbers(20), seconds=0.5)
@@ -32,8 +32,8 @@ def behind(**settings: int) -> tuple[CoreCluster, Node]:
 
 
 class SendingTests(TestCase):
-    def test_j32_a_fresh_node_of_a_purged_log(self) -> None:
-        """J-32: nothing of the log is left at the leader; a blank learner gets all the same."""
+    def test_blank_learner_catches_up_from_a_fully_purged_log(self) -> None:
+        """The leader has no entries left, so it sends its snapshot (J-32)."""
         c, leader = led(1, max_in_snapshot_log_to_keep=0)
         leader.write(*numbers(10))
         leader.snapshot()
@@ -44,8 +44,8 @@ class SendingTests(TestCase):
         c.advance(1.0)
         self.assertIn("vote", leader.done)
 
-    def test_h60_the_log_is_purged_while_it_is_read_for_a_follower(self) -> None:
-        """H-60: the store says that it is gone, or the position before it is unknown by now: a snapshot instead."""
+    def test_leader_sends_a_snapshot_if_entries_are_purged_while_being_read(self) -> None:
+        """Either the store reports that the entries are gone, or the position before them is no longer known (H-60)."""
         for gone in (True, False):
             c, leader = led(3, max_in_snapshot_log_to_keep=0, _log_cache_bytes=0)
             c.cut({1, 2}, {3})
@@ -69,9 +69,9 @@ class SendingTests(TestCase):
             c.advance(3.0)
             self.assertEqual(c[3].commands, numbers(20))
 
-    def test_a_failed_transfer_is_tried_again(self) -> None:
-        """After the next sign of life; until then the peer gets heartbeats only."""
-        c, leader = behind()
+    def test_failed_snapshot_transfer_is_retried(self) -> None:
+        """The leader retries after the peer's next reply. Until then, the peer gets only heartbeats."""
+        c, leader = with_lagging_follower()
         c.hold_transfers = True
         c.advance(6.0)
         (transfer,) = c.transfers
@@ -83,8 +83,8 @@ class SendingTests(TestCase):
         self.assertEqual(c[3].commands, numbers(20))
 
     def test_only_heartbeats_are_sent_during_a_transfer(self) -> None:
-        """And the peer counts as live, so that the leader keeps its quorum with it."""
-        c, leader = behind()
+        """The peer still counts as live, so the leader keeps its quorum."""
+        c, leader = with_lagging_follower()
         c.hold_transfers = True
         c.advance(6.0)
         c[2].crash()
@@ -97,9 +97,9 @@ class SendingTests(TestCase):
         c.advance(1.0)
         self.assertEqual(leader.commands[-1], b"x")
 
-    def test_an_answer_to_an_earlier_transfer_is_ignored(self) -> None:
-        """H-64: a transfer that was given up, or of an earlier office, moves nothing."""
-        c, leader = behind()
+    def test_result_of_an_earlier_transfer_is_ignored(self) -> None:
+        """A transfer that was abandoned, or that started in an earlier term, does not change the match index (H-64)."""
+        c, leader = with_lagging_follower()
         c.hold_transfers = True
         c.advance(6.0)
         old = c.transfers.pop()
@@ -117,8 +117,8 @@ class SendingTests(TestCase):
         self.assertLess(leader.core.progress()[3].match_index, old.point.last.index)
 
     def test_an_installed_position_that_is_not_in_the_log_stops_the_leader(self) -> None:
-        """A peer cannot have installed what was never committed."""
-        c, leader = behind()
+        """A peer cannot have installed a snapshot of entries that were never committed."""
+        c, leader = with_lagging_follower()
         c.hold_transfers = True
         c.advance(6.0)
         with self.assertRaisesRegex(InvariantBroken, "installed a snapshot"):
@@ -126,9 +126,9 @@ class SendingTests(TestCase):
 
 
 class PurgeTests(TestCase):
-    def test_h65_a_transfer_holds_the_log_behind_its_snapshot(self) -> None:
-        """H-65: what follows the snapshot that is under way stays, whatever snapshots are taken meanwhile."""
-        c, leader = behind()
+    def test_entries_after_a_snapshot_in_transfer_are_not_purged(self) -> None:
+        """The follower needs them next, so they are kept even if newer snapshots are taken (H-65)."""
+        c, leader = with_lagging_follower()
         c.hold_transfers = True
         c.advance(6.0)
         pinned = c.transfers[0].point.last.index
@@ -141,9 +141,9 @@ class PurgeTests(TestCase):
         self.assertEqual((c[3].commands, c.delivered[HeartbeatRequest] > 0), ([*numbers(20), *numbers(10)], True))
         self.assertEqual(c[3].core.purged.index, pinned, "one transfer was enough")
 
-    def test_h65_the_held_log_is_capped(self) -> None:
-        """H-65: beyond the cap the log is purged, and the follower gets another snapshot."""
-        c, leader = behind(_max_pinned_log_bytes=4 << 20)
+    def test_entries_kept_for_a_transfer_are_limited_in_size(self) -> None:
+        """Above the limit, the log is purged and the follower gets another snapshot (H-65)."""
+        c, leader = with_lagging_follower(_max_pinned_log_bytes=4 << 20)
         c.hold_transfers = True
         c.advance(6.0)
         pinned = c.transfers[0].point.last.index
@@ -155,8 +155,8 @@ class PurgeTests(TestCase):
         c.advance(2.0)
         self.assertEqual(len(c[3].commands), 28)
 
-    def test_the_policy_keeps_a_tail(self) -> None:
-        """H-65: so that a follower that is a little behind needs no snapshot."""
+    def test_purge_keeps_the_configured_number_of_entries(self) -> None:
+        """A follower that is only slightly behind then needs no snapshot (H-65)."""
         _c, leader = led(3, max_in_snapshot_log_to_keep=7)
         leader.write(*numbers(20), seconds=0.5)
         point = leader.snapshot()
@@ -164,8 +164,8 @@ class PurgeTests(TestCase):
         self.assertEqual(leader.core.term_at(point.last.index - 7), 1)
         self.assertIsNone(leader.core.term_at(point.last.index - 8))
 
-    def test_a_purge_that_is_asked_for_stops_at_the_snapshot(self) -> None:
-        """H-60: and without one, nothing is purged."""
+    def test_requested_purge_stops_at_the_snapshot(self) -> None:
+        """Without a snapshot, nothing is purged (H-60)."""
         _c, leader = led(3)
         leader.write(*numbers(20), seconds=0.5)
         self.assertIsNone(leader.input("purge", 4).purge)
@@ -176,8 +176,8 @@ class PurgeTests(TestCase):
         leader.input("purge", 5)
         self.assertEqual(leader.core.purged.index, 10)
 
-    def test_every_position_of_a_log_of_many_terms_can_be_purged(self) -> None:
-        """Terms and entries behind the purge point stay what they were, wherever a run of terms is cut."""
+    def test_purge_at_any_position_keeps_the_terms_of_later_entries(self) -> None:
+        """The purge may end in the middle of a run of entries that have the same term."""
         terms = [1, 1, 2, 4, 4, 4, 5]
         for upto in range(1, len(terms) + 2):
             c = CoreCluster(3, logs={1: terms, 2: terms, 3: terms}, max_in_snapshot_log_to_keep=0)
@@ -193,8 +193,8 @@ class PurgeTests(TestCase):
             c.advance(5.0)
             self.assertEqual(leader.commands, c[2].commands)
 
-    def test_a_snapshot_of_what_is_not_durable_stops_the_node(self) -> None:
-        """design, "Stores": no position that a state machine keeps exceeds what is durable here."""
+    def test_snapshot_of_entries_that_are_not_durable_stops_the_node(self) -> None:
+        """A state machine must never store a position beyond the durable log."""
         _c, leader = led(3)
         leader.hold_disk = True
         leader.write(b"a")
@@ -205,7 +205,7 @@ class PurgeTests(TestCase):
 
 
 class InstallTests(TestCase):
-    """What a follower makes of a leader's snapshot."""
+    """How a follower handles a leader's snapshot."""
 
     def follower(self, terms: list[int], commit: int = 1) -> tuple[CoreCluster, Node]:
         c = CoreCluster(3, logs={1: terms, 2: terms, 3: terms}, terms=dict.fromkeys((1, 2, 3), 5))
@@ -230,8 +230,8 @@ class InstallTests(TestCase):
             node.commit, node.machine = max(node.commit, last.index), data
         node.input("install", point)
 
-    def test_h61_a_snapshot_of_what_is_committed_is_not_taken(self) -> None:
-        """H-61: the follower has it; the leader is told so, and nothing changes."""
+    def test_snapshot_of_committed_entries_is_not_installed(self) -> None:
+        """The follower replies that it already has the entries, and changes nothing (H-61)."""
         c, node = self.follower([1, 1, 1, 1], commit=4)
         for index in (2, 3, 4):
             self.assertEqual(self.offer(c, LogId(1, index)), "covered")
@@ -239,8 +239,8 @@ class InstallTests(TestCase):
         self.install(c, LogId(1, 3))
         self.assertEqual((node.core.commit_index, node.core.last, node.core.purged.index), (4, LogId(1, 5), 0))
 
-    def test_h61_what_is_committed_but_not_durable_is_not_confirmed(self) -> None:
-        """H-61, H-01: until the disk has returned the leader is told to ask again."""
+    def test_snapshot_is_not_confirmed_until_its_entries_are_durable(self) -> None:
+        """Until the write completes, the follower asks the leader to try again (H-61, H-01)."""
         c, node = self.follower([1])
         node.hold_disk = True
         entries = tuple(Entry.make(index, 1, EntryKind.NOOP) for index in (3, 4))
@@ -249,8 +249,8 @@ class InstallTests(TestCase):
         node.sync()
         self.assertEqual(self.offer(c, LogId(1, 4)), "covered")
 
-    def test_h62_a_snapshot_whose_last_entry_is_in_the_log(self) -> None:
-        """H-62: the suffix stays, and the commit index moves up to the snapshot."""
+    def test_snapshot_that_matches_the_log_only_advances_the_commit_index(self) -> None:
+        """The entries after the snapshot are kept (H-62)."""
         c, node = self.follower([1, 1, 2, 2, 2])
         self.assertEqual(self.offer(c, LogId(2, 5)), "covered")
         self.assertEqual((node.core.commit_index, node.core.last), (5, LogId(2, 6)))
@@ -259,8 +259,8 @@ class InstallTests(TestCase):
         node.input("install", SnapshotPoint(LogId(2, 5), c.membership))
         self.assertEqual((node.core.commit_index, node.core.last), (5, LogId(2, 6)))
 
-    def test_h63_a_snapshot_whose_last_entry_has_another_term(self) -> None:
-        """H-63, J-84: the whole log goes, and what comes behind the snapshot is taken."""
+    def test_snapshot_that_conflicts_with_the_log_replaces_it(self) -> None:
+        """The whole log is discarded, and entries that follow the snapshot are accepted (H-63, J-84)."""
         c, node = self.follower([1, 1, 2, 2, 2])
         self.assertEqual(self.offer(c, LogId(3, 5)), "accept")
         self.install(c, LogId(3, 5))
@@ -270,8 +270,8 @@ class InstallTests(TestCase):
         reply = c.ask(1, 2, AppendRequest(5, 1, 0, LogId(3, 5), (Entry.make(6, 5, EntryKind.NOOP),), 6))
         self.assertEqual((reply.success, reply.match), (True, 6))
 
-    def test_what_is_durable_counts_while_the_log_is_replaced(self) -> None:
-        """J-26: what was acknowledged is told in heartbeats too, or the leader takes the log for one that went back."""
+    def test_heartbeat_reply_reports_acknowledged_entries_during_an_install(self) -> None:
+        """Otherwise the leader would conclude that the follower has lost entries (J-26)."""
         c, node = self.follower([1])
         node.hold_disk = True
         entries = tuple(Entry.make(index, 5, EntryKind.NOOP) for index in (3, 4))
@@ -281,14 +281,14 @@ class InstallTests(TestCase):
         reply = c.ask(1, 2, HeartbeatRequest(5, 1, 1), sync=False)
         self.assertEqual(reply.last_index, 4)
 
-    def test_j86_a_snapshot_that_contradicts_what_is_committed(self) -> None:
-        """J-86, H-25: same index, other term, and committed here: the node stops."""
+    def test_snapshot_that_contradicts_a_committed_entry_stops_the_node(self) -> None:
+        """The snapshot ends at a committed index, but with another term (J-86, H-25)."""
         c, _ = self.follower([1, 1, 1], commit=4)
         with self.assertRaisesRegex(InvariantBroken, "committed"):
             self.offer(c, LogId(2, 3))
 
-    def test_j87_installing_twice_is_installing_once(self) -> None:
-        """J-87, J-85: a second copy, or an older snapshot that was under way, changes nothing."""
+    def test_installing_the_same_or_an_older_snapshot_changes_nothing(self) -> None:
+        """Such a snapshot may still have been in flight when the first one was installed (J-87, J-85)."""
         c, node = self.follower([1])
         self.offer(c, LogId(4, 30))
         self.install(c, LogId(4, 30))
@@ -297,8 +297,8 @@ class InstallTests(TestCase):
             self.assertEqual((node.core.last, node.core.commit_index), (LogId(4, 30), 30))
         self.assertEqual(len(node.disk.pending), 1)
 
-    def test_j85_a_newer_snapshot_right_after(self) -> None:
-        """J-85: installed before the first one is durable, it replaces it."""
+    def test_newer_snapshot_replaces_one_that_is_not_yet_durable(self) -> None:
+        """The completed write of the first snapshot does not make the second durable (J-85)."""
         c, node = self.follower([1])
         node.hold_disk = True
         self.install(c, LogId(4, 30))
@@ -309,8 +309,8 @@ class InstallTests(TestCase):
         node.sync()
         self.assertEqual((node.core.durable, node.core.last), (40, LogId(4, 40)))
 
-    def test_j88_term_and_vote_survive_an_installation(self) -> None:
-        """J-88, J-02: neither falls with the log."""
+    def test_term_survives_a_snapshot_install(self) -> None:
+        """The hard state must not be discarded together with the log (J-88, J-02)."""
         c, node = self.follower([1])
         c.ask(1, 3, HeartbeatRequest(9, 0, 1))
         self.install(c, LogId(4, 30))
@@ -318,16 +318,16 @@ class InstallTests(TestCase):
         node.restart()
         self.assertEqual((node.core.term, node.core.last, node.core.commit_index), (9, LogId(4, 30), 30))
 
-    def test_h64_a_deposed_leaders_snapshot_is_stale(self) -> None:
-        """H-64: chunks of an older term are refused; the newer leader's are taken."""
+    def test_snapshot_from_a_deposed_leader_is_refused_as_stale(self) -> None:
+        """Chunks from an older term are refused once the new leader has sent its own (H-64)."""
         c, node = self.follower([1])
         self.assertEqual(self.offer(c, LogId(4, 30)), "accept")
         self.assertEqual(self.offer(c, LogId(5, 31), term=6, sender=3), "accept")
         self.assertEqual(self.offer(c, LogId(4, 30)), "stale")
         self.assertEqual((node.core.term, node.core.leader_id), (6, 3))
 
-    def test_a_snapshot_is_a_sign_of_life(self) -> None:
-        """A follower that takes chunks does not campaign."""
+    def test_snapshot_chunk_resets_the_election_timer(self) -> None:
+        """A follower that is receiving a snapshot must not campaign."""
         c, node = self.follower([1])
         for _ in range(10):
             c.sleep(1.4)
@@ -335,16 +335,17 @@ class InstallTests(TestCase):
             wake = node.core.next_wake
             assert wake is not None and wake > c.now + 1.4
 
-    def test_h15_a_snapshot_of_an_impossible_term_is_refused(self) -> None:
+    def test_snapshot_with_a_term_out_of_range_is_refused(self) -> None:
+        """A garbage term must not be adopted (H-15)."""
         c, node = self.follower([1])
         for term in (-1, 1 << 62):
             with self.assertRaises(InvalidMessage):
                 node.core.snapshot_offered(2, term, LogId(1, 9), c.now)
 
-    def test_h66_a_crash_at_each_step_of_an_installation(self) -> None:
-        """H-66: published, written, durable: log and snapshot agree after every restart, and it catches up."""
+    def test_follower_recovers_from_a_crash_at_each_step_of_an_install(self) -> None:
+        """After each restart, the log and the snapshot agree, and the follower catches up (H-66)."""
         for crash in ("before", "published", "written", "durable"):
-            c, leader = behind()
+            c, leader = with_lagging_follower()
             c.hold_transfers = True
             c.advance(6.0)
             transfer = c.transfers[0]
@@ -367,8 +368,8 @@ class InstallTests(TestCase):
             c.advance(1.0)
             self.assertEqual(c[3].commands, [*numbers(20), b"x"], crash)
 
-    def test_h68_what_was_applied_is_committed(self) -> None:
-        """H-68: a state machine that is ahead of the hint on disk is believed."""
+    def test_applied_entries_count_as_committed_after_a_restart(self) -> None:
+        """The state machine may be ahead of the commit index on disk (H-68)."""
         c, leader = led(3)
         leader.write(*numbers(5))
         start = leader.disk.start()
@@ -382,8 +383,10 @@ class InstallTests(TestCase):
 
 
 class ConfigurationTests(TestCase):
-    def test_h67_a_snapshot_has_the_configuration_of_its_index(self) -> None:
-        """H-67, J-61: neither a later one nor one that is not committed, and the tombstones of that time."""
+    def test_snapshot_has_the_configuration_at_its_index(self) -> None:
+        """It has the voters and tombstones of that time, not those of a later or uncommitted configuration (H-67,
+        J-61).
+        """
         c, leader = led(4, 5)
         leader.write(b"a")
         early = len(leader.machine)
@@ -398,8 +401,8 @@ class ConfigurationTests(TestCase):
         self.assertEqual(leader.core.membership_at(late).voters, {1, 2, 3})
         self.assertEqual(leader.snapshot().membership, leader.core.membership_at(late))
 
-    def test_h52_an_installed_snapshot_brings_its_configuration(self) -> None:
-        """H-52: adopted with its tombstones; configurations behind it in the log are adopted in turn."""
+    def test_follower_adopts_the_configuration_of_an_installed_snapshot(self) -> None:
+        """It also adopts the tombstones, and then any later configurations from the log (H-52)."""
         c, leader = led(4, 5, max_in_snapshot_log_to_keep=0)
         c.isolate(3)
         leader.change("remove", voters(1, 2, 3))
@@ -416,8 +419,8 @@ class ConfigurationTests(TestCase):
         c[3].restart()
         self.assertEqual(c[3].core.membership, leader.core.membership)
 
-    def test_j61_an_uncommitted_configuration_does_not_survive_an_installation(self) -> None:
-        """J-61: what a follower took from a deposed leader goes with its log; no two quorums become disjoint."""
+    def test_snapshot_install_discards_an_uncommitted_configuration(self) -> None:
+        """The configuration of a deposed leader is discarded with its log, so that quorums keep overlapping (J-61)."""
         c, leader = led(3, 4, max_in_snapshot_log_to_keep=0)
         c.isolate(1)
         leader.change("lost", voters(1, 4))
@@ -433,8 +436,8 @@ class ConfigurationTests(TestCase):
         self.assertFalse(leader.core.membership.joint)
         self.assertEqual(leader.commands, numbers(5))
 
-    def test_a_node_that_learns_of_its_removal_by_snapshot(self) -> None:
-        """H-47: the tombstone in a snapshot says the same as the entry."""
+    def test_node_learns_of_its_removal_from_a_snapshot(self) -> None:
+        """A tombstone in a snapshot has the same effect as one in an entry (H-47)."""
         c, leader = led(3)
         self.assertFalse(c[3].removed)
         gone = leader.core.membership.after(voters(1, 2)).left_joint()

@@ -1,4 +1,4 @@
-"""While a majority answers quickly, the other peers get fewer messages. Nobody waits long because of that."""
+"""While a majority replies quickly, the leader sends fewer messages to the other peers, which it is said to spare."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from tests.kits.core_cluster import CoreCluster, Node
 from tests.kits.core_scripts import led
 from zlayer_consensus.raft import AppendRequest, HeartbeatRequest, Role
 
-MOMENT = 0.0051
-"""Just over the time after which the leader turns to all peers."""
+FALLBACK_DELAY = 0.0051
+"""Slightly more than the time after which the leader sends to all peers."""
 
 
 def write(leader: Node, count: int, *, every: float = 0.001, size: int = 1) -> dict[int, int]:
-    """Write one command after the other; return the greatest lag of each peer, in entries."""
+    """Write commands one at a time, and return the greatest lag of each peer, in entries."""
     lags = dict.fromkeys(leader.core.progress(), 0)
     for _ in range(count):
         leader.write(bytes(size))
@@ -34,18 +34,18 @@ def read(node: Node, count: int) -> None:
         node.cluster.advance(0.001)
 
 
-def over_slow_links(c: CoreCluster, begin: Callable[[], object]) -> None:
-    """Begin something every 4 ms, and deliver each message only after the next has begun."""
+def over_slow_links(c: CoreCluster, start: Callable[[], object]) -> None:
+    """Call ``start`` every 4 ms, and deliver each message only after the next call."""
     for _ in range(20):
-        under_way = list(c.wire)
-        begin()
-        c.deliver(*under_way)
+        in_flight = list(c.wire)
+        start()
+        c.deliver(*in_flight)
         c.sync()
         c.sleep(0.004)
         c[1].input("tick")
 
 
-def sparing_3(**settings: Any) -> tuple[CoreCluster, Node]:
+def with_node_3_spared(**settings: Any) -> tuple[CoreCluster, Node]:
     """Return a cluster whose leader holds entries back from node 3."""
     c, leader = led(3, **settings)
     assert write(leader, 20) == {2: 0, 3: 12}
@@ -59,79 +59,79 @@ class AppendTests(TestCase):
                 _, leader = led(size)
                 self.assertEqual(list(write(leader, 100).values()).count(0), size // 2)
 
-    def test_the_others_get_a_batch_every_25_ms(self) -> None:
-        c, leader = sparing_3()
+    def test_remaining_peers_get_a_batch_every_25_ms(self) -> None:
+        c, leader = with_node_3_spared()
         c.delivered.clear()
         self.assertLessEqual(write(leader, 100)[3], 25)
         self.assertEqual(c.delivered[AppendRequest], 100 + 4)
 
-    def test_nobody_is_spared_between_slower_writes(self) -> None:
+    def test_all_peers_get_each_entry_at_once_if_writes_are_infrequent(self) -> None:
         _, leader = led(3)
-        self.assertEqual(write(leader, 30, every=MOMENT), {2: 0, 3: 0})
+        self.assertEqual(write(leader, 30, every=FALLBACK_DELAY), {2: 0, 3: 0})
 
-    def test_nobody_is_spared_if_commits_are_frequent_but_slow(self) -> None:
+    def test_all_peers_get_each_entry_at_once_if_commits_are_frequent_but_slow(self) -> None:
         c, leader = led(3, max_payload_entries=10)
 
-        sizes = iter([10] * 15 + [1] * 5)  # full appends leave at once, so that commits are 4 ms apart
+        sizes = iter([10] * 15 + [1] * 5)  # full appends are sent at once, so commits are 4 ms apart
 
-        def begin() -> None:
+        def start() -> None:
             leader.propose(*[b"a"] * next(sizes))
             self.assertEqual(len(c.sent(AppendRequest, target=3)), len(c.sent(AppendRequest, target=2)))
 
-        over_slow_links(c, begin)
+        over_slow_links(c, start)
 
-    def test_a_spared_peer_gets_its_entries_before_they_are_purged(self) -> None:
-        c, leader = sparing_3(max_in_snapshot_log_to_keep=0)
+    def test_deferred_entries_are_sent_before_they_are_purged(self) -> None:
+        c, leader = with_node_3_spared(max_in_snapshot_log_to_keep=0)
         leader.snapshot()
-        c.advance(MOMENT)
+        c.advance(FALLBACK_DELAY)
         self.assertEqual((c[3].commands, c[3].disk.snapshot), (leader.commands, None))
 
-    def test_many_or_large_entries_do_not_wait(self) -> None:
+    def test_many_or_large_entries_are_not_deferred(self) -> None:
         for size, lag in ((1, 63), (20_000, 3), (100_000, 0)):
             with self.subTest(size=size):
                 _, leader = led(3)
                 self.assertEqual(write(leader, 100, every=0, size=size)[3], lag)
 
-    def test_everybody_has_everything_soon_after_the_last_write(self) -> None:
-        c, leader = sparing_3()
-        c.advance(MOMENT)
+    def test_deferred_entries_are_sent_soon_after_the_last_write(self) -> None:
+        c, leader = with_node_3_spared()
+        c.advance(FALLBACK_DELAY)
         self.assertEqual(c[3].commands, leader.commands)
 
-    def test_a_spared_peer_takes_over_from_a_stalled_disk(self) -> None:
+    def test_deferred_entries_are_sent_when_a_disk_of_the_majority_stalls(self) -> None:
         for stalled in (1, 2):
             with self.subTest(stalled=stalled):
-                c, leader = sparing_3()
+                c, leader = with_node_3_spared()
                 c[stalled].hold_disk = True
                 leader.write(b"next")
                 self.assertNotIn(b"next", leader.commands)
-                c.advance(MOMENT)
+                c.advance(FALLBACK_DELAY)
                 self.assertIn(b"next", leader.commands)
                 self.assertEqual(write(leader, 30)[3], 0)
 
-    def test_a_follower_that_serves_reads_is_not_spared(self) -> None:
-        c, leader = sparing_3()
+    def test_follower_that_serves_reads_gets_each_entry_at_once(self) -> None:
+        c, leader = with_node_3_spared()
         read(c[3], 1)
         self.assertEqual(write(leader, 100)[3], 0)
         self.assertGreater(write(leader, 200)[3], 0, "its clients have stopped reading")
 
-    def test_a_follower_that_forwards_proposals_is_not_spared(self) -> None:
-        c, leader = sparing_3()
+    def test_follower_that_forwards_proposals_gets_each_entry_at_once(self) -> None:
+        c, leader = with_node_3_spared()
         leader.core.forwarded(3, c.now)
         self.assertEqual(write(leader, 100)[3], 0)
         self.assertGreater(write(leader, 200)[3], 0, "its clients have stopped writing")
 
-    def test_a_learner_is_not_spared(self) -> None:
+    def test_learner_gets_each_entry_at_once(self) -> None:
         _, leader = led(3, 4)
         self.assertEqual(write(leader, 30)[4], 0)
 
-    def test_leadership_can_go_to_a_spared_peer(self) -> None:
-        c, leader = sparing_3()
+    def test_leadership_can_be_transferred_to_a_peer_with_deferred_entries(self) -> None:
+        c, leader = with_node_3_spared()
         leader.input("transfer", "t", 3)
-        c.advance(MOMENT)
+        c.advance(FALLBACK_DELAY)
         self.assertIs(c[3].role, Role.LEADER)
 
-    def test_the_loss_of_the_leader_loses_nothing_and_takes_one_election_timeout(self) -> None:
-        c, leader = sparing_3()
+    def test_deferred_entries_reach_all_peers_within_an_election_timeout_of_a_leader_crash(self) -> None:
+        c, leader = with_node_3_spared()
         leader.crash()
         c.advance(c.config.election_timeout_max)
         self.assertEqual([len(c[2].commands), len(c[3].commands)], [20, 20])
@@ -147,33 +147,33 @@ class ReadTests(TestCase):
                 read(leader, 20)
                 self.assertEqual(c.delivered[HeartbeatRequest], 20 * (size // 2))
 
-    def test_a_spared_peer_takes_over_from_a_silent_one(self) -> None:
+    def test_read_is_confirmed_by_another_peer_if_the_usual_one_is_silent(self) -> None:
         c, leader = led(3)
         read(leader, 10)
         c.isolate(2)
         leader.input("read", "r")
         c.settle()
         self.assertNotIn("r", leader.reads)
-        c.advance(MOMENT)
+        c.advance(FALLBACK_DELAY)
         self.assertIn("r", leader.reads)
         read(leader, 20)
 
-    def test_nobody_is_spared_if_confirmations_are_frequent_but_slow(self) -> None:
+    def test_all_peers_confirm_each_read_if_confirmations_are_frequent_but_slow(self) -> None:
         c, leader = led(3)
 
-        def begin() -> None:
+        def start() -> None:
             leader.input("read", object())
             self.assertEqual(len(c.sent(HeartbeatRequest, target=3)), len(c.sent(HeartbeatRequest, target=2)))
 
-        over_slow_links(c, begin)
+        over_slow_links(c, start)
 
-    def test_a_spared_peer_still_gets_the_regular_heartbeats(self) -> None:
+    def test_peer_that_confirms_no_reads_still_gets_regular_heartbeats(self) -> None:
         c, leader = led(3)
         c[3].changes.clear()
         read(leader, 3500)
         self.assertEqual(c[3].changes, [])
 
-    def test_a_spared_peer_hears_of_a_commit_with_the_next_read(self) -> None:
+    def test_peer_that_confirms_no_reads_learns_of_a_commit_with_the_next_read(self) -> None:
         c, leader = led(3)
         read(leader, 10)
         leader.write(b"a")

@@ -1,4 +1,4 @@
-"""Leadership transfer (dissertation §3.10): H-90 to H-95, J-14, J-46."""
+"""Leadership transfer (dissertation §3.10, H-90 to H-95, J-14, J-46)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from zlayer_consensus.raft import (
 
 
 class TransferTests(TestCase):
-    def test_the_most_caught_up_voter_is_chosen(self) -> None:
+    def test_transfer_without_a_target_chooses_the_most_up_to_date_voter(self) -> None:
         c, leader = led(3, 4)
         c.cut({1, 3, 4}, {2})
         leader.write(*numbers(5))
@@ -28,8 +28,8 @@ class TransferTests(TestCase):
         c.settle()
         self.assertEqual(leader.done["t"], 3)
 
-    def test_h90_a_target_that_dies_after_timeout_now(self) -> None:
-        """H-90, J-46: after an election timeout the leader takes proposals again, and who asked is told."""
+    def test_transfer_fails_if_the_target_crashes_after_timeout_now(self) -> None:
+        """After an election timeout, the caller gets an error and the leader accepts proposals again (H-90, J-46)."""
         c, leader = led(3)
         leader.input("transfer", "t", 3)
         c.deliver(*c.sent(TimeoutNowRequest))
@@ -42,8 +42,11 @@ class TransferTests(TestCase):
         leader.write(b"a")
         self.assertEqual(leader.commands, [b"a"])
 
-    def test_h90_a_target_that_never_catches_up(self) -> None:
-        """H-90, H-93: the time-out counts from the request, also without a TimeoutNow; all who asked are told."""
+    def test_transfer_fails_if_the_target_never_catches_up(self) -> None:
+        """The timeout starts with the request, even if no TimeoutNow is sent.
+
+        Every caller gets the error (H-90, H-93).
+        """
         c, leader = led(3)
         c.isolate(3)
         leader.propose(b"a")
@@ -53,8 +56,8 @@ class TransferTests(TestCase):
         self.assertEqual(c.delivered[TimeoutNowRequest], 0)
         self.assertEqual([TransferFailed] * 2, [type(leader.refused[token]) for token in ("first", "again")])
 
-    def test_j46_a_later_office_knows_nothing_of_an_earlier_transfer(self) -> None:
-        """J-46: deposed in the middle of a transfer and elected again, the leader takes proposals."""
+    def test_reelected_leader_forgets_an_earlier_transfer(self) -> None:
+        """A leader that was deposed during a transfer accepts proposals when it is elected again (J-46)."""
         c, leader = led(3)
         c.isolate(1)
         leader.input("transfer", "t", 3)
@@ -70,8 +73,8 @@ class TransferTests(TestCase):
         self.assertEqual(leader.commands, [b"a"])
         self.assertIn("t", leader.refused)
 
-    def test_h91_timeout_now_waits_until_the_target_has_everything(self) -> None:
-        """H-91: it is sent when the target's match equals the last entry, which is durable here."""
+    def test_timeout_now_waits_until_the_target_has_all_entries(self) -> None:
+        """It is sent when the target's match index reaches the leader's last entry (H-91)."""
         c, leader = led(3)
         c.cut_link(1, 3)
         leader.write(b"a")
@@ -86,8 +89,8 @@ class TransferTests(TestCase):
         self.assertEqual((c[3].role, leader.done), (Role.LEADER, {"t": 3}))
         self.assertEqual(c[3].commands, [b"a"])
 
-    def test_h91_timeout_now_waits_for_the_own_disk(self) -> None:
-        """H-91: also the leader's own log has to be durable."""
+    def test_timeout_now_waits_until_the_log_of_the_leader_is_durable(self) -> None:
+        """It is not enough that the target has all entries (H-91)."""
         c, leader = led(3)
         leader.hold_disk = True
         leader.write(b"a")
@@ -96,8 +99,8 @@ class TransferTests(TestCase):
         leader.sync()
         self.assertEqual(len(c.sent(TimeoutNowRequest)), 1)
 
-    def test_h92_targets_that_cannot_lead(self) -> None:
-        """H-92: a learner, a stranger and a dead node are refused; the leader itself is there already."""
+    def test_transfer_to_a_learner_non_member_or_dead_node_is_refused(self) -> None:
+        """A transfer to the leader itself succeeds at once (H-92)."""
         c, leader = led(3, 4)
         for target in (4, 9):
             leader.input("transfer", target, target)
@@ -112,19 +115,21 @@ class TransferTests(TestCase):
         leader.write(b"a")
         self.assertEqual(leader.commands, [b"a"])
 
-    def test_h92_a_follower_refuses(self) -> None:
+    def test_follower_refuses_a_transfer(self) -> None:
+        """Only the leader can transfer leadership (H-92)."""
         c, _ = led(3)
         c[2].input("transfer", "t", 3)
         self.assertIsInstance(c[2].refused["t"], NotLeader)
 
-    def test_h92_a_single_node_has_nobody_to_hand_over_to(self) -> None:
+    def test_transfer_fails_in_a_single_node_cluster(self) -> None:
+        """There is no voter that could take over (H-92)."""
         c = CoreCluster(1)
         c.advance(0.0)
         c[1].input("transfer", "t", None)
         self.assertIsInstance(c[1].refused["t"], TransferFailed)
 
-    def test_h93_a_second_transfer(self) -> None:
-        """H-93: to the same target it shares the outcome, to another it is refused."""
+    def test_second_transfer_is_refused_unless_it_has_the_same_target(self) -> None:
+        """A second request for the same target shares the outcome of the first (H-93)."""
         c, leader = led(3)
         leader.input("transfer", "first", 3)
         leader.input("transfer", "again", 3)
@@ -136,8 +141,8 @@ class TransferTests(TestCase):
         self.assertEqual(leader.done, {"first": 3, "again": 3})
         self.assertEqual(set(leader.refused), {"other"})
 
-    def test_h94_a_stale_timeout_now(self) -> None:
-        """H-94: of an older term, or not from the leader, it is answered and ignored."""
+    def test_timeout_now_from_an_older_term_or_a_non_leader_is_ignored(self) -> None:
+        """The request gets a reply, but starts no election (H-94)."""
         c, leader = led(3)
         leader.input("transfer", "t", 3)
         late = c.sent(TimeoutNowRequest)[0].message
@@ -151,24 +156,24 @@ class TransferTests(TestCase):
         self.assertIsInstance(c.ask(3, 1, TimeoutNowRequest(6)), TimeoutNowReply)
         self.assertEqual((c[3].role, c[3].core.term), (Role.FOLLOWER, 5))
 
-    def test_h94_a_timeout_now_from_an_earlier_office_of_the_same_leader(self) -> None:
-        """H-94: node 1 leads again, two terms later, when the old request arrives."""
+    def test_timeout_now_from_an_earlier_term_of_the_same_leader_is_ignored(self) -> None:
+        """Node 1 is the leader again, two terms later, when its old request arrives (H-94)."""
         c, leader = led(3)
-        for giver, taker in ((1, 2), (2, 1)):
-            c[giver].input("transfer", "t", taker)
+        for source, successor in ((1, 2), (2, 1)):
+            c[source].input("transfer", "t", successor)
             c.settle()
         self.assertEqual((c[3].core.leader_id, c[3].core.term), (1, 3))
         c.ask(3, 1, TimeoutNowRequest(1))
         self.assertEqual((c[3].role, c[3].core.term, leader.role), (Role.FOLLOWER, 3, Role.LEADER))
 
-    def test_h94_a_learner_ignores_timeout_now(self) -> None:
-        """H-94, H-13: whoever has no vote does not campaign."""
+    def test_learner_ignores_timeout_now(self) -> None:
+        """A node that is not a voter never campaigns (H-94, H-13)."""
         c, _ = led(3, 4)
         c.ask(4, 1, TimeoutNowRequest(1))
         self.assertEqual(c.sent(VoteRequest), [])
 
-    def test_h95_proposals_are_refused_without_being_appended(self) -> None:
-        """H-95: definite, and with the target named."""
+    def test_proposal_during_a_transfer_is_refused_without_being_appended(self) -> None:
+        """The error names the transfer target (H-95)."""
         c, leader = led(3)
         c.isolate(3)
         leader.propose(b"a")
@@ -186,8 +191,7 @@ class TransferTests(TestCase):
         c.advance(1.5)
         self.assertEqual((c[3].role, leader.done), (Role.LEADER, {"t": 3}))
 
-    def test_another_node_wins_the_election(self) -> None:
-        """Whoever asked is told that it is not the one that was wanted."""
+    def test_transfer_fails_if_another_node_wins_the_election(self) -> None:
         c, leader = led(3)
         c.isolate(1)
         leader.input("transfer", "t", 3)
@@ -197,8 +201,8 @@ class TransferTests(TestCase):
         c.advance(1.0)
         self.assertIsInstance(leader.refused["t"], TransferFailed)
 
-    def test_the_target_is_removed_meanwhile(self) -> None:
-        """A transfer to a voter that is about to lose its vote ends, and the leader goes on."""
+    def test_transfer_ends_if_its_target_is_demoted_meanwhile(self) -> None:
+        """The caller gets a result, and the cluster keeps accepting changes."""
         c, leader = led(3)
         c.cut({1, 2}, {3})
         leader.change("remove", voters(1, 2, retain=True))

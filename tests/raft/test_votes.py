@@ -1,4 +1,4 @@
-"""Terms and votes (§5.1, §5.2, §5.4.1): H-01 to H-05, H-15, H-28, J-01, J-02, J-06, J-08, J-09."""
+"""Terms and votes (§5.1, §5.2, §5.4.1, H-01 to H-05, H-15, H-28, J-01, J-02, J-06, J-08, J-09)."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from zlayer_consensus.raft import (
 
 
 class TermTests(TestCase):
-    """§5.1."""
+    """How a node treats the term of a message (§5.1)."""
 
-    def test_a_request_with_a_newer_term_is_followed_and_one_with_an_older_term_refused(self) -> None:
+    def test_node_adopts_a_newer_term_and_refuses_an_older_one(self) -> None:
         c = CoreCluster(3)
         self.assertEqual(c.ask(1, 2, HeartbeatRequest(5, 0, 1)).term, 5)
         self.assertEqual((c[1].core.term, c[1].core.leader_id), (5, 2))
@@ -38,8 +38,8 @@ class TermTests(TestCase):
         c[1].input("response", 2, request, HeartbeatReply(7, request.round, 0, 0))
         self.assertEqual((c[1].role, c[1].core.term, c[1].core.leader_id), (Role.FOLLOWER, 7, None))
 
-    def test_h15_terms_out_of_range_are_refused_and_change_nothing(self) -> None:
-        """H-15: a garbage term is not adopted, neither from a request nor from a reply; a huge legal one is."""
+    def test_term_out_of_range_is_refused_without_effect(self) -> None:
+        """This holds for requests and for replies. The largest valid term is accepted (H-15)."""
         c = CoreCluster(3)
         for term in (-1, MAX_TERM + 1, 1 << 63):
             for message in (HeartbeatRequest(term, 0, 1), vote(term), AppendRequest(term, 0, 0, CONFIG, (), 0)):
@@ -51,8 +51,8 @@ class TermTests(TestCase):
         self.assertEqual((c[1].core.term, c[1].role), (1, Role.LEADER))
         self.assertEqual(c.ask(3, 2, HeartbeatRequest(MAX_TERM, 0, 1)).term, MAX_TERM)
 
-    def test_h28_a_message_from_itself_is_refused(self) -> None:
-        """H-28, J-65: a node that talks to itself by a wrong address changes nothing."""
+    def test_node_refuses_a_message_from_itself(self) -> None:
+        """A wrong address can make a node connect to itself (H-28, J-65)."""
         c = CoreCluster(3)
         for message in (HeartbeatRequest(3, 0, 1), vote(3), AppendRequest(3, 0, 0, CONFIG, (), 0)):
             with self.assertRaises(InvalidMessage):
@@ -63,8 +63,8 @@ class TermTests(TestCase):
 
 
 class VoteTests(TestCase):
-    def test_h01_a_vote_leaves_only_when_it_is_durable(self) -> None:
-        """H-01: with a slow disk the answer waits; a crash before it is durable leaves no vote and no answer."""
+    def test_vote_is_sent_only_after_it_is_durable(self) -> None:
+        """A crash before the write completes leaves no vote, so there must have been no reply (H-01)."""
         c = CoreCluster(3)
         c[1].hold_disk = True
         self.assertIsNone(c.ask(1, 2, vote(1), sync=False))
@@ -74,8 +74,8 @@ class VoteTests(TestCase):
         c[1].restart()
         self.assertFalse(c.ask(1, 2, vote(1)).granted)
 
-    def test_h01_a_candidate_asks_only_when_its_own_vote_is_durable(self) -> None:
-        """H-01: the request for votes of a term rides on the write of that term."""
+    def test_candidate_requests_votes_only_after_its_own_vote_is_durable(self) -> None:
+        """The requests wait for the write of the new term (H-01)."""
         c = CoreCluster(3, enable_prevote=False)
         c[1].hold_disk = True
         c[1].input("campaign")
@@ -84,8 +84,8 @@ class VoteTests(TestCase):
         c[1].sync()
         self.assertEqual({e.target for e in c.sent(VoteRequest)}, {2, 3})
 
-    def test_h01_votes_that_are_not_durable_elect_nobody(self) -> None:
-        """H-01, J-21: a candidate's own vote counts only when its disk has returned."""
+    def test_own_vote_counts_only_after_it_is_durable(self) -> None:
+        """Even a single node is not elected until its write completes (H-01, J-21)."""
         c = CoreCluster(1, enable_prevote=False)
         c[1].hold_disk = True
         c[1].input("tick")
@@ -96,8 +96,8 @@ class VoteTests(TestCase):
         c[1].sync()
         self.assertTrue(c[1].core.leads)
 
-    def test_h02_one_vote_a_term_and_the_same_one_again(self) -> None:
-        """H-02: the same candidate is granted again, also after a restart; another is refused."""
+    def test_node_votes_for_only_one_candidate_per_term(self) -> None:
+        """It repeats its vote for the same candidate and refuses another, also after a restart (H-02)."""
         c = CoreCluster(3)
         self.assertTrue(c.ask(1, 2, vote(1)).granted)
         self.assertTrue(c.ask(1, 2, vote(1)).granted)
@@ -106,8 +106,8 @@ class VoteTests(TestCase):
         self.assertTrue(c.ask(1, 2, vote(1)).granted)
         self.assertFalse(c.ask(1, 3, vote(1)).granted)
 
-    def test_h02_a_pre_candidate_repeats_its_vote(self) -> None:
-        """H-02: a duplicate that arrives while the voter has begun to campaign itself is granted as well."""
+    def test_pre_candidate_repeats_its_vote(self) -> None:
+        """A duplicate request is granted even if the voter has started its own pre-vote meanwhile (H-02)."""
         c = CoreCluster(3)
         c.ask(1, 2, vote(1))
         c[1].input("campaign")
@@ -115,16 +115,16 @@ class VoteTests(TestCase):
         self.assertTrue(c.ask(1, 2, vote(1)).granted)
         self.assertEqual(c[1].role, Role.FOLLOWER)
 
-    def test_h02_a_candidate_does_not_vote_for_another(self) -> None:
-        """H-02: two candidates of one term both keep their own vote."""
+    def test_candidate_does_not_vote_for_another_candidate(self) -> None:
+        """It has already voted for itself in this term (H-02)."""
         c = CoreCluster(3, enable_prevote=False)
         c[1].input("campaign")
         c[1].sync()
         self.assertFalse(c.ask(1, 2, vote(1)).granted)
         self.assertEqual((c[1].role, c[1].core.voted_for), (Role.CANDIDATE, 1))
 
-    def test_h03_the_last_term_decides_before_the_length(self) -> None:
-        """H-03, §5.4.1: every pair of logs, compared by last term, then by last index."""
+    def test_vote_is_granted_only_to_a_candidate_with_an_up_to_date_log(self) -> None:
+        """Logs are compared by their last term first, and then by their last index (H-03, §5.4.1)."""
         mine = LogId(3, 4)
         c = CoreCluster(3, logs={1: [1, 2, 3]})
         for term, index, granted in (
@@ -142,8 +142,8 @@ class VoteTests(TestCase):
                     c.ask(1, 2, vote(asked, LogId(term, index), pre=pre)).granted, granted, (term, index, pre)
                 )
 
-    def test_j06_only_a_granted_vote_counts(self) -> None:
-        """J-06: a voter that merely is in the candidate's term has not voted for it."""
+    def test_candidate_counts_only_granted_votes_and_each_voter_once(self) -> None:
+        """A reply in the candidate's term is not a vote unless it says so (J-06)."""
         c = CoreCluster(5, enable_prevote=False)
         c[1].input("campaign")
         c[1].sync()
@@ -158,8 +158,8 @@ class VoteTests(TestCase):
         c[1].input("response", 5, request, VoteReply(1, request.campaign, False, True))
         self.assertEqual(c[1].role, Role.LEADER)
 
-    def test_j08_an_append_of_the_same_term_keeps_the_vote(self) -> None:
-        """J-08: the vote is forgotten with a newer term only."""
+    def test_append_in_the_same_term_keeps_the_vote(self) -> None:
+        """Only a newer term clears the vote (J-08)."""
         c = CoreCluster(3)
         c.ask(1, 2, vote(1))
         c.ask(1, 2, AppendRequest(1, 0, 0, CONFIG, (), 0))
@@ -168,15 +168,15 @@ class VoteTests(TestCase):
         c.sleep(10)
         self.assertFalse(c.ask(1, 3, vote(1)).granted)
 
-    def test_j09_a_leader_is_followed_whoever_was_voted_for(self) -> None:
-        """J-09: an append of this term from another than the one voted for is accepted."""
+    def test_follower_accepts_a_leader_that_it_did_not_vote_for(self) -> None:
+        """Another candidate may have won the term (J-09)."""
         c = CoreCluster(3)
         c.ask(1, 2, vote(1))
         self.assertTrue(c.ask(1, 3, AppendRequest(1, 0, 0, CONFIG, (), 0)).success)
         self.assertEqual((c[1].core.leader_id, c[1].core.voted_for), (3, 2))
 
-    def test_h04_a_candidate_that_hears_the_leader_of_its_term_follows_it(self) -> None:
-        """H-04: it keeps its vote, and what it was about to ask is not sent any more."""
+    def test_candidate_follows_the_leader_of_its_term(self) -> None:
+        """It keeps its vote, and drops the vote requests that it has not sent yet (H-04)."""
         c = CoreCluster(3, enable_prevote=False)
         c[1].hold_disk = True
         c[1].input("campaign")
@@ -186,8 +186,8 @@ class VoteTests(TestCase):
         self.assertEqual(c.sent(VoteRequest), [])
         self.assertEqual(c[1].role, Role.FOLLOWER)
 
-    def test_h05_two_leaders_in_one_term_stop_the_node(self) -> None:
-        """H-05: neither a leader nor a follower steps over a second leader of its term in silence."""
+    def test_second_leader_in_one_term_stops_the_node(self) -> None:
+        """Neither a leader nor a follower may ignore this violation of election safety (H-05)."""
         for message in (HeartbeatRequest(1, 0, 1), AppendRequest(1, 0, 0, CONFIG, (), 0)):
             c = CoreCluster(3, leader=1)
             with self.assertRaisesRegex(InvariantBroken, "term 1"):
@@ -196,8 +196,8 @@ class VoteTests(TestCase):
                 c.ask(3, 2, message)
             self.assertIsNone(c[3].core.next_wake)
 
-    def test_j02_purging_the_log_keeps_term_and_vote(self) -> None:
-        """J-02: after a snapshot, a purge and a restart there is still no second vote in the term."""
+    def test_purging_the_log_keeps_term_and_vote(self) -> None:
+        """After a snapshot, a purge and a restart, the node still refuses a second vote in the term (J-02)."""
         c = CoreCluster(3, max_in_snapshot_log_to_keep=0)
         c.elect(1).write(b"a", seconds=0.5)
         c[3].snapshot()
@@ -206,8 +206,8 @@ class VoteTests(TestCase):
         self.assertEqual(c[3].core.voted_for, 1)
         self.assertFalse(c.ask(3, 2, vote(1, LogId(1, 9))).granted)
 
-    def test_j01_all_nodes_restart_at_once(self) -> None:
-        """J-01: over many restarts of everybody no term has two leaders (checked after every step); votes stay."""
+    def test_terms_and_votes_survive_restarts_of_all_nodes(self) -> None:
+        """The cluster also checks after every step that no term has two leaders (J-01)."""
         c = CoreCluster(3)
         for _ in range(20):
             c.advance(2.0)

@@ -1,4 +1,4 @@
-"""What is under way to a peer, and what comes back (§5.3): H-23, H-26, H-29, H-32, J-25, J-26, J-33, J-34."""
+"""Limits on messages in flight, and the handling of replies (§5.3, H-23, H-26, H-29, H-32, J-25, J-26, J-33, J-34)."""
 
 from __future__ import annotations
 
@@ -22,34 +22,35 @@ from zlayer_consensus.raft import (
 
 
 class WindowTests(TestCase):
-    """H-32: what is under way to one peer is bounded."""
+    """The appends in flight to one peer are bounded (H-32)."""
 
-    def under_way(self, c: CoreCluster, peer: int = 3) -> list[AppendRequest]:
+    def in_flight(self, c: CoreCluster, peer: int = 3) -> list[AppendRequest]:
         return [envelope.message for envelope in c.sent(AppendRequest, target=peer)]
 
-    def test_h32_messages_and_entries_are_bounded(self) -> None:
+    def test_appends_in_flight_and_entries_per_append_are_bounded(self) -> None:
+        """The remaining entries are sent as replies arrive (H-32)."""
         c = CoreCluster(3, _max_inflight_appends=4, max_payload_entries=10, leader=1)
         for _ in range(100):
             c[1].propose(*numbers(10))
-        self.assertEqual([len(message.entries) for message in self.under_way(c)], [10, 10, 10, 10])
+        self.assertEqual([len(message.entries) for message in self.in_flight(c)], [10, 10, 10, 10])
         c.advance(1.0)
         self.assertEqual(len(c[3].commands), 1000)
 
-    def test_wan_profile_has_four_times_as_many_in_flight(self) -> None:
+    def test_wan_profile_allows_four_times_as_many_appends_in_flight(self) -> None:
         c = CoreCluster(3, _max_inflight_appends=4, profile="wan", leader=1)
         for _ in range(100):
             c[1].propose(*numbers(1))
-        self.assertEqual(len(self.under_way(c)), 16)
+        self.assertEqual(len(self.in_flight(c)), 16)
 
-    def test_h32_bytes_are_bounded(self) -> None:
-        """H-32: by the window, and in each message; an entry above the bound travels alone."""
+    def test_bytes_in_flight_and_bytes_per_append_are_bounded(self) -> None:
+        """An entry that exceeds the limit is sent in an append of its own (H-32)."""
         c = CoreCluster(3, _max_payload_bytes=1000, max_inflight_bytes=3000, leader=1)
         for _ in range(40):
             c[1].propose(bytes(300))
         c[1].propose(bytes(5000))
         c[1].propose(bytes(300))
         sizes = []
-        while messages := self.under_way(c):
+        while messages := self.in_flight(c):
             flying = [sum(len(entry.raw) for entry in message.entries) for message in messages]
             self.assertLess(sum(flying), 3000 + max(flying))
             sizes.append(flying[0])
@@ -61,8 +62,8 @@ class WindowTests(TestCase):
         self.assertIn(5000, [size - size % 1000 for size in sizes])
         self.assertEqual(len(c[3].log), 42)
 
-    def test_a_probe_is_alone(self) -> None:
-        """Until the logs are known to match, one append is under way."""
+    def test_only_one_append_is_in_flight_while_probing(self) -> None:
+        """The leader does not pipeline appends until the logs are known to match."""
         c = CoreCluster(3, logs={1: [1, 1], 2: [1, 1], 3: []}, terms={3: 1})
         c[1].input("campaign")
         while c[1].role is not Role.LEADER:
@@ -70,11 +71,11 @@ class WindowTests(TestCase):
             c.deliver(c.wire[0])
         for number in numbers(10):
             c[1].propose(number)
-        self.assertEqual(len(self.under_way(c)), 1)
+        self.assertEqual(len(self.in_flight(c)), 1)
         self.assertEqual(c[1].core.progress()[3].state, "probe")
 
-    def test_j33_a_peer_that_never_answers_gets_little(self) -> None:
-        """J-33: at most a window and two heartbeats are under way to a hung peer, and the others are served."""
+    def test_messages_to_a_hung_peer_are_bounded(self) -> None:
+        """At most one window of appends and two heartbeats are in flight, and the other peers are still served (J-33)."""
         c = CoreCluster(3, leader=1)
         for number in numbers(100):
             c[1].propose(number)
@@ -85,12 +86,12 @@ class WindowTests(TestCase):
             c.sleep(0.05)
             c[1].input("tick")
         c[1].input("heartbeat")
-        self.assertEqual(len(self.under_way(c)), c.config.max_inflight_appends)
+        self.assertEqual(len(self.in_flight(c)), c.config.max_inflight_appends)
         self.assertLessEqual(len(c.sent(HeartbeatRequest, target=3)), 2)
         self.assertGreater(len(c[1].commands), 98)
 
-    def test_after_a_loss_nothing_is_sent_until_the_peer_answers(self) -> None:
-        """J-33: a peer that is down costs one failed append, then heartbeats only."""
+    def test_no_appends_are_sent_after_a_loss_until_the_peer_replies(self) -> None:
+        """A peer that is down costs one failed append, and then only heartbeats (J-33)."""
         c = CoreCluster(3, leader=1)
         c[3].crash()
         c[1].write(b"a")
@@ -106,8 +107,8 @@ class WindowTests(TestCase):
 
 
 class HeartbeatTests(TestCase):
-    def test_at_most_two_heartbeats_are_under_way(self) -> None:
-        """design, "The core": at most two per peer, however many intervals, commits and reads go by."""
+    def test_at_most_two_heartbeats_per_peer_are_in_flight(self) -> None:
+        """This holds however many intervals pass and however many reads arrive."""
         c = CoreCluster(3, leader=1)
         for number in range(30):
             c.sleep(0.05)
@@ -117,8 +118,8 @@ class HeartbeatTests(TestCase):
             for peer in (2, 3):
                 self.assertLessEqual(len(c.sent(HeartbeatRequest, target=peer)), 2)
 
-    def test_at_most_two_vote_requests_are_under_way(self) -> None:
-        """design, "The core": a candidate does not pile up requests at a voter that hangs."""
+    def test_at_most_two_vote_requests_per_peer_are_in_flight(self) -> None:
+        """A candidate must not pile up requests at a voter that hangs."""
         c = CoreCluster(3)
         for _ in range(12):
             c.sleep(1.0)
@@ -130,8 +131,8 @@ class HeartbeatTests(TestCase):
                 c.drop(envelope)
                 c.time_out(VoteRequest, 1, envelope.target)
 
-    def test_j34_heartbeats_pass_a_full_window(self) -> None:
-        """J-34: with the append window full, a heartbeat still goes out and is answered."""
+    def test_heartbeat_is_sent_although_the_append_window_is_full(self) -> None:
+        """Heartbeats have slots of their own (J-34)."""
         c = CoreCluster(3, _max_inflight_appends=1, leader=1)
         c[1].propose(*numbers(10))
         c[1].propose(*numbers(10))
@@ -140,7 +141,7 @@ class HeartbeatTests(TestCase):
         self.assertEqual(len(c.sent(HeartbeatReply, source=3)), 1)
 
     def test_a_lost_heartbeat_frees_its_slot(self) -> None:
-        """After its timeout the next one goes out."""
+        """The next heartbeat is sent when the lost one times out."""
         c = CoreCluster(3, leader=1)
         c.isolate(3)
         c.advance(10.0)
@@ -148,8 +149,8 @@ class HeartbeatTests(TestCase):
         c.advance(1.0)
         self.assertLess(c.now - c[1].core.progress()[3].last_contact, 0.5)
 
-    def test_heartbeats_commit_no_more_than_the_peer_has(self) -> None:
-        """§5.3: the commit index in a heartbeat is one that this peer acknowledged."""
+    def test_commit_index_in_a_heartbeat_does_not_exceed_the_match_index(self) -> None:
+        """The peer may commit only entries that it has acknowledged (§5.3)."""
         c = CoreCluster(3, leader=1)
         c.cut({1, 2}, {3})
         c[1].write(*numbers(5))
@@ -159,7 +160,7 @@ class HeartbeatTests(TestCase):
 
 
 class ReplyTests(TestCase):
-    """Old, doubled and wrong replies (H-23, H-26, H-29, J-25, J-26)."""
+    """Late, duplicated and invalid replies (H-23, H-26, H-29, J-25, J-26)."""
 
     def leader_with_window(self) -> tuple[CoreCluster, Node]:
         c = CoreCluster(3, max_payload_entries=1)
@@ -170,8 +171,8 @@ class ReplyTests(TestCase):
         leader.input("propose", [NewEntry(number) for number in numbers(6)], 0)
         return c, leader
 
-    def test_h23_replies_in_any_order(self) -> None:
-        """H-23: match only grows, and ends at the last index."""
+    def test_match_index_never_decreases_when_replies_are_reordered(self) -> None:
+        """The replies arrive in reverse order, so the first one already has the last index (H-23)."""
         c, leader = self.leader_with_window()
         for envelope in c.sent(AppendRequest, target=3):
             c.deliver(envelope)
@@ -183,8 +184,8 @@ class ReplyTests(TestCase):
         self.assertEqual(seen, [leader.core.last.index] * len(seen))
         self.assertGreater(len(seen), 3)
 
-    def test_h23_a_rejection_after_a_success_is_ignored(self) -> None:
-        """H-23, J-26: a refusal that was overtaken by an acknowledgement moves nothing back."""
+    def test_rejection_that_arrives_after_a_success_is_ignored(self) -> None:
+        """It changes neither the match index nor the next index (H-23, J-26)."""
         c, leader = self.leader_with_window()
         request = c.sent(AppendRequest, target=3)[0].message
         c.settle()
@@ -197,8 +198,8 @@ class ReplyTests(TestCase):
             (after.match_index, after.next_index, after.alarmed), (before.match_index, before.next_index, False)
         )
 
-    def test_j25_replies_to_a_stream_that_was_given_up(self) -> None:
-        """J-25: an old acknowledgement still shows what the peer has; an old refusal shows nothing."""
+    def test_only_acknowledgements_count_from_an_abandoned_stream(self) -> None:
+        """An old acknowledgement still shows which entries the peer has, but an old refusal shows nothing (J-25)."""
         c, leader = self.leader_with_window()
         requests = c.sent(AppendRequest, target=3)
         c.drop(requests[0])
@@ -210,14 +211,14 @@ class ReplyTests(TestCase):
         probes = len(c.sent(AppendRequest, target=3))
         late = requests[2].message
         leader.input("response", 3, late, AppendReply(1, late.stream, late.seq, False, 0, LogId(0, 0), 0))
-        self.assertEqual(len(c.sent(AppendRequest, target=3)), probes, "the probe under way was given up")
+        self.assertEqual(len(c.sent(AppendRequest, target=3)), probes, "the probe in flight was abandoned")
         match = stream.prev.index + 1
         c.deliver(requests[1])
         leader.input("response", 3, stream, AppendReply(1, stream.stream, stream.seq, True, match, LogId(0, 0), match))
         self.assertEqual(leader.core.progress()[3].match_index, match)
 
-    def test_h23_replies_from_an_earlier_term_are_ignored(self) -> None:
-        """H-23: what was asked in term 1 says nothing to the leader of term 3, be it the same node."""
+    def test_replies_from_an_earlier_term_are_ignored(self) -> None:
+        """This holds even if the same node was the leader then (H-23)."""
         c, leader = self.leader_with_window()
         request = c.sent(AppendRequest, target=3)[0].message
         beat = HeartbeatRequest(1, 0, 999)
@@ -229,8 +230,8 @@ class ReplyTests(TestCase):
         leader.input("response", 3, beat, HeartbeatReply(1, 999, 0, 0))
         self.assertEqual(leader.core.progress()[3], before)
 
-    def test_h26_hints_are_clamped(self) -> None:
-        """H-26: whatever position a refusal names, the next index stays within (match, last + 1]."""
+    def test_next_index_stays_in_range_for_any_conflict_hint(self) -> None:
+        """Whatever position a refusal names, the next index stays within (match index, last index + 1] (H-26)."""
         for conflict in (
             LogId(0, 0),
             LogId(0, -9),
@@ -250,8 +251,11 @@ class ReplyTests(TestCase):
             c.advance(6.0)
             self.assertEqual(c[3].disk.written.entries, c[1].disk.written.entries)
 
-    def test_an_acknowledgement_of_what_was_never_sent_counts_for_nothing(self) -> None:
-        """Counting it could commit what nobody has; the fault is the peer's, so the leader goes on without it."""
+    def test_acknowledgement_of_unsent_entries_is_not_counted(self) -> None:
+        """Counting it could commit entries that no node has.
+
+        The peer is at fault, so the leader continues without it.
+        """
         c, leader = self.leader_with_window()
         request = c.sent(AppendRequest, target=3)[0].message
         commit = leader.core.commit_index
@@ -260,16 +264,18 @@ class ReplyTests(TestCase):
         self.assertEqual(leader.core.commit_index, commit)
         self.assertEqual(leader.core.role, Role.LEADER)
 
-    def test_replies_of_another_kind_count_as_none(self) -> None:
-        """A wrong reply type frees the slot, as a lost reply does."""
+    def test_reply_of_the_wrong_type_is_treated_as_lost(self) -> None:
         c, leader = self.leader_with_window()
         request = c.sent(AppendRequest, target=3)[0].message
         leader.input("response", 3, request, HeartbeatReply(1, 1, 0, 0))
         self.assertEqual(leader.core.progress()[3].state, "probe")
 
 
-class AmnesiaTests(TestCase):
-    """H-29: a voter that came back with less than it had acknowledged. Its identity stops it first; this is the net."""
+class DataLossTests(TestCase):
+    """A voter comes back with fewer entries than it had acknowledged.
+
+    The check of its identity normally stops it first, so this is a second line of defense (H-29).
+    """
 
     def wiped(self) -> CoreCluster:
         c = CoreCluster(3)
@@ -280,26 +286,29 @@ class AmnesiaTests(TestCase):
         c[3].start()
         return c
 
-    def test_h29_it_is_reported_and_counted_for_nothing(self) -> None:
+    def test_voter_that_lost_its_log_is_reported_and_not_counted(self) -> None:
+        """It still receives entries, but counts towards neither commits nor reads (H-29)."""
         c = self.wiped()
         c.advance(0.5)
         (alarm,) = c[1].alarms
         self.assertEqual((alarm.peer, alarm.match_index, alarm.last_index), (3, 7, 0))
         self.assertTrue(c[1].core.progress()[3].alarmed)
-        self.assertEqual([each.core.distrusted for each in (c[1], c[2], c[3])], [False, False, True], "it is told")
+        self.assertEqual(
+            [each.core.distrusted for each in (c[1], c[2], c[3])], [False, False, True], "node 3 is notified"
+        )
         c[2].crash()
         commit = c[1].core.commit_index
         c[1].propose(b"x")
         c[1].input("read", "r")
         c.advance(1.0)
         self.assertEqual((c[1].core.commit_index, c[1].reads), (commit, {}))
-        self.assertEqual(c[3].commands[:5], numbers(5), "it is replicated to all the same")
+        self.assertEqual(c[3].commands[:5], numbers(5), "node 3 still gets entries")
         c.advance(2.5)
         self.assertNotEqual(c[1].role, Role.LEADER)
         self.assertIn("r", c[1].refused)
 
-    def test_h29_its_refusals_do_not_make_the_leader_spin(self) -> None:
-        """H-29: until a heartbeat shows what is wrong, an append refused at a known match is not repeated at once."""
+    def test_leader_does_not_retry_in_a_loop_when_a_wiped_voter_refuses(self) -> None:
+        """An append that is refused at a known match index is not repeated until a heartbeat shows the cause (H-29)."""
         c = self.wiped()
         c[1].propose(b"a")
         c.deliver(*c.sent(AppendRequest, target=3))
@@ -312,8 +321,8 @@ class AmnesiaTests(TestCase):
         c.advance(0.5)
         self.assertEqual((len(c[1].alarms), c[3].commands), (1, [*numbers(5), b"a"]))
 
-    def test_j26_a_late_refusal_is_no_amnesia(self) -> None:
-        """J-26: only a heartbeat reply that was asked for after the acknowledgement can show it."""
+    def test_late_heartbeat_reply_is_not_mistaken_for_data_loss(self) -> None:
+        """Only the reply to a heartbeat that was sent after the acknowledgement can show a loss (J-26)."""
         c = CoreCluster(3)
         leader = c.elect(1)
         c.advance(0.1)
