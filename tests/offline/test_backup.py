@@ -1,4 +1,4 @@
-"""Backups: the file, the answer of a node that streams one, and the directories that are made of it."""
+"""Backups: the file format, the HTTP response that streams one, and restoring data directories from one."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class FileTests(SynchronousTestCase):
         backup.verify()
         return backup
 
-    def test_what_is_written_is_read(self) -> None:
+    def test_backup_file_round_trips(self) -> None:
         backup = self.read(self.data)
         self.assertEqual((b"c" * 16, "a name", "kv"), (backup.header.cluster_id, backup.header.cluster_name, "kv"))
         self.assertEqual((self.parts.manifest, len(self.data)), (backup.header.manifest, backup.size))
@@ -63,18 +63,17 @@ class FileTests(SynchronousTestCase):
             found[part] += data
         self.assertEqual(list(self.parts.parts), found)
 
-    def test_an_application_without_state(self) -> None:
-        """Even its snapshots have the session table, without which no node starts."""
+    def test_backup_needs_a_session_table_even_without_application_state(self) -> None:
+        """No node can start from a snapshot that has no session table."""
         self.read(Parts(b"".join(map(frame, SessionTable().snapshot()))).file())
         self.assertRaises(BackupDamage, self.read, Parts().file())
 
-    def test_a_header_with_countless_items_is_not_decoded(self) -> None:
+    def test_header_with_too_many_items_is_not_decoded(self) -> None:
         """An empty list takes one byte in the file, and 56 in memory."""
         error = self.assertRaises(BackupDamage, self.read, self.sealed(_cbor.dumps([[]] * 100_000)))
         self.assertRegex(str(error), r"more than \d+ items")
 
-    def test_every_damaged_byte_is_noticed(self) -> None:
-        """And every length that is not the whole."""
+    def test_any_damaged_byte_or_wrong_length_is_detected(self) -> None:
         for at in range(len(self.data)):
             damaged = bytearray(self.data)
             damaged[at] ^= 0x20
@@ -83,8 +82,8 @@ class FileTests(SynchronousTestCase):
             self.assertRaises(BackupDamage, self.read, self.data[:end])
         self.assertRaises(BackupDamage, self.read, self.data + b"x")
 
-    def test_a_part_that_is_not_the_manifests(self) -> None:
-        """Though the whole is intact: the snapshot was damaged before."""
+    def test_part_that_does_not_match_the_manifest_is_detected(self) -> None:
+        """The checksum of the file is correct, because the snapshot was damaged before the backup."""
         self.parts.parts = (frame(b"a" * 100), frame(b"x" * 10), frame(b"c" * 70))
         self.assertIn("part 1", str(self.assertRaises(BackupDamage, self.read, self.parts.file())))
 
@@ -92,7 +91,7 @@ class FileTests(SynchronousTestCase):
         seal = sha256(b"ZLBACKUP" + version.to_bytes(4, "little") + len(body).to_bytes(4, "little") + body).digest()
         return _HEAD.pack(b"ZLBACKUP", version, len(body), seal) + body
 
-    def test_intact_headers_that_are_none(self) -> None:
+    def test_invalid_header_with_a_correct_checksum_is_refused(self) -> None:
         self.assertIn("format 2", str(self.assertRaises(BackupDamage, self.read, self.sealed(b"", 2))))
         good: dict[str, Any] = {"cluster_id": b"c" * 16, "cluster_name": "n", "manifest": b""}
         good |= {"stale_of": None, "directory": None}
@@ -107,20 +106,20 @@ class RestoreTests(SynchronousTestCase):
         self.disk.mkdir("/new")
         self.disk.sync_dir("/")
         self.parts = real_snapshot()
-        # Ids of the old cluster may be used again: it is another cluster.
+        # The ids of the old cluster may be reused, because this is a new cluster.
         self.members = [InitialMember(n, f"new-{n}:7001", f"new-{n}:8001") for n in (2, 3, 9)]
         self.origin = encode_members("a name", self.members)
         self.opened: list[FileLogStore | FileStateMachine] = []
         self.addCleanup(self.close)
 
     def restore(self, disk: SimulatedFileSystem, seed: int = 0, out: str = "/new") -> bytes:
-        places = [
+        members = [
             NewMember(each.node_id, each.peer_address, each.client_address, each.name, f"{out}/node-{each.node_id}")
             for each in self.members
         ]
         backup = BackupFile(io.BytesIO(self.parts.file()))
         backup.verify()
-        return restore_backup(disk, RestorePlan([backup]), places, self.origin, NOW_MS, random.Random(seed).randbytes)
+        return restore_backup(disk, RestorePlan([backup]), members, self.origin, NOW_MS, random.Random(seed).randbytes)
 
     def start(self, disk: SimulatedFileSystem, node_id: int) -> tuple[Any, FileLogStore, FileStateMachine]:
         directory = f"/new/node-{node_id}"
@@ -162,12 +161,12 @@ class RestoreTests(SynchronousTestCase):
         self.assertEqual([memberships[0]] * 3, memberships)
         self.assertEqual((frozenset({2, 3, 9}), frozenset()), (memberships[0].voters, memberships[0].tombstones))
 
-    def test_another_time_is_another_cluster(self) -> None:
+    def test_each_restore_creates_a_new_cluster_id(self) -> None:
         other = SimulatedFileSystem()
         other.mkdir("/new")
         self.assertNotEqual(self.restore(self.disk), self.restore(other, seed=1))
 
-    def test_nothing_is_overwritten(self) -> None:
+    def test_restore_refuses_to_overwrite_an_existing_directory(self) -> None:
         for name in ("node-3", "node-9.tmp"):
             disk = SimulatedFileSystem()
             disk.mkdir("/new")
@@ -175,8 +174,8 @@ class RestoreTests(SynchronousTestCase):
             self.assertIn(name, str(self.assertRaises(StorageFailed, self.restore, disk)))
             self.assertEqual([name], disk.list("/new"))
 
-    def test_a_directory_that_has_its_name_is_whole(self) -> None:
-        """Whatever a power failure leaves: one that is not whole is called .tmp."""
+    def test_directory_with_its_final_name_is_complete_after_a_power_failure(self) -> None:
+        """An incomplete directory has the suffix ``.tmp``."""
         del self.members[2:]
         for what, left in power_failures(self.disk, lambda: self.restore(self.disk)):
             for each in self.members:
@@ -185,7 +184,7 @@ class RestoreTests(SynchronousTestCase):
             self.close()
 
     def test_an_interrupted_restore_leaves_nothing(self) -> None:
-        """A node would start with the first directory, and wait for members that were never made."""
+        """Otherwise a node could start from the first directory, and wait for members that were never created."""
         del self.members[2:]
         for failure in (KeyboardInterrupt(), StorageFailed("write", "/new", "the disk is broken")):
             for nth in itertools.count(1):
@@ -212,40 +211,40 @@ def fail_once(files: SimulatedFileSystem, nth: int, failure: BaseException) -> N
     files.before = before
 
 
-class AnswerTests(ApiTestCase):
-    """``GET /v1/backup`` of a node that does what the test says."""
+class ResponseTests(ApiTestCase):
+    """The response to ``GET /v1/backup``, from a fake node."""
 
     def setUp(self) -> None:
         super().setUp()
         self.parts = Parts(frame(b"a" * 600_000), frame(b"b" * 50))
         self.node.readers = [self.parts]
 
-    def test_a_backup(self) -> None:
-        answer = self.ask("GET", "/v1/backup")
+    def test_response_is_a_valid_backup_file(self) -> None:
+        response = self.ask("GET", "/v1/backup")
         self.assertEqual((200, "application/octet-stream", "70"), (
-            answer.status, answer.header("content-type"), answer.header("x-zlayer-index")
+            response.status, response.header("content-type"), response.header("x-zlayer-index")
         ))  # fmt: skip
-        backup = BackupFile(io.BytesIO(answer.body))
+        backup = BackupFile(io.BytesIO(response.body))
         backup.verify()
         self.assertEqual("fake", backup.header.cluster_name)
-        self.assertEqual((len(answer.body), self.parts.manifest), (backup.size, backup.header.manifest))
+        self.assertEqual((len(response.body), self.parts.manifest), (backup.size, backup.header.manifest))
         self.assertEqual(1, self.parts.closed)
         self.assertLessEqual(max(size for _, _, size in self.parts.reads), 256 << 10)
 
-    def test_options(self) -> None:
+    def test_query_options_are_validated_and_passed_to_the_node(self) -> None:
         self.ask("GET", "/v1/backup?timeout=7&forward=no")
         self.assertEqual(("backup", 7.0, False, True), self.node.calls[-1])
         self.expect_error(self.ask("GET", "/v1/backup?consistency=lease"), 400, "invalid_option")
         self.expect_error(self.ask("GET", "/v1/backup?force=yes"), 400, "unknown_option")
 
-    def test_one_without_a_leader_says_whose_state_it_is(self) -> None:
+    def test_stale_backup_records_which_node_it_came_from(self) -> None:
         for consistency, linearizable, stale_of in (("stale", False, self.node.node_id), ("linearizable", True, None)):
             self.node.readers = [self.parts]
             backup = BackupFile(io.BytesIO(self.ask("GET", f"/v1/backup?consistency={consistency}").body))
             self.assertEqual(("backup", None, None, linearizable), self.node.calls[-1])
             self.assertEqual(stale_of, backup.header.stale_of)
 
-    def test_what_fails_before_it_begins_is_an_error_like_any_other(self) -> None:
+    def test_failure_before_streaming_gives_an_ordinary_error_response(self) -> None:
         for failure, status, code in (
             (StorageFull("write", "/snap", "No space left on device"), 503, "storage_full"),
             (NodeStopped(), 503, "node_stopped"),
@@ -256,7 +255,7 @@ class AnswerTests(ApiTestCase):
         self.node.leader_id = 2
         self.expect_error(self.ask("GET", "/v1/backup?forward=no"), 421, NotLeader.code)
 
-    def test_one_at_a_time(self) -> None:
+    def test_second_concurrent_backup_is_refused(self) -> None:
         self.node.hold = True
         first = self.http.get("http://127.0.0.1/v1/backup")
         self.http.flush()
@@ -268,8 +267,8 @@ class AnswerTests(ApiTestCase):
         self.node.readers = [self.parts]
         self.assertEqual(200, self.ask("GET", "/v1/backup").status)
 
-    def test_a_damaged_part_breaks_it_off(self) -> None:
-        """The answer has begun, so the client learns by the connection that it is not whole."""
+    def test_damaged_part_aborts_the_response(self) -> None:
+        """The status has already been sent, so closing the connection is the only way to signal the error."""
         self.parts.failure = StorageCorrupt("snap/70-4/1", 0, "a chunk's checksum does not match")
         asked = self.http.get("http://127.0.0.1/v1/backup")
         self.http.flush()
@@ -281,7 +280,7 @@ class AnswerTests(ApiTestCase):
         self.node.readers = [self.parts]
         self.assertEqual(200, self.ask("GET", "/v1/backup").status)
 
-    def test_a_client_that_hangs_up_holds_nothing_back(self) -> None:
+    def test_client_disconnect_releases_the_snapshot(self) -> None:
         self.parts.held = []
         channel: Any = Site(self.resource).buildProtocol(None)
         channel.makeConnection(StringTransport())
@@ -294,7 +293,7 @@ class AnswerTests(ApiTestCase):
 
 
 class Buffer:
-    """A request whose connection takes bytes when the test says so."""
+    """A fake request whose connection is full after each write, until the test resumes the producer."""
 
     def __init__(self) -> None:
         self.channel: Any = self
@@ -337,7 +336,7 @@ class OutflowTests(SynchronousTestCase):
         self.successResultOf(self.write(b"3"))
         self.assertEqual([], self.clock.getDelayedCalls())
 
-    def test_a_client_that_takes_nothing_is_given_up(self) -> None:
+    def test_write_times_out_if_the_client_reads_nothing(self) -> None:
         self.successResultOf(self.write(b"1"))
         waiting = self.write(b"2")
         self.clock.advance(61)
@@ -346,15 +345,15 @@ class OutflowTests(SynchronousTestCase):
         self.outflow.close()
         self.assertIsNone(self.buffer.producer)
 
-    def test_after_the_connection_is_lost(self) -> None:
+    def test_closing_after_the_connection_is_lost_does_not_raise(self) -> None:
         self.buffer.channel = None
         self.outflow.close()
         self.outflow.stopProducing()
 
 
 class NodeBackupTests(NodeTestCase):
-    def test_it_has_everything_that_was_acknowledged_before(self) -> None:
-        """At a follower, too; and what comes later is not in it."""
+    def test_backup_contains_exactly_the_writes_acknowledged_before_it(self) -> None:
+        """This holds at the leader and at a follower."""
         for node in (self.lead, self.follower):
             self.cluster.result(self.lead.propose(["set", "key", node.node_id]))
             before = self.lead.metrics().commit_index
@@ -373,8 +372,8 @@ class NodeBackupTests(NodeTestCase):
             self.successResultOf(restore_snapshot(restored.machine, chunks))
             self.assertEqual(node.node_id, restored.machine.state["key"])
 
-    def test_without_a_leader_there_is_one_members_state(self) -> None:
-        """It has all that the member knows to be committed; one that asks for more than that gets none."""
+    def test_only_a_stale_backup_succeeds_without_a_leader(self) -> None:
+        """It contains everything that the member knows to be committed."""
         cluster = self.cluster
         cluster.result(self.lead.propose(["set", "key", 1]))
         for node in list(cluster.nodes.values()):
@@ -389,14 +388,13 @@ class NodeBackupTests(NodeTestCase):
         reader.close()
         cluster.error(uncommitted)
 
-    def test_a_member_that_has_nothing_yet_says_so(self) -> None:
-        """It waits for the others to begin the cluster, or to be added."""
+    def test_node_without_a_cluster_refuses_a_backup(self) -> None:
+        """The node is still waiting for the cluster to be bootstrapped, or to be added to it."""
         node = self.cluster.make(9)
         self.cluster.run(1.0)
         self.assertEqual("not_leader", self.cluster.error(node.backup(linearizable=False)).code)
 
-    def test_over_http(self) -> None:
-        """The real node behind the real resource."""
+    def test_real_node_serves_a_valid_backup_over_http(self) -> None:
         http: Any = StubTreq(client_resource(self.lead, self.lead.machine, self.cluster.clock))
         asked = http.get("http://127.0.0.1/v1/backup")
         body: Any = asked.addCallback(lambda response: response.content())

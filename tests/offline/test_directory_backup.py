@@ -29,7 +29,7 @@ def commands_of(backup: BackupFile) -> list[Entry]:
 
 
 class IntactDirectoryTests(SynchronousTestCase):
-    def test_without_a_snapshot_the_backup_has_the_whole_log(self) -> None:
+    def test_backup_without_a_snapshot_has_the_whole_log(self) -> None:
         backup = Directory(2, (1, 60), (3, 70), commit=65).backup()
         self.assertEqual(commands_of(backup), [*entries(2, 60), *entries(61, 70, 3)])
         self.assertEqual((backup.header.manifest, backup.header.snapshot.last), (None, NO_LOG))
@@ -53,7 +53,7 @@ class IntactDirectoryTests(SynchronousTestCase):
         self.assertEqual(commands_of(directory.backup()), [*entries(2, 20), *entries(21, 25, 2)])
 
     def test_entries_that_were_replaced_and_came_back_are_kept_once(self) -> None:
-        """Figure 8 of the Raft paper."""
+        """This is the situation in figure 8 of the Raft paper."""
         directory = Directory(1, (1, 10), (2, 15), commit=10)
         directory.append(11, 12, 3)
         directory.write(LogWrite(truncate_after=10, entries=entries(11, 13, 2), hard_state=HardState(4, 0, 10)))
@@ -68,7 +68,7 @@ class IntactDirectoryTests(SynchronousTestCase):
             self.assertEqual((backup.end.last, backup.commit_index), (LogId(2, 30), 30))
             self.assertEqual((summary_of(backup).damage, summary_of(backup).found_index), ((), 30))
 
-    def test_after_any_power_failure_the_backup_has_what_the_node_would_start_with(self) -> None:
+    def test_backup_after_a_power_failure_has_the_log_that_the_node_would_recover(self) -> None:
         """An unfinished record or seal is not damage."""
         directory = Directory(1, (1, 18), commit=10)
         large = tuple(entry(index, 2, b"x" * 900) for index in range(15, 22))
@@ -99,7 +99,7 @@ class IntactDirectoryTests(SynchronousTestCase):
             pass
         self.assertRaises(WrongIdentity, directory.backup)
 
-    def test_every_damaged_byte_of_the_backup_is_noticed(self) -> None:
+    def test_damage_to_any_byte_of_the_backup_is_detected(self) -> None:
         data = back_up_directory(Directory(1, (1, 3), commit=2).disk, DIRECTORY)
         for at in range(len(data)):
             self.assertRaises(BackupDamage, verified, data[:at] + bytes([data[at] ^ 0x20]) + data[at + 1 :])
@@ -117,7 +117,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
             self.assertEqual((summary.found_index, summary.found_commit_index, len(summary.damage)), (90, 80, 1))
 
     def test_damage_that_the_snapshot_covers_loses_nothing(self) -> None:
-        """Also if it is in the snapshot's last entry, and the next one is of a later term."""
+        """This holds even if the snapshot's last entry is damaged, and the next entry has a later term."""
         for index in (2, 30, 49, 50):
             directory = Directory(1, (1, 50), (2, 90), commit=85)
             directory.save_snapshot(LogId(1, 50))
@@ -126,14 +126,14 @@ class DamagedDirectoryTests(SynchronousTestCase):
             self.assertEqual((commands_of(backup), backup.commit_index), (list(entries(51, 90, 2)), 85))
             self.assertEqual(len(summary_of(backup).damage), 1)
 
-    def test_entries_that_intact_data_shows_as_replaced_do_not_come_back(self) -> None:
+    def test_replaced_entries_are_not_restored_when_their_replacement_is_damaged(self) -> None:
         for index, header, last in ((21, False, 20), (21, True, 21), (23, True, 22), (35, True, 20)):
             directory = Directory(1, (1, 40), commit=10)
             directory.append(21, 25, 2)
             directory.damage(index, header=header)
             self.assertEqual(directory.backup().end.last.index, last)
 
-    def test_commit_index_after_the_damage_does_not_count_for_the_kept_entries(self) -> None:
+    def test_commit_index_after_the_damage_is_ignored(self) -> None:
         """The damaged record has replaced entry 21, and the later commit index is about its replacement."""
         directory = Directory(1, (1, 40), commit=10)
         directory.append(21, 25, 2, commit=25)
@@ -144,8 +144,8 @@ class DamagedDirectoryTests(SynchronousTestCase):
     def test_damage_to_a_record_without_entries_loses_nothing(self) -> None:
         intact = Directory(1, (1, 10), (2, 60), commit=60)
         intact.append(61, 70, 2, commit=70)
-        places = [(path, each) for path in segments(intact.disk) for each in records(intact.disk, path)]
-        empty = [(path, each) for path, each in places if each.type == SEAL or (each.type == MARK and each.last > 10)]
+        located = [(path, each) for path in segments(intact.disk) for each in records(intact.disk, path)]
+        empty = [(path, each) for path, each in located if each.type == SEAL or (each.type == MARK and each.last > 10)]
         self.assertEqual({each.type for _, each in empty}, {SEAL, MARK})
         for path, record in empty[:-1]:  # the last one looks like an unfinished write
             disk = intact.disk.crash("all")
@@ -174,7 +174,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
         backup = directory.backup()
         self.assertEqual((backup.end.last.index, summary_of(backup).found_index), (record.first - 1, 60))
 
-    def test_older_snapshot_stands_in_for_a_damaged_one(self) -> None:
+    def test_older_snapshot_is_used_if_the_newest_is_damaged(self) -> None:
         for file, purged, last in (("0", 30, 90), ("manifest", 30, 90), ("0", 80, 30)):
             directory = Directory(1, (1, 90), commit=85)
             for index in (30, 80):
@@ -214,7 +214,7 @@ class DamagedDirectoryTests(SynchronousTestCase):
             directory.disk.corrupt(path, 30, b"\xee")
         self.assertRaises(StorageCorrupt, directory.backup)
 
-    def test_segments_stand_in_for_a_damaged_identity(self) -> None:
+    def test_segment_headers_identify_the_node_if_the_identity_file_is_damaged(self) -> None:
         """The first segment is older than the cluster, and does not have its id."""
         for last, cluster in ((60, CLUSTER), (5, UNKNOWN_CLUSTER)):
             directory = Directory(3, (1, last))
@@ -233,18 +233,19 @@ class DamagedDirectoryTests(SynchronousTestCase):
         self.assertEqual(commands_of(backup), list(entries(2, last)))
         self.assertTrue(summary_of(backup).damage)
 
-    def test_directory_with_no_intact_start_is_refused(self) -> None:
+    def test_directory_without_a_snapshot_or_an_intact_first_entry_is_refused(self) -> None:
         directory = Directory(1, (1, 20))
         directory.damage(1)
         self.assertIn("nor the start of the log", str(self.assertRaises(StorageCorrupt, directory.backup)))
 
-    def test_damage_between_the_two_passes_fails_the_backup(self) -> None:
+    def test_damage_between_scanning_and_copying_fails_the_backup(self) -> None:
         directory = Directory(1, (1, 20))
         backup = DirectoryBackup(directory.disk, DIRECTORY)
         directory.damage(10)
         self.assertRaises(StorageFailed, list, backup.contents(""))
 
-    def test_whatever_sector_is_lost_the_backup_has_a_former_log_and_only_true_commits(self) -> None:
+    def test_backup_after_any_lost_sector_has_a_valid_log_and_commit_index(self) -> None:
+        """The log is a prefix of one that the node once had, and no entry is wrongly marked as committed."""
         directory = Directory(1, (1, 20), commit=8)
         directory.append(12, 25, 2, commit=14)
         directory.append(17, 30, 4, commit=28)

@@ -52,7 +52,7 @@ class ChoiceTests(SynchronousTestCase):
         self.assertEqual(chosen(one, Directory(2, (1, 19), commit=19)), 1)
 
     def test_log_that_lacks_a_committed_entry_is_not_chosen(self) -> None:
-        """Figure 8: a later term can be that of a leader whom no majority has followed (H-20)."""
+        """As in figure 8 of the Raft paper, a later term may belong to a leader that never had a majority (H-20)."""
         later = Directory(2, (1, 10), (3, 20), commit=10)
         self.assertEqual(chosen(Directory(1, (1, 10), (2, 15), commit=11), later), 1)
         self.assertEqual(chosen(Directory(1, (1, 10), (2, 15), commit=10), later), 2)
@@ -62,13 +62,13 @@ class ChoiceTests(SynchronousTestCase):
         knows.save_snapshot(LogId(2, 12))
         self.assertEqual(chosen(knows, Directory(2, (1, 10), (3, 20), commit=10)), 1)
 
-    def test_damaged_survivor_is_chosen_if_it_still_has_the_most(self) -> None:
+    def test_damaged_survivor_is_chosen_if_it_still_has_the_longest_log(self) -> None:
         damaged = Directory(1, (1, 30), commit=30)
         damaged.damage(21)
         self.assertEqual(chosen(damaged, Directory(2, (1, 15), commit=15)), 1)
         self.assertEqual(chosen(damaged, Directory(2, (1, 25), commit=15)), 2)
 
-    def test_backup_of_a_running_cluster_competes_with_the_survivors(self) -> None:
+    def test_online_backup_is_chosen_only_if_it_is_ahead_of_the_survivors(self) -> None:
         online = verified(real_snapshot().file())
         behind, ahead = Directory(1, (4, 60)).backup(), Directory(1, (4, 75)).backup()
         self.assertIs(RestorePlan([behind, online]).chosen, online)
@@ -94,7 +94,7 @@ class ChoiceTests(SynchronousTestCase):
     def test_intact_majority_is_reported(self) -> None:
         self.assertEqual(plan_for(*(Directory(n, (1, 5)) for n in (1, 2, 4))).intact_majority, [1, 2, 4])
 
-    def test_only_different_intact_members_with_terms_left_count_as_a_majority(self) -> None:
+    def test_majority_counts_only_distinct_intact_members_below_the_maximum_term(self) -> None:
         pair = Directory(1, (1, 5)), Directory(2, (1, 5))
         damaged, without_terms = Directory(3, (1, 5)), Directory(3, (1, 5))
         damaged.damage(3)
@@ -105,8 +105,8 @@ class ChoiceTests(SynchronousTestCase):
 
 class NewLogTests(SynchronousTestCase):
     def restore(self, plan: RestorePlan, disk: SimulatedFileSystem, *others: str) -> None:
-        places = enumerate([DIRECTORY, *others], 7)
-        members = [NewMember(n, f"new-{n}:7001", f"new-{n}:8001", f"node-{n}", path) for n, path in places]
+        paths = enumerate([DIRECTORY, *others], 7)
+        members = [NewMember(n, f"new-{n}:7001", f"new-{n}:8001", f"node-{n}", path) for n, path in paths]
         restore_backup(disk, plan, members, b"", NOW_MS, random.Random(0).randbytes)
 
     def restored(self, *directories: Directory) -> tuple[HardState, list[Entry]]:
@@ -115,14 +115,14 @@ class NewLogTests(SynchronousTestCase):
         with log_on(disk.crash("none"), node_id=7) as (log, start):
             return start.hard_state, content(log, start)
 
-    def test_entries_are_kept_and_committed_and_the_note_is_last(self) -> None:
-        """Its term is above that of every entry in any backup, and it continues the cluster time."""
+    def test_restored_log_keeps_the_entries_and_ends_with_a_new_cluster_marker(self) -> None:
+        """The marker has a higher term than any entry in any backup, and it continues the cluster time."""
         other = Directory(2, (1, 10))
         other.write(LogWrite(entries=(Entry.make(11, 3, EntryKind.NOOP, elapsed_ms=1 << 40),)))
-        state, (_, *kept, note) = self.restored(Directory(1, (1, 20), commit=15), other)
+        state, (_, *kept, marker) = self.restored(Directory(1, (1, 20), commit=15), other)
         self.assertEqual((kept, state), (list(entries(2, 20)), HardState(4, 0, 21)))
-        self.assertEqual((note.id, note.time_ms, note.elapsed_ms), (LogId(4, 21), NOW_MS, 20))
-        self.assertTrue(note.payload.startswith(NEW_CLUSTER))
+        self.assertEqual((marker.id, marker.time_ms, marker.elapsed_ms), (LogId(4, 21), NOW_MS, 20))
+        self.assertTrue(marker.payload.startswith(NEW_CLUSTER))
 
     def test_log_of_several_megabytes_is_kept(self) -> None:
         directory = Directory(1)
@@ -145,7 +145,7 @@ class NewLogTests(SynchronousTestCase):
         for each in found:
             self.assertEqual(each, Membership.initial([found[0].members[7]], each.levels, each.schema))
 
-    def test_terms_that_no_entry_has_are_free_again(self) -> None:
+    def test_term_is_reset_to_just_above_the_term_of_the_last_entry(self) -> None:
         directory = Directory(1, (3, 5))
         directory.write(LogWrite(hard_state=HardState(MAX_TERM, 0, 5)))
         self.assertTrue(plan_for(directory).terms_used_up)
@@ -161,7 +161,7 @@ class NewLogTests(SynchronousTestCase):
         self.assertEqual(disk.list("/"), [])
 
     def test_after_a_power_failure_a_directory_with_its_final_name_is_complete(self) -> None:
-        """And once the first has its name, the others are complete, too."""
+        """Once the first directory has its final name, the others are complete too."""
         directory = Directory(1, (1, 12), commit=8)
         directory.save_snapshot(LogId(1, 5))
         disk, plan, complete = SimulatedFileSystem(), plan_for(directory), 0
@@ -221,7 +221,7 @@ class NewClusterTests(SynchronousTestCase):
         restore(self.cluster, backups, 1, 2, 3, time_ms=NOW_MS)
         self.assertEqual(self.keys(1, 2, 3), {"both", "one"})
 
-    def test_single_node_with_damage_keeps_the_writes_before_it(self) -> None:
+    def test_single_node_with_damage_keeps_the_writes_before_the_damage(self) -> None:
         node = self.cluster.begin(1)
         self.put("in the snapshot")
         self.cluster.result(node.trigger("snapshot"))
@@ -236,7 +236,7 @@ class NewClusterTests(SynchronousTestCase):
         restore_survivors(self.cluster, 1, time_ms=NOW_MS)
         self.assertEqual(self.keys(1), {"in the snapshot", "in the log"})
 
-    def test_id_that_a_kept_entry_had_removed_can_be_a_member_again(self) -> None:
+    def test_id_of_a_removed_member_can_be_reused_after_a_restore(self) -> None:
         leader = self.cluster.begin(1, 2, 3)
         removed = leader.node_id % 3 + 1
         self.put("before")
@@ -247,7 +247,7 @@ class NewClusterTests(SynchronousTestCase):
         restore(self.cluster, back_up_directory(self.cluster.disks[leader.node_id]), removed, 9, time_ms=NOW_MS)
         self.assertEqual(self.keys(removed, 9), {"before", "after"})
 
-    def test_entries_are_applied_at_the_version_that_they_had(self) -> None:
+    def test_entries_are_applied_at_their_original_application_version(self) -> None:
         self.cluster.begin(1)
         self.put("old")
         self.cluster.power_failure(1)
@@ -271,7 +271,7 @@ class NewClusterTests(SynchronousTestCase):
         self.cluster.result(self.cluster.leader().propose(["set", "a", 1], session=session, sequence=1))
         self.assertEqual(self.state(node), {"a": 1, "versions": [1]})
 
-    def test_cluster_whose_entries_have_used_up_the_terms_elects_leaders_again(self) -> None:
+    def test_restored_cluster_elects_leaders_after_the_terms_were_exhausted(self) -> None:
         self.cluster.begin(1)
         self.put("low term")
         self.cluster.power_failure(1)

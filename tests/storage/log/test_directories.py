@@ -19,8 +19,8 @@ from zlayer_consensus.testing import SimulatedFileSystem
 
 
 class UnusableDirectoryTests(SynchronousTestCase):
-    def test_a_directory_of_somebody_else(self) -> None:
-        """S-20: refused, and both users are named."""
+    def test_directory_owned_by_another_user_is_refused(self) -> None:
+        """The error names both users, and nothing is written (S-20)."""
         directory = os.path.abspath(self.mktemp())
         os.mkdir(directory, 0o700)
         me = os.geteuid()
@@ -31,8 +31,8 @@ class UnusableDirectoryTests(SynchronousTestCase):
         self.assertIn(f"belongs to user {me}, not to {me + 1}", str(error))
         self.assertEqual(os.listdir(directory), [])
 
-    def test_a_directory_that_cannot_be_written(self) -> None:
-        """S-20: path and cause are named, whether the log is new or was used before."""
+    def test_read_only_directory_fails_to_open_with_path_and_cause(self) -> None:
+        """This holds for a new log and for an existing one (S-20)."""
         cause = os.strerror(errno.EROFS)
         for used in (False, True):
             disk = SimulatedFileSystem()
@@ -53,9 +53,9 @@ class UnusableDirectoryTests(SynchronousTestCase):
             self.assertEqual(opened(disk)[1].last.index, 5 if used else 0)
 
 
-class TimesOfFilesTests(SynchronousTestCase):
-    def test_the_times_of_files_say_nothing(self) -> None:
-        """S-22: with the newest file the oldest by its time, or from the future, the log is what it was."""
+class FileTimeTests(SynchronousTestCase):
+    def test_recovery_ignores_modification_times(self) -> None:
+        """The log is the same if the newest file looks oldest, or if the times are in the future (S-22)."""
         directory = os.path.abspath(self.mktemp())
 
         def made() -> FileLogStore:
@@ -84,10 +84,8 @@ class TimesOfFilesTests(SynchronousTestCase):
 
 
 class SyncedFilesTests(SynchronousTestCase):
-    def test_what_is_synced_is_what_was_written(self) -> None:
-        """J-99, J-96: at a change of segments the operating system syncs the new file, the directory that has its name,
-        and the old file with its seal, before the first record of the new one.
-        """
+    def test_segment_rotation_syncs_files_and_directory_in_order(self) -> None:
+        """The new file, its directory and the sealed old file are synced before the first new record (J-99, J-96)."""
         directory = os.path.realpath(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, directory)
         log = FileLogStore(directory, 1, executor=InlineExecutor(), segment_bytes=16 << 10, reserve_bytes=16 << 10)

@@ -22,13 +22,13 @@ RESERVE = 64 << 10
 
 
 def segment_files(disk: SimulatedFileSystem) -> list[str]:
-    """Lists the files of segments, also of those to come."""
+    """List the segment files, including the preallocated ones."""
     return [name for name in disk.list(WAL) if name != "reserve"]
 
 
 class SmallFileSystemTests(SynchronousTestCase):
-    def test_segments_and_reserve_take_a_small_part_of_it(self) -> None:
-        """S-10: with their usual sizes an empty log would have half of it."""
+    def test_segments_and_reserve_are_smaller_on_a_small_file_system(self) -> None:
+        """With the default sizes, an empty log would take up a large part of it (S-10)."""
         for volume, sizes in ((64 << 20, (2 << 20, 4 << 20)), (1 << 40, (4 << 20, 16 << 20))):
             disk = SimulatedFileSystem()
             disk.volume = volume
@@ -63,8 +63,8 @@ class FailingDiskTests(SynchronousTestCase):
         self.assertEqual({operation}, {error.operation for error in [*errors, later]})
         self.assertRaises(StorageFailed, result, self.log.read(1, 1, 1))
 
-    def test_a_failed_sync_is_final(self) -> None:
-        """S-12: nothing is retried, written or truncated after it; all that waits and all that comes fails."""
+    def test_failed_sync_stops_the_store(self) -> None:
+        """Nothing is retried, written or truncated afterwards. All pending and later operations fail (S-12)."""
         self.fail_two_groups("sync")
         self.assertEqual(["write", "sync"], [operation for operation, _ in self.disk.operations])
         closed = self.log.close()
@@ -72,21 +72,21 @@ class FailingDiskTests(SynchronousTestCase):
         result(closed)
         self.assertEqual(["write", "sync"], [operation for operation, _ in self.disk.operations])
 
-    def test_a_failed_write_is_final(self) -> None:
-        """S-12."""
+    def test_failed_write_stops_the_store(self) -> None:
+        """Nothing is written or synced afterwards (S-12)."""
         self.fail_two_groups("write")
         self.assertEqual(["write"], [operation for operation, _ in self.disk.operations])
 
-    def test_what_a_failed_sync_left_behind_is_written_again_when_it_counts(self) -> None:
-        """Hazards §3.1: the page cache shows it, and a new sync would not bring it to the disk."""
+    def test_recovery_rewrites_a_record_whose_sync_failed(self) -> None:
+        """The page cache still shows the record, but another sync would not write it to the disk (§3.1)."""
         self.fail_two_groups("sync")
         killed = self.disk.crash(process_only=True)
         _, start = opened(killed)
         self.assertEqual(4, start.last.index)
         self.assertEqual(4, opened(killed.crash("none"))[1].last.index)
 
-    def test_an_empty_record_that_a_failed_sync_left_behind_is_written_again(self) -> None:
-        """Hazards §3.1: what follows it would prove that it was durable, and it never was."""
+    def test_recovery_rewrites_an_empty_record_whose_sync_failed(self) -> None:
+        """Otherwise the next record would imply that it was durable, although it never was (§3.1)."""
         self.executor.release_all()
         self.disk.fail("sync")
         stopping = self.log.close()  # writes the empty record
@@ -97,8 +97,8 @@ class FailingDiskTests(SynchronousTestCase):
         result(log.write(LogWrite(entries=entries(4, 4))))
         self.assertEqual(4, opened(killed.crash("none"))[1].last.index)
 
-    def test_what_was_queued_behind_a_failure_does_not_reach_the_disk(self) -> None:
-        """S-12: a thread works on before anybody hears of the failure; the next record would leave a gap before it."""
+    def test_writes_queued_behind_a_failure_do_not_reach_the_disk(self) -> None:
+        """The I/O thread continues before the failure is reported, and its next record would leave a gap (S-12)."""
         clock, executor = Clock(), HeldExecutor()
         log = store(self.disk.crash("all"), executor=executor, reactor=clock)
         disk = cast(SimulatedFileSystem, log._writer._file_system)
@@ -125,8 +125,8 @@ class FailingDiskTests(SynchronousTestCase):
         _, found = opened(disk.crash(process_only=True))
         self.assertEqual(found.last.index, 4)
 
-    def test_a_failed_rotation_is_final(self) -> None:
-        """S-12: the rename or the directory's sync of a new segment."""
+    def test_failed_segment_rotation_stops_the_store_and_loses_nothing(self) -> None:
+        """Creating the segment, renaming it or syncing its directory fails (S-12)."""
         for operation in ("rename", "sync_dir", "create"):
             disk = self.make_disk()
             log, _ = opened(disk)
@@ -142,12 +142,12 @@ class FailingDiskTests(SynchronousTestCase):
 
 
 class RealFailingDiskTests(OnRealFiles, FailingDiskTests):
-    """S-12: the same on the real file system, with an operation of it failed."""
+    """The same tests on the real file system, with injected failures (S-12)."""
 
 
 class FullDiskTests(SynchronousTestCase):
     def fill(self, disk: SimulatedFileSystem, log: FileLogStore) -> int:
-        """Appends until the disk is full; returns the last index that was acknowledged."""
+        """Append until the disk is full, and return the last acknowledged index."""
         last = 0
         with self.assertRaises(StorageFull):
             while last < 10_000:
@@ -155,8 +155,8 @@ class FullDiskTests(SynchronousTestCase):
                 last += 10
         return last
 
-    def test_a_full_disk_without_reserve_fails_the_store_and_loses_nothing(self) -> None:
-        """S-10, S-11: the entry is not acknowledged, and the log opens again."""
+    def test_full_disk_without_a_reserve_stops_the_store_and_loses_nothing(self) -> None:
+        """The entry is not acknowledged, and the log can be opened again (S-10, S-11)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk)
         disk.remove(f"{WAL}/reserve")
@@ -166,8 +166,8 @@ class FullDiskTests(SynchronousTestCase):
         self.assertGreater(last, 30)
         self.assertEqual(last, opened(disk.crash("none"))[1].last.index)
 
-    def test_the_log_goes_on_on_its_reserve(self) -> None:
-        """S-10, S-11: so that what is under way can end, and votes, deletions and purges still get through."""
+    def test_log_continues_in_its_reserve_when_the_disk_is_full(self) -> None:
+        """Pending writes, votes, deletions and purges must still succeed (S-10, S-11)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)
         self.assertEqual((RESERVE, False), (disk.size(f"{WAL}/reserve"), log.full))
@@ -180,8 +180,8 @@ class FullDiskTests(SynchronousTestCase):
         again, start = opened(disk.crash("none"), reserve_bytes=RESERVE)
         self.assertEqual((HardState(99, 0, 0), 12, True), (start.hard_state, start.last.index, again.full))
 
-    def test_it_is_seen_before_the_reserve_is_needed(self) -> None:
-        """S-10: when there is no room for the segment that is prepared ahead."""
+    def test_full_disk_is_reported_before_the_reserve_is_used(self) -> None:
+        """The log notices when there is no space to preallocate the next segment (S-10)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)
         disk.capacity = disk.used()
@@ -192,8 +192,8 @@ class FullDiskTests(SynchronousTestCase):
         self.assertTrue(disk.exists(f"{WAL}/reserve"))
         self.assertEqual(1, len(segment_files(disk)))
 
-    def test_space_comes_back(self) -> None:
-        """S-10: it takes the reserve, and a segment beside it."""
+    def test_log_is_no_longer_full_when_reserve_and_one_segment_fit(self) -> None:
+        """The reserve is allocated again first (S-10)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)
         disk.capacity = disk.used()
@@ -201,21 +201,21 @@ class FullDiskTests(SynchronousTestCase):
         while disk.exists(f"{WAL}/reserve"):
             append(log, last + 1, last + 5)
             last += 5
-        for room, full in ((0, True), (RESERVE, True), (RESERVE + SMALL - 1, True), (RESERVE + SMALL, False)):
-            disk.capacity = disk.used() + room
+        for free, full in ((0, True), (RESERVE, True), (RESERVE + SMALL - 1, True), (RESERVE + SMALL, False)):
+            disk.capacity = disk.used() + free
             if disk.exists(f"{WAL}/reserve"):
                 disk.remove(f"{WAL}/reserve")
                 disk.capacity -= RESERVE
             space = result(log.space(0))
-            self.assertEqual((full, room - (RESERVE if room >= RESERVE else 0)), (log.full, space.free))
+            self.assertEqual((full, free - (RESERVE if free >= RESERVE else 0)), (log.full, space.free))
             self.assertEqual(full, space.free < space.needed)
         self.assertEqual(RESERVE, disk.size(f"{WAL}/reserve"))
         disk.capacity = None
         append(log, last + 1, last + 300)
         self.assertEqual(last + 300, opened(disk.crash("none"), reserve_bytes=RESERVE)[1].last.index)
 
-    def test_it_lives_on_what_is_purged(self) -> None:
-        """S-10: on a disk without a free byte, while it is purged; and a power loss at any operation is survived."""
+    def test_log_on_a_full_disk_keeps_working_if_it_is_purged(self) -> None:
+        """It reuses the purged space, and survives a power failure at any operation (S-10)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)
         append(log, 1, 10)
@@ -248,8 +248,8 @@ class FullDiskTests(SynchronousTestCase):
             result(again.purge(start.last))
             append(again, start.last.index + 1, start.last.index + 3)
 
-    def test_a_full_disk_can_be_opened(self) -> None:
-        """S-10: an opening needs no space."""
+    def test_log_can_be_opened_on_a_full_disk(self) -> None:
+        """Opening needs no free space (S-10)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)
         append(log, 1, 300)
@@ -263,8 +263,8 @@ class FullDiskTests(SynchronousTestCase):
             again, start = opened(crashed, reserve_bytes=RESERVE)
             self.assertEqual((300, True), (start.last.index, again.full))
 
-    def test_a_crash_on_the_way_to_the_reserve(self) -> None:
-        """S-10, S-24: at each operation, whatever of it reaches the disk."""
+    def test_crash_while_switching_to_the_reserve_loses_no_entry(self) -> None:
+        """The power fails at each operation, with any part of the unsynced data on disk (S-10, S-24)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)
         append(log, 1, 20)
@@ -289,8 +289,8 @@ class FullDiskTests(SynchronousTestCase):
                 self.assertEqual(capacity is not None, again.full)
                 result(again.close())
 
-    def test_rot_in_the_reserve_does_no_harm(self) -> None:
-        """S-02: it is zeros again before it is used."""
+    def test_damage_in_the_reserve_is_harmless(self) -> None:
+        """The reserve is zeroed before it is used (S-02)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, reserve_bytes=RESERVE)
         for offset in (100, 20_000, RESERVE - 1):
@@ -302,13 +302,13 @@ class FullDiskTests(SynchronousTestCase):
             last += 5
         self.assertEqual(last, opened(disk.crash("none"), reserve_bytes=RESERVE)[1].last.index)
 
-    def test_the_reserve_has_bounds(self) -> None:
+    def test_invalid_reserve_size_is_refused(self) -> None:
         for size in (0, 1000, (16 << 10) + 1, 1 << 31):
             error = self.assertRaises(ConfigError, store, SimulatedFileSystem(), reserve_bytes=size)
             self.assertEqual(("reserve_bytes", size), (error.field, error.value))
 
-    def test_no_idle_time_at_all(self) -> None:
-        """It would keep the event loop busy while a write is under way."""
+    def test_idle_time_of_zero_is_refused(self) -> None:
+        """It would keep the event loop busy while a write is in progress."""
         error = self.assertRaises(ConfigError, store, SimulatedFileSystem(), idle_seconds=0.0)
         self.assertEqual(("idle_seconds", 0.0), (error.field, error.value))
 
@@ -320,8 +320,8 @@ class IdleTests(SynchronousTestCase):
         self.log, _ = opened(self.disk, reactor=self.clock, idle_seconds=0.1, segment_bytes=1 << 20)
         self.disk.operations.clear()
 
-    def test_an_empty_record_follows_when_the_log_is_idle(self) -> None:
-        """Design, "Stores": it closes the window in which the last record could be taken for a torn one."""
+    def test_empty_record_is_written_when_the_log_is_idle(self) -> None:
+        """After it, damage to the last record can no longer be mistaken for a torn write."""
         append(self.log, 1, 5)
         self.disk.operations.clear()
         self.clock.advance(0.2)
@@ -330,8 +330,8 @@ class IdleTests(SynchronousTestCase):
         self.assertEqual(2, len(self.disk.operations))
         self.assertEqual([], self.clock.getDelayedCalls())
 
-    def test_on_a_full_disk_it_follows_later(self) -> None:
-        """Else one lost sector of the last record would pass for a torn write for as long as the disk is full."""
+    def test_empty_record_is_delayed_but_still_written_on_a_full_disk(self) -> None:
+        """Otherwise a lost sector of the last record would look like a torn write for as long as the disk is full."""
         result(self.log.space(1 << 62))
         self.assertTrue(self.log.full)
         append(self.log, 1, 5)
@@ -342,29 +342,29 @@ class IdleTests(SynchronousTestCase):
         self.assertEqual(["write", "sync"], [operation for operation, _ in self.disk.operations])
         self.assertEqual([], self.clock.getDelayedCalls())
 
-    def test_a_busy_log_is_not_idle(self) -> None:
+    def test_busy_log_writes_no_empty_records(self) -> None:
         for index in range(1, 20):
             append(self.log, index, index)
             self.clock.advance(0.09)
         self.assertEqual(19, self.disk.operations.count(("sync", f"{WAL}/{self.disk.list(WAL)[0]}")))
 
-    def test_a_clean_stop_writes_it_too(self) -> None:
+    def test_closing_the_log_writes_an_empty_record(self) -> None:
         append(self.log, 1, 5)
         self.disk.operations.clear()
         result(self.log.close())
         self.assertEqual(["write", "sync"], [operation for operation, _ in self.disk.operations][:2])
         self.assertEqual([], self.clock.getDelayedCalls())
 
-    def test_an_opening_leaves_a_closed_log_alone(self) -> None:
-        """Opening and stopping a log again and again does not fill it."""
+    def test_closing_an_unchanged_log_writes_nothing(self) -> None:
+        """Opening and closing a log repeatedly must not fill it."""
         append(self.log, 1, 5)
         result(self.log.close())
         with log_on(self.disk):
             self.disk.operations.clear()
         self.assertEqual([], self.disk.operations)
 
-    def test_a_slow_disk_is_reported(self) -> None:
-        """S-21: a write that took longer than a second."""
+    def test_slow_write_is_logged_with_its_duration(self) -> None:
+        """A write counts as slow if it takes more than a second (S-21)."""
         executor = HeldExecutor()
         log = store(self.disk.crash("all"), executor=executor, reactor=self.clock)
         start = log.open()
@@ -382,7 +382,7 @@ class IdleTests(SynchronousTestCase):
 
 
 class SegmentTests(SynchronousTestCase):
-    def test_sealed_segments_are_opened_by_header_and_seal_alone(self) -> None:
+    def test_opening_reads_only_header_and_seal_of_sealed_segments(self) -> None:
         disk = SimulatedFileSystem()
         with log_on(disk, segment_bytes=64 << 10) as (log, _):
             for first in range(1, 2000, 20):
@@ -395,8 +395,8 @@ class SegmentTests(SynchronousTestCase):
         for name in names[:-1]:
             self.assertLessEqual(disk.operations.count(("read", name)), 3)
 
-    def test_large_files_are_read_in_pieces(self) -> None:
-        """Also where an opening has to see that one is empty: when a crash came before the seal of the one before."""
+    def test_opening_reads_large_segments_in_chunks(self) -> None:
+        """This includes checking that a new segment is empty, after a crash before the previous one was sealed."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, segment_bytes=4 << 20)
         crashed: list[SimulatedFileSystem] = []
@@ -415,17 +415,17 @@ class SegmentTests(SynchronousTestCase):
         sizes: list[int] = []
         read = crashed[0].read
 
-        def noted(path: str, offset: int, size: int) -> bytes:
+        def recording_read(path: str, offset: int, size: int) -> bytes:
             sizes.append(size)
             return read(path, offset, size)
 
-        with mock.patch.object(crashed[0], "read", noted):
+        with mock.patch.object(crashed[0], "read", recording_read):
             self.assertEqual(last - 500, opened(crashed[0], segment_bytes=4 << 20)[1].last.index)
         self.assertGreater(sum(sizes), 8 << 20)
         self.assertLessEqual(max(sizes), 1 << 20)
 
-    def test_the_next_segment_is_prepared_before_it_is_needed(self) -> None:
-        """S-11: a rotation in the middle of a write zeroes no file."""
+    def test_next_segment_is_preallocated_before_it_is_needed(self) -> None:
+        """A rotation during a write then does not have to zero a file (S-11)."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk)
         index = 0
@@ -435,10 +435,10 @@ class SegmentTests(SynchronousTestCase):
         self.assertTrue(any(name.endswith(".tmp") for name in segment_files(disk)))
         self.assertEqual(index, opened(disk.crash("none"))[1].last.index)
 
-    def test_a_seal_always_has_room(self) -> None:
-        """However many terms, configurations and truncations a segment holds, its seal fits behind its records.
+    def test_seal_always_fits_into_its_segment(self) -> None:
+        """This holds however many terms, configurations and truncations the segment has.
 
-        Its size never changes while records are written, so that syncing data is enough.
+        The size of a segment never changes while records are written, so syncing its data is enough.
         """
         disk = SimulatedFileSystem()
         size = 64 << 10

@@ -26,10 +26,10 @@ def read(plain: Any, version: int = 1) -> Identity | None:
 
 
 class ContentTests(SynchronousTestCase):
-    def assert_refused(self, plain: Any, said: str, version: int = 1) -> None:
+    def assert_refused(self, plain: Any, expected: str, version: int = 1) -> None:
         error = self.assertRaises(StorageCorrupt, read, plain, version)
         self.assertEqual(error.path, "/identity")
-        self.assertIn(said, str(error))
+        self.assertIn(expected, str(error))
 
     def test_valid_content_is_read(self) -> None:
         self.assertEqual(read(GOOD), IDENTITY)

@@ -59,8 +59,8 @@ def decoded(record: bytes, salt: int = SALT, chain: int | None = CHAIN, position
     return check_record(header, record[: header.size], salt, chain)
 
 
-def joined(pieces: list[bytes]) -> bytes:
-    return b"".join(pieces)
+def joined(chunks: list[bytes]) -> bytes:
+    return b"".join(chunks)
 
 
 class RecordTests(SynchronousTestCase):
@@ -72,7 +72,7 @@ class RecordTests(SynchronousTestCase):
         made += [b"x" + bytes(3000) + b"y", bytes(600) + rng.randbytes(600), rng.randbytes(600) + bytes(600)]
         return made
 
-    def test_what_is_encoded_can_be_decoded(self) -> None:
+    def test_record_round_trips(self) -> None:
         for payload in self.payloads():
             record, chain = encoded(payload)
             self.assertEqual(payload, decoded(record))
@@ -81,16 +81,16 @@ class RecordTests(SynchronousTestCase):
             self.assertEqual(len(record), header.size)
             self.assertLessEqual(len(record), record_bound(len(payload)))
 
-    def test_no_sector_of_a_record_looks_unwritten(self) -> None:
-        """S-01: a sector of zeros in a record was never written, also when the payload is all zeros."""
+    def test_no_sector_of_a_record_is_all_zeros(self) -> None:
+        """A sector of zeros means that it was never written, so even a payload of zeros must not produce one (S-01)."""
         for payload in self.payloads():
             record, _ = encoded(payload)
             self.assertEqual(0, len(record) % SECTOR)
             for at in range(0, len(record), SECTOR):
                 self.assertTrue(any(record[at : at + SECTOR]), f"{len(payload)} bytes, sector at {at}")
 
-    def test_no_sector_is_one_flipped_bit_from_unwritten(self) -> None:
-        """S-02: else a flipped bit in the last record of a busy log would pass for a write that a crash cut short."""
+    def test_no_sector_becomes_all_zeros_by_one_flipped_bit(self) -> None:
+        """Otherwise a flipped bit in the last record would be mistaken for a torn write (S-02)."""
         single = [bytes(n) + bit + bytes(1200) for n in range(440, 1000, 7) for bit in (b"\x01", b"\x80")]
         sparse = [(bytes(gap) + b"\x04") * (3000 // gap) for gap in range(200, 600, 5)]
         for payload in [*self.payloads(), *single, *sparse]:
@@ -100,8 +100,8 @@ class RecordTests(SynchronousTestCase):
                 bits = int.from_bytes(record[at : at + SECTOR], "little").bit_count()
                 self.assertGreater(bits, 1, f"{len(payload)} bytes, sector at {at}")
 
-    def test_every_damaged_byte_is_noticed(self) -> None:
-        """S-02, S-03, S-04: header, length, payload and padding, each bit of each byte."""
+    def test_damage_to_any_byte_of_a_record_is_detected(self) -> None:
+        """Three different bits are flipped in each byte of the header, the payload and the padding (S-02, S-03, S-04)."""
         for payload in (b"", b"some payload", bytes(1200)):
             record, _ = encoded(payload)
             for at in range(len(record)):
@@ -110,22 +110,22 @@ class RecordTests(SynchronousTestCase):
                     damaged[at] ^= bit
                     self.assertRaises(BadRecord, decoded, bytes(damaged))
 
-    def test_a_record_elsewhere_is_noticed(self) -> None:
-        """S-05, S-06: a valid record at another offset, of another segment, or out of order."""
+    def test_misplaced_record_is_detected(self) -> None:
+        """The record is valid, but is at another offset, in another segment, or out of order (S-05, S-06)."""
         record, _ = encoded(b"payload")
         self.assertRaises(BadRecord, decoded, record, position=POSITION + SECTOR)
         self.assertRaises(BadRecord, decoded, record, salt=SALT + 1)
         self.assertRaises(BadRecord, decoded, record, chain=CHAIN + 1)
 
-    def test_the_chain_covers_empty_records(self) -> None:
+    def test_checksum_chain_includes_empty_records(self) -> None:
         _, first = encode_record(MARK, b"", 0, 1, 0, POSITION, SALT, CHAIN)
         _, second = encode_record(MARK, b"", 0, 1, 0, POSITION + SECTOR, SALT, first)
         self.assertEqual(3, len({CHAIN, first, second}))
 
-    def test_the_format_is_pinned(self) -> None:
-        """A new format changes the version, this test, and the example in docs/internals/storage-format.rst."""
-        batch, pieces = encode_batch([Entry.make(1, 1, EntryKind.COMMAND, b"hi", time_ms=1000, elapsed_ms=200)])
-        payload = joined([*pieces, encode_operation(SetState(HardState(1, 2, 0)))])
+    def test_encoded_record_matches_the_documented_example(self) -> None:
+        """A change of the format needs a new version, and changes to this test and to storage-format.rst."""
+        batch, chunks = encode_batch([Entry.make(1, 1, EntryKind.COMMAND, b"hi", time_ms=1000, elapsed_ms=200)])
+        payload = joined([*chunks, encode_operation(SetState(HardState(1, 2, 0)))])
         record, chain = encode_record(BATCH, payload, 1, batch.first, batch.last, 4096, 0xC0FFEE, 0)
         self.assertEqual(SECTOR, len(record))
         self.assertEqual(
@@ -153,25 +153,25 @@ class RecordTests(SynchronousTestCase):
 class OperationTests(SynchronousTestCase):
     def test_a_batch_describes_its_entries(self) -> None:
         mixed = (entry(5, 1), entry(6, 1, kind=EntryKind.CONFIG), entry(7, 3), entry(8, 3, b""), entry(9, 4))
-        batch, pieces = encode_batch(mixed)
+        batch, chunks = encode_batch(mixed)
         self.assertEqual(Batch(5, 9, ((5, 1), (7, 3), (9, 4)), (6,)), batch)
-        self.assertEqual([batch], decode_operations(joined(pieces)))
-        self.assertEqual(list(mixed), decode_entries(joined(pieces)))
+        self.assertEqual([batch], decode_operations(joined(chunks)))
+        self.assertEqual(list(mixed), decode_entries(joined(chunks)))
 
-    def test_operations_keep_their_order(self) -> None:
-        """Several writes of one group: each takes effect after the one before it."""
-        first, first_pieces = encode_batch(entries(1, 4))
-        second, second_pieces = encode_batch(entries(3, 5, term=2))
+    def test_operations_of_one_record_keep_their_order(self) -> None:
+        """Each write of a group takes effect after the previous one."""
+        first, first_chunks = encode_batch(entries(1, 4))
+        second, second_chunks = encode_batch(entries(3, 5, term=2))
         cut, state, reset, purge = Truncate(2), SetState(HardState(2, 1, 2)), Reset(LogId(3, 9)), Purge(LogId(3, 9))
-        third, third_pieces = encode_batch(entries(10, 11, term=3))
-        until_reset = joined([*first_pieces, encode_operation(cut), *second_pieces, encode_operation(state)])
-        payload = joined([until_reset, encode_operation(reset), encode_operation(purge), *third_pieces])
+        third, third_chunks = encode_batch(entries(10, 11, term=3))
+        until_reset = joined([*first_chunks, encode_operation(cut), *second_chunks, encode_operation(state)])
+        payload = joined([until_reset, encode_operation(reset), encode_operation(purge), *third_chunks])
         self.assertEqual([first, cut, second, state, reset, purge, third], decode_operations(payload))
         self.assertEqual(list(entries(10, 11, term=3)), decode_entries(payload))
         self.assertEqual([*entries(1, 2), *entries(3, 5, term=2)], decode_entries(until_reset))
 
-    def test_entries_that_contradict_themselves_are_not_encoded(self) -> None:
-        """What could not be recovered is never written."""
+    def test_inconsistent_entries_are_not_encoded(self) -> None:
+        """The store must never write a record that it could not recover."""
         one, two, three = entries(1, 3)
         for broken in (
             (one, three),
@@ -182,9 +182,9 @@ class OperationTests(SynchronousTestCase):
         ):
             self.assertRaises(ValueError, encode_batch, broken)
 
-    def test_payloads_that_break_the_grammar_are_refused(self) -> None:
-        _, pieces = encode_batch(entries(1, 3))
-        batch = joined(pieces)
+    def test_malformed_payloads_are_refused(self) -> None:
+        _, chunks = encode_batch(entries(1, 3))
+        batch = joined(chunks)
         gap = joined(encode_batch(entries(1, 1))[1])[:12] + entry(1).raw
         falling = entry(1, 2).raw + entry(2, 1).raw
         unknown = Entry(1, 1, 9, entry(1).raw[: ENTRY_OVERHEAD - 1] + b"\x09")
@@ -211,14 +211,14 @@ HEADER = SegmentHeader(
 
 
 class SegmentHeaderTests(SynchronousTestCase):
-    def test_what_is_encoded_can_be_decoded(self) -> None:
+    def test_segment_header_round_trips(self) -> None:
         for header in (HEADER, HEADER._replace(cluster_id=b"")):
             data = encode_header(header)
             self.assertEqual(SEGMENT_HEADER, len(data))
             self.assertEqual(header, decode_header(data))
 
-    def test_every_damaged_byte_is_noticed(self) -> None:
-        """S-02, S-18: the header holds term and vote."""
+    def test_damage_to_any_byte_of_a_segment_header_is_detected(self) -> None:
+        """The header holds the term and the vote (S-02, S-18)."""
         data = encode_header(HEADER)
         for at in range(len(data)):
             damaged = bytearray(data)
@@ -227,8 +227,8 @@ class SegmentHeaderTests(SynchronousTestCase):
         self.assertRaises(BadSegment, decode_header, data[:-1])
         self.assertRaises(BadSegment, decode_header, bytes(SEGMENT_HEADER))
 
-    def test_a_later_format_is_told_from_damage(self) -> None:
-        """S-25: an intact header of a later version."""
+    def test_newer_format_is_distinguished_from_damage(self) -> None:
+        """The header is intact, but has a later version (S-25)."""
         data = bytearray(encode_header(HEADER))
         data[8:10] = (2).to_bytes(2, "little")
         data[12:16] = bytes(4)
@@ -236,7 +236,7 @@ class SegmentHeaderTests(SynchronousTestCase):
         data[12:16] = check.to_bytes(4, "little")
         self.assertRaises(NewerFormat, decode_header, bytes(data))
 
-    def test_names_sort_as_the_segments_follow(self) -> None:
+    def test_segment_names_sort_in_sequence_order(self) -> None:
         names = [segment_name(seq, base) for seq, base in ((1, 1), (2, 900), (10, 100), (4096, 5))]
         self.assertEqual(names, sorted(names))
         self.assertEqual((10, 100), parse_name(names[2]))
@@ -247,7 +247,7 @@ class SegmentHeaderTests(SynchronousTestCase):
 class SealTests(SynchronousTestCase):
     SEAL = Seal(8, 90, 91, 120, 6, ((91, 4096), (100, 70000)), ((91, 5), (110, 6)), (95, 96))
 
-    def test_what_is_encoded_can_be_decoded(self) -> None:
+    def test_seal_round_trips(self) -> None:
         empty = Seal(8, 90, 91, 90, 6, (), (), ())
         for seal in (self.SEAL, empty):
             payload = encode_seal(seal)
@@ -255,8 +255,8 @@ class SealTests(SynchronousTestCase):
             size = record_bound(len(payload))
             self.assertEqual(size, seal_bound(len(seal.points), len(seal.terms), len(seal.configs)))
 
-    def test_a_seal_that_contradicts_itself_is_refused(self) -> None:
-        """J-100: a closed segment with the wrong count of entries."""
+    def test_inconsistent_seal_is_refused(self) -> None:
+        """The seal has the wrong count of entries, or the wrong length (J-100)."""
         payload = encode_seal(self.SEAL)
         wrong_count = payload[:8] + (29).to_bytes(8, "little") + payload[16:]
         for damaged in (wrong_count, payload[:-8], payload + bytes(8), payload[:30]):

@@ -1,4 +1,4 @@
-"""Opening the file log store: the table in docs/internals/storage-format.rst, and sweeps of damage."""
+"""Recovery of the file log store from crashes and damage, as specified in docs/internals/storage-format.rst."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from zlayer_consensus.testing import SimulatedFileSystem
 
 
 def files(disk: SimulatedFileSystem, path: str = DIRECTORY) -> dict[str, bytes]:
-    """Reads every file below a directory; LOCK says nothing."""
+    """Read every file below a directory, except ``LOCK``."""
     found = {}
     for name in disk.list(path):
         inside = f"{path}/{name}"
@@ -64,8 +64,8 @@ class DamageTestCase(SynchronousTestCase):
     def make_disk(self) -> SimulatedFileSystem:
         return SimulatedFileSystem()
 
-    def refuse(self, disk: SimulatedFileSystem) -> StorageCorrupt:
-        """Opens a damaged log; it must be refused, and stay as it is."""
+    def assert_refused(self, disk: SimulatedFileSystem) -> StorageCorrupt:
+        """Assert that opening a damaged log fails and changes no file, and return the error."""
         disk = copied(disk)
         before = files(disk)
         error: StorageCorrupt = self.assertRaises(StorageCorrupt, result, store(disk).open())
@@ -75,7 +75,7 @@ class DamageTestCase(SynchronousTestCase):
 
 
 class RecoveryTests(DamageTestCase):
-    """On a log of 60 entries in one segment; the last record is large, and no other follows it."""
+    """The log has 60 entries in one segment. Its last record is large, and no empty record follows it."""
 
     def setUp(self) -> None:
         self.disk = self.make_disk()
@@ -89,12 +89,14 @@ class RecoveryTests(DamageTestCase):
         self.last = self.records[-1]
 
     def clear(self, disk: SimulatedFileSystem, *sectors: int) -> None:
-        """Takes back sectors of the last record, as if they had never been written."""
+        """Zero sectors of the last record, as if they had never been written."""
         for sector in sectors:
             disk.corrupt(self.path, self.last.position + sector * SECTOR, bytes(SECTOR))
 
-    def test_a_torn_last_record_is_set_aside(self) -> None:
-        """S-01: with any of its sectors missing; what was there is kept, what is reported is durable."""
+    def test_torn_last_record_is_moved_to_quarantine(self) -> None:
+        """Whichever sectors are missing, the remains are kept, a warning is logged, and the log can be appended to
+        (S-01).
+        """
         count = self.last.size // SECTOR
         self.assertGreater(count, 3)
         for missing in ((0,), (1,), (count - 1,), (0, count - 1), (1, 2), tuple(range(1, count))):
@@ -116,18 +118,20 @@ class RecoveryTests(DamageTestCase):
             append(log, 51, 55, term=3)
             self.assertEqual(LogId(3, 55), opened(disk.crash("none"))[1].last)
 
-    def test_garbage_in_the_last_record_is_rot(self) -> None:
-        """S-02: every sector was written, so the record was complete once, and perhaps acknowledged."""
+    def test_garbage_in_the_last_record_is_reported_as_corruption(self) -> None:
+        """Every sector was written, so the record was once complete and may have been acknowledged (S-02)."""
         for offset in (3, 20, 50, 70, SECTOR + 5, self.last.size - 1, self.last.size - SECTOR):
             disk = copied(self.disk)
             disk.corrupt(self.path, self.last.position + offset, b"\xee")
-            error = self.refuse(disk)
-            # Without its header, nobody knows what it replaced; and here nothing is known as committed.
+            error = self.assert_refused(disk)
+            # Without its header, the record may have replaced any uncommitted entry, and none is known to be committed.
             first = 1 if offset < RECORD_HEADER else 51
             self.assertEqual((self.path, self.last.position, first), (error.path, error.offset, error.first_index))
 
-    def test_a_damaged_record_may_have_replaced_what_was_not_committed(self) -> None:
-        """S-05: it says itself where it begins, unless its header is damaged; then the last known commit does."""
+    def test_error_names_the_entries_that_a_damaged_record_may_have_replaced(self) -> None:
+        """The range starts at the record's first entry or, if its header is damaged, after the last known commit
+        (S-05).
+        """
         disk = SimulatedFileSystem()
         log, _ = opened(disk)
         append(log, 1, 10)
@@ -139,15 +143,15 @@ class RecoveryTests(DamageTestCase):
         for offset, first, last in ((4, 7, None), (RECORD_HEADER + 5, 8, 12)):
             copy = copied(disk)
             copy.corrupt(path, damaged.position + offset, b"\xee")
-            error = self.refuse(copy)
+            error = self.assert_refused(copy)
             self.assertEqual((first, last), (error.first_index, error.last_index))
         copy = copied(disk)
         copy.corrupt(path, damaged.position, bytes(damaged.size))
-        error = self.refuse(copy)
+        error = self.assert_refused(copy)
         self.assertEqual((7, 12), (error.first_index, error.last_index))
 
-    def test_a_bad_length_is_not_believed(self) -> None:
-        """S-03: the header has a checksum of its own, and nothing of such a length is asked for."""
+    def test_damaged_record_length_is_detected_before_it_is_used(self) -> None:
+        """The header has its own checksum, so the store never tries to read a garbage length (S-03)."""
         for record in (self.records[1], self.last):
             length = self.disk.read(self.path, record.position + 8, 4)
             flipped = [bytearray(length) for _ in range(32)]
@@ -162,61 +166,61 @@ class RecoveryTests(DamageTestCase):
                 self.assertEqual((self.path, record.position), (error.path, error.offset))
                 self.assertLessEqual(max(call.args[2] for call in read.call_args_list), 1 << 20)
 
-    def test_damage_before_a_valid_record_is_rot(self) -> None:
-        """S-02, S-04: also when it looks like a write that never happened."""
+    def test_damage_before_a_valid_record_is_reported_as_corruption(self) -> None:
+        """This holds even if the damage looks like a write that never happened (S-02, S-04)."""
         for record in self.records[:-1]:
             for sectors in ((0,), (1,), (0, 1, 2), tuple(range(record.size // SECTOR))):
                 disk = copied(self.disk)
                 for sector in sectors:
                     disk.corrupt(self.path, record.position + sector * SECTOR, bytes(SECTOR))
-                error = self.refuse(disk)
+                error = self.assert_refused(disk)
                 first = 1 if 0 in sectors else record.first
                 self.assertEqual((self.path, record.position, first), (error.path, error.offset, error.first_index))
 
-    def test_after_a_clean_stop_no_damage_passes_for_a_torn_write(self) -> None:
-        """Design, "Stores": the empty record at the end proves that the last one was durable."""
+    def test_lost_sector_after_a_clean_stop_is_not_taken_for_a_torn_write(self) -> None:
+        """The empty record at the end proves that the record before it was durable."""
         result(self.log.close())
         for sector in range(self.last.size // SECTOR):
             disk = copied(self.disk)
             self.clear(disk, sector)
-            self.refuse(disk)
+            self.assert_refused(disk)
 
-    def test_zeros_in_a_payload_do_not_pass_for_a_torn_write(self) -> None:
-        """Design, "Stores": a record full of zeros, and one flipped bit in it, in the last record of a busy log."""
+    def test_damage_in_a_payload_of_zeros_is_not_taken_for_a_torn_write(self) -> None:
+        """One bit is flipped in the last record of a busy log."""
         result(self.log.write(LogWrite(entries=(Entry.make(61, 2, 1, bytes(4000)),))))
         last = records(self.disk, self.path)[-1]
         for offset in (100, 1000, 3000, last.size - SECTOR):
             disk = copied(self.disk)
             disk.corrupt(self.path, last.position + offset, b"\x01")
-            self.refuse(disk)
+            self.assert_refused(disk)
 
-    def test_a_misdirected_record_is_rot(self) -> None:
-        """S-05: a valid record in another's place."""
+    def test_misdirected_record_is_reported_as_corruption(self) -> None:
+        """A valid record is written over another one, or after the end of the log (S-05)."""
         record = self.disk.read(self.path, self.records[1].position, self.records[1].size)
         disk = copied(self.disk)
         disk.corrupt(self.path, self.records[2].position, record)
-        self.refuse(disk)
+        self.assert_refused(disk)
         disk = copied(self.disk)
         disk.corrupt(self.path, self.last.position + self.last.size, record)
-        self.assertIn("offset", self.refuse(disk).reason)
+        self.assertIn("offset", self.assert_refused(disk).reason)
 
-    def test_a_file_of_another_size_is_refused(self) -> None:
-        """A segment has its full size from the start, so no crash shortens it."""
+    def test_truncated_segment_file_is_refused(self) -> None:
+        """A segment is preallocated at its full size, so no crash can shorten it."""
         disk = copied(self.disk)
         disk.truncate(self.path, self.last.position + 700)
-        self.refuse(disk)
+        self.assert_refused(disk)
         disk = copied(self.disk)
         disk.truncate(self.path, 0)
-        self.refuse(disk)
+        self.assert_refused(disk)
 
-    def test_a_damaged_segment_header_is_refused(self) -> None:
-        """S-18: it holds term and vote."""
+    def test_damaged_segment_header_is_refused(self) -> None:
+        """The header holds the term and the vote (S-18)."""
         disk = copied(self.disk)
         disk.corrupt(self.path, 130, b"\xee")
-        self.assertEqual((self.path, 0), (self.refuse(disk).path, self.refuse(disk).offset))
+        self.assertEqual((self.path, 0), (self.assert_refused(disk).path, self.assert_refused(disk).offset))
 
     def craft(self, payload: bytes, first: int, last: int, count: int) -> SimulatedFileSystem:
-        """Appends a well-formed record that no correct store writes."""
+        """Append a well-formed record that no correct store would write."""
         disk = copied(self.disk)
         salt = decode_header(disk.read(self.path, 0, SEGMENT_HEADER)).salt
         end = self.last.position + self.last.size
@@ -224,20 +228,20 @@ class RecoveryTests(DamageTestCase):
         disk.corrupt(self.path, end, record)
         return disk
 
-    def test_truncation_below_the_commit_is_refused_at_replay(self) -> None:
-        """H-25."""
-        error = self.refuse(self.craft(encode_operation(Truncate(49)), 50, 49, 0))
+    def test_truncation_of_committed_entries_is_refused_during_recovery(self) -> None:
+        """No correct store writes such a record (H-25)."""
+        error = self.assert_refused(self.craft(encode_operation(Truncate(49)), 50, 49, 0))
         self.assertIn("would remove committed entries", error.reason)
 
-    def test_a_gap_is_refused_at_replay(self) -> None:
-        """H-35, S-08: an entry that does not follow, one of an older term, and a record that miscounts (J-100)."""
+    def test_inconsistent_entries_are_refused_during_recovery(self) -> None:
+        """The cases are a gap in the indexes, a term that decreases, and a wrong count of entries (H-35, S-08, J-100)."""
         for made, count in ((entries(62, 63, term=2), 2), (entries(61, 62, term=1), 2), (entries(61, 62, term=2), 3)):
             payload = b"".join(encode_batch(made)[1])
-            self.refuse(self.craft(payload, made[0].index, made[-1].index, count))
+            self.assert_refused(self.craft(payload, made[0].index, made[-1].index, count))
 
 
 class SegmentFileTests(DamageTestCase):
-    """On a log of several segments."""
+    """The log has several segments."""
 
     def setUp(self) -> None:
         self.disk = self.make_disk()
@@ -248,35 +252,35 @@ class SegmentFileTests(DamageTestCase):
         self.paths = segments(self.disk)
         self.assertGreater(len(self.paths), 5)
 
-    def test_a_missing_tail_file_is_noticed(self) -> None:
-        """S-07: the seal of the segment before names it."""
+    def test_missing_last_segment_is_detected(self) -> None:
+        """The seal of the previous segment names it (S-07)."""
         disk = copied(self.disk)
         disk.remove(self.paths[-1])
         disk.sync_dir(WAL)
-        error = self.refuse(disk)
+        error = self.assert_refused(disk)
         self.assertEqual(self.paths[-2], error.path)
         self.assertIn("must follow", error.reason)
 
-    def test_a_missing_first_or_middle_segment_is_noticed(self) -> None:
-        """S-08: unless it was purged, the log is not whole."""
+    def test_missing_first_or_middle_segment_is_detected(self) -> None:
+        """Only a purge may remove a segment (S-08)."""
         for missing in (0, 2, len(self.paths) - 2):
             disk = copied(self.disk)
             disk.remove(self.paths[missing])
             disk.sync_dir(WAL)
-            error = self.refuse(disk)
+            error = self.assert_refused(disk)
             self.assertIn(f"segment {missing + 1}, which must come before, is missing", error.reason)
             self.assertEqual(1, error.first_index)
 
-    def test_a_log_without_segments_is_not_an_empty_one(self) -> None:
-        """S-18: the identity says that the log was begun."""
+    def test_log_without_segments_is_not_taken_for_an_empty_log(self) -> None:
+        """The identity file shows that the log was created (S-18)."""
         disk = copied(self.disk)
         for path in self.paths:
             disk.remove(path)
         disk.sync_dir(WAL)
-        self.assertIn("missing", self.refuse(disk).reason)
+        self.assertIn("missing", self.assert_refused(disk).reason)
 
-    def test_a_log_without_its_folder_is_not_an_empty_one(self) -> None:
-        """S-18: on a real file system, where the folder can go with everything in it."""
+    def test_missing_wal_directory_is_not_taken_for_an_empty_log(self) -> None:
+        """This runs on the real file system, where the whole directory can be deleted (S-18)."""
         directory = self.mktemp()
         first = FileLogStore(directory, 1, executor=InlineExecutor())
         self.successResultOf(first.open())
@@ -287,24 +291,27 @@ class SegmentFileTests(DamageTestCase):
         self.successResultOf(failed.close())
         self.assertIn("missing", error.reason)
 
-    def test_segments_without_identity_are_not_an_empty_log(self) -> None:
-        """S-19: it never starts empty where data should be."""
+    def test_segments_without_an_identity_file_are_refused(self) -> None:
+        """A node must never start empty in a directory that has data (S-19)."""
         disk = copied(self.disk)
         disk.remove(f"{DIRECTORY}/identity")
         disk.sync_dir(DIRECTORY)
-        self.assertEqual(f"{DIRECTORY}/identity", self.refuse(disk).path)
+        self.assertEqual(f"{DIRECTORY}/identity", self.assert_refused(disk).path)
 
-    def test_a_damaged_seal_is_refused(self) -> None:
-        """J-100."""
+    def test_damaged_seal_is_refused(self) -> None:
+        """The error names the segment and the offset of the seal (J-100)."""
         for path in self.paths[:-1]:
             disk = copied(self.disk)
             seal = records(disk, path)[-1]
             disk.corrupt(path, seal.position + 80, b"\xee")
-            error = self.refuse(disk)
+            error = self.assert_refused(disk)
             self.assertEqual((path, seal.position), (error.path, error.offset))
 
-    def test_damage_in_a_sealed_segment_is_noticed_when_it_is_read(self) -> None:
-        """S-02, S-13: entries are verified each time; the store stops, and names file, offset and entries."""
+    def test_damage_in_a_sealed_segment_is_detected_when_it_is_read(self) -> None:
+        """Every read verifies the entries.
+
+        The store stops, and the error names file, offset and entries (S-02, S-13).
+        """
         disk = copied(self.disk)
         record = records(disk, self.paths[1])[1]
         disk.corrupt(self.paths[1], record.position + 100, b"\xee")
@@ -315,8 +322,8 @@ class SegmentFileTests(DamageTestCase):
         self.assertEqual((record.first, record.last), (error.first_index, error.last_index))
         self.assertRaises(StorageCorrupt, result, log.write(LogWrite(entries=entries(401, 401))))
 
-    def test_another_nodes_segment_is_refused(self) -> None:
-        """S-09: a file copied in from another data directory of the same node id."""
+    def test_segment_from_another_data_directory_is_refused(self) -> None:
+        """The other directory has the same node id, but another incarnation (S-09)."""
         other = self.make_disk()
         log, _ = opened(other, random_bytes=random.Random("another").randbytes)
         for first in range(1, 400, 10):
@@ -326,25 +333,25 @@ class SegmentFileTests(DamageTestCase):
         error = self.assertRaises(WrongIdentity, result, store(disk).open())
         self.assertEqual((self.paths[2], "incarnation"), (error.path, error.field))
 
-    def test_a_segment_under_another_name_is_refused(self) -> None:
-        """S-05."""
+    def test_segment_with_the_content_of_another_segment_is_refused(self) -> None:
+        """Its header does not match its file name (S-05)."""
         disk = copied(self.disk)
         disk.corrupt(self.paths[2], 0, disk.read(self.paths[3], 0, SMALL))
-        self.assertEqual(self.paths[2], self.refuse(disk).path)
+        self.assertEqual(self.paths[2], self.assert_refused(disk).path)
 
-    def test_old_bytes_of_another_segment_are_rot(self) -> None:
-        """S-06: writes that got lost, so that what the file held in an earlier life shows; in part, and as a whole."""
+    def test_stale_content_of_a_reused_segment_file_is_reported_as_corruption(self) -> None:
+        """If writes are lost, some or all of the file's earlier content shows through (S-06)."""
         earlier = self.disk.read(self.paths[1], SEGMENT_HEADER, SMALL - SEGMENT_HEADER)
         there = records(self.disk, self.paths[-1])
         end = there[-1].position + there[-1].size
         for offset in (SEGMENT_HEADER, there[-1].position, end):
             disk = copied(self.disk)
             disk.corrupt(self.paths[-1], offset, earlier[: SMALL - offset])
-            error = self.refuse(disk)
+            error = self.assert_refused(disk)
             self.assertEqual((self.paths[-1], offset), (error.path, error.offset))
 
-    def test_a_later_format_is_refused(self) -> None:
-        """S-25: as another format, not as damage."""
+    def test_newer_format_is_refused_with_a_version_error(self) -> None:
+        """It must not be reported as damage (S-25)."""
         disk = copied(self.disk)
         header = decode_header(disk.read(self.paths[-1], 0, SEGMENT_HEADER))
         with_version = self.patched_version(encode_header(header))
@@ -358,7 +365,7 @@ class SegmentFileTests(DamageTestCase):
         return head + check.to_bytes(4, "little") + data[16:]
 
     def test_leftovers_of_an_interrupted_purge_are_removed(self) -> None:
-        """S-26: whichever of the removed files are still there after a crash."""
+        """Any of the purged files may still exist after a crash (S-26)."""
         for leftovers in ((0,), (1,), (0, 2), (0, 1, 2)):
             disk = copied(self.disk)
             kept = {path: disk.read(path, 0, SMALL) for path in self.paths}
@@ -377,7 +384,7 @@ class SegmentFileTests(DamageTestCase):
             opened(disk)
             self.assertFalse(set(gone) & set(segments(disk)))
 
-    def test_preallocated_files_are_removed_and_foreign_ones_stay(self) -> None:
+    def test_opening_removes_preallocated_files_and_keeps_unknown_files(self) -> None:
         disk = copied(self.disk)
         for name in ("00000000000000ff.tmp", "README"):
             disk.create(f"{WAL}/{name}").sync()
@@ -387,19 +394,19 @@ class SegmentFileTests(DamageTestCase):
     def test_a_damaged_identity_is_refused(self) -> None:
         disk = copied(self.disk)
         disk.truncate(f"{DIRECTORY}/identity", 10)
-        self.assertEqual(f"{DIRECTORY}/identity", self.refuse(disk).path)
+        self.assertEqual(f"{DIRECTORY}/identity", self.assert_refused(disk).path)
 
 
 class RealRecoveryTests(OnRealFiles, RecoveryTests):
-    """S-01, S-02, S-03, S-04, S-05, S-18, H-25, H-35, J-100: the same on the real file system."""
+    """The same tests on the real file system (S-01, S-02, S-03, S-04, S-05, S-18, H-25, H-35, J-100)."""
 
 
 class RealSegmentFileTests(OnRealFiles, SegmentFileTests):
-    """S-02, S-05, S-06, S-07, S-08, S-09, S-13, S-18, S-19, S-25, S-26, J-100: the same on the real file system."""
+    """The same tests on the real file system (S-02, S-05, S-06, S-07, S-08, S-09, S-13, S-18, S-19, S-25, S-26, J-100)."""
 
 
-class BeingWritten(ReadOnlyFileSystem):
-    """A log to which its node writes while somebody reads it: the first reads see it as it was before."""
+class ConcurrentlyWrittenFileSystem(ReadOnlyFileSystem):
+    """A log that its node writes to during an inspection. The first reads see its earlier content."""
 
     def __init__(self, before: IFileSystem, after: IFileSystem, reads: int) -> None:
         super().__init__(after)
@@ -411,8 +418,8 @@ class BeingWritten(ReadOnlyFileSystem):
         return (self._before if self._reads >= 0 else self._files).read(path, offset, size)
 
 
-class WrittenMeanwhileTests(SynchronousTestCase):
-    def test_what_is_written_meanwhile_is_no_torn_record(self) -> None:
+class ConcurrentWriteTests(SynchronousTestCase):
+    def test_record_written_during_an_inspection_is_not_reported_as_torn(self) -> None:
         disk = SimulatedFileSystem()
         log, _ = opened(disk, segment_bytes=256 << 10)
         append(log, 1, 40)
@@ -421,14 +428,14 @@ class WrittenMeanwhileTests(SynchronousTestCase):
             append(log, index, index)
         lasts = set()
         for reads in range(1, 12):
-            _, found = examine_log(BeingWritten(before, disk, reads), DIRECTORY)
+            _, found = examine_log(ConcurrentlyWrittenFileSystem(before, disk, reads), DIRECTORY)
             self.assertEqual(0, found.tail.torn_end, reads)
             lasts.add(found.index.last.index)
         self.assertEqual({40, 59}, lasts)
 
 
 class LostSectorTests(SynchronousTestCase):
-    """J-98, S-02: whichever sector or page is lost, an opening finds the identical log, or refuses."""
+    """Whichever sector or page is lost, the store either recovers the same log or refuses to open (J-98, S-02)."""
 
     def make(self) -> SimulatedFileSystem:
         disk = SimulatedFileSystem()
@@ -451,8 +458,8 @@ class LostSectorTests(SynchronousTestCase):
                 self.assertTrue(error.path.startswith(DIRECTORY) and error.offset >= 0, str(error))
             return None
 
-    def test_any_lost_sector_or_page_after_a_clean_stop(self) -> None:
-        """S-04: zeroed sectors and pages."""
+    def test_lost_sector_or_page_is_harmless_or_detected_after_a_clean_stop(self) -> None:
+        """Each sector and each page is zeroed in turn (S-04)."""
         disk = self.make()
         expected = self.outcome(copied(disk))
         lost = 0

@@ -1,4 +1,4 @@
-"""The count of a data directory's lives: what damage, a full disk, copies and the tools do to it."""
+"""The run ids of a data directory, and how damage, a full disk, copies and offline tools affect them."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ class RunIdFileTests(SynchronousTestCase):
             reserve_bytes=16 << 10,
         )
 
-    def start(self, files: SimulatedFileSystem, heard: dict[bytes, RunId] | None = None) -> FileLogStore:
-        """Start on a disk, and stop; return the store, which knows its life."""
+    def start(self, files: SimulatedFileSystem, known: dict[bytes, RunId] | None = None) -> FileLogStore:
+        """Open and close a store on a disk, and return it with its new run id."""
         store = self.store(files)
         self.successResultOf(store.open())
-        if heard is not None:
-            self.successResultOf(store.save_run_ids(heard))
+        if known is not None:
+            self.successResultOf(store.save_run_ids(known))
         self.successResultOf(store.close())
         return store
 
-    def test_damage_of_one_copy_costs_no_life(self) -> None:
-        """Whichever byte it is: the next life is later than all before, and is known as theirs."""
+    def test_run_id_survives_damage_to_one_copy(self) -> None:
+        """Whichever byte is damaged, the next run id continues all earlier ones."""
         files = SimulatedFileSystem()
         run_ids = [self.start(files).run_id for _ in range(3)]
         for copy in range(2):
@@ -57,8 +57,8 @@ class RunIdFileTests(SynchronousTestCase):
                     self.assertLess(run_id.count, later[0].count)
                 self.assertTrue(later[1].continues(later[0]))
 
-    def test_without_a_count_nothing_starts(self) -> None:
-        """A start that guessed would be refused by the others, or would let a copy in."""
+    def test_store_refuses_to_open_without_a_readable_run_id(self) -> None:
+        """A node that guessed its run id would be refused by its peers, or would let a copied directory join."""
         files = SimulatedFileSystem()
         self.start(files)
         files.corrupt(RUN_IDS, 30, b"\xff")
@@ -70,26 +70,26 @@ class RunIdFileTests(SynchronousTestCase):
         error = self.failureResultOf(self.store(files).open(), StorageCorrupt).value
         self.assertEqual(RUN_IDS, error.path)
 
-    def test_a_full_disk_does_not_hinder_a_life(self) -> None:
-        """S-10: the space for it was taken when the directory was made."""
+    def test_run_ids_can_be_saved_on_a_full_disk(self) -> None:
+        """Their space was allocated when the directory was created (S-10)."""
         files = SimulatedFileSystem()
         first = self.start(files).run_id
         files.capacity = files.used()
-        heard = {b"%016d" % node: RunId(1 << 40, b"i" * 8) for node in range(80)}
-        self.assertEqual(first.count + 1, self.start(files, heard).run_id.count)
-        self.assertEqual(heard, self.start(files).known_run_ids)
+        known = {b"%016d" % node: RunId(1 << 40, b"i" * 8) for node in range(80)}
+        self.assertEqual(first.count + 1, self.start(files, known).run_id.count)
+        self.assertEqual(known, self.start(files).known_run_ids)
 
-    def test_more_others_than_there_is_room_for(self) -> None:
-        """The last ones are kept. What is lost costs detection, nothing else."""
+    def test_last_run_ids_of_peers_are_kept_if_not_all_fit(self) -> None:
+        """Dropping the others only weakens the detection of copied directories."""
         files = SimulatedFileSystem()
-        heard = {b"%016d" % node: RunId(1 << 40, b"i" * 8) for node in range(1000)}
-        self.start(files, heard)
+        known = {b"%016d" % node: RunId(1 << 40, b"i" * 8) for node in range(1000)}
+        self.start(files, known)
         kept = dict(self.start(files).known_run_ids)
-        self.assertEqual(dict(list(heard.items())[-len(kept) :]), kept)
+        self.assertEqual(dict(list(known.items())[-len(kept) :]), kept)
         self.assertGreater(len(kept), 50)
 
-    def test_copies_go_their_own_ways(self) -> None:
-        """However often either is started: neither's lives pass for the other's."""
+    def test_run_ids_of_a_copied_directory_diverge_from_the_original(self) -> None:
+        """However often either is started, neither's run ids continue the other's."""
         original = SimulatedFileSystem()
         shared = [self.start(original).run_id for _ in range(3)][-1]
         copy = original.crash("all")
@@ -97,12 +97,12 @@ class RunIdFileTests(SynchronousTestCase):
         other = [self.start(copy).run_id for _ in range(5)]
         for mine in one:
             self.assertTrue(mine.continues(shared))
-            for its in other:
-                self.assertTrue(its.continues(shared))
-                self.assertFalse(mine.continues(its) or its.continues(mine), (mine, its))
+            for theirs in other:
+                self.assertTrue(theirs.continues(shared))
+                self.assertFalse(mine.continues(theirs) or theirs.continues(mine), (mine, theirs))
 
-    def test_tools_do_not_live(self) -> None:
-        """To look at a directory counts nothing."""
+    def test_examining_the_log_does_not_change_the_run_id(self) -> None:
+        """Only the start of a node counts as a run."""
         files = SimulatedFileSystem()
         first = self.start(files).run_id
         before = files.read(RUN_IDS, 0, 2 * COPY)
@@ -112,9 +112,9 @@ class RunIdFileTests(SynchronousTestCase):
 
 
 class RunIdTests(SynchronousTestCase):
-    """Which life may follow which."""
+    """Which run id may follow which."""
 
-    def test_continues(self) -> None:
+    def test_run_id_continues_only_its_own_history(self) -> None:
         a, b, c, x = b"a" * 8, b"b" * 8, b"c" * 8, b"x" * 8
         third = NO_RUN_ID.next(a).next(b).next(c)
         for other, expected in (
@@ -129,7 +129,7 @@ class RunIdTests(SynchronousTestCase):
         ):
             self.assertEqual(expected, third.continues(other), other)
 
-    def test_what_is_not_known_is_believed(self) -> None:
+    def test_run_id_continues_any_run_missing_from_its_history(self) -> None:
         """Else a node whose history was lost could never come back."""
         self.assertTrue(RunId(3, b"c" * 8).continues(RunId(2, b"x" * 8)))
         self.assertTrue(RunId(3, b"c" * 8 + bytes(8) + b"a" * 8).continues(RunId(2, b"x" * 8)))

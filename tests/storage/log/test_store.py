@@ -1,4 +1,4 @@
-"""The file log store: life cycle, writing, reading, purging."""
+"""The file log store: opening and closing, writing, reading and purging."""
 
 from __future__ import annotations
 
@@ -46,22 +46,22 @@ class LifeCycleTests(SynchronousTestCase):
         error = self.assertRaises(WrongIdentity, result, store(self.disk).open())
         self.assertEqual("cluster", error.field)
 
-    def test_a_directory_says_whose_it_is(self) -> None:
-        """S-09: the id that a store is given is for a new one."""
+    def test_existing_directory_keeps_its_node_id(self) -> None:
+        """The node id that is passed to the store applies only to a new directory (S-09)."""
         log, _ = opened(self.disk)
         result(log.close())
         again = store(self.disk, node_id=2)
         result(again.open())
         self.assertEqual(log.identity, again.identity)
 
-    def test_the_directory_is_locked_while_it_is_open(self) -> None:
-        """S-20: and free again after closing."""
+    def test_directory_is_locked_while_the_store_is_open(self) -> None:
+        """Closing the store releases the lock (S-20)."""
         with log_on(self.disk):
             error = self.assertRaises(StorageLocked, result, store(self.disk).open())
             self.assertEqual(f"{DIRECTORY}/LOCK", error.path)
         opened(self.disk)
 
-    def test_impossible_settings_are_refused(self) -> None:
+    def test_invalid_settings_are_refused(self) -> None:
         self.assertRaises(ConfigError, store, self.disk, segment_bytes=100)
         self.assertRaises(ConfigError, FileLogStore, DIRECTORY, 1, file_system=self.disk)
 
@@ -75,8 +75,8 @@ class WriteTests(SynchronousTestCase):
     def reopened(self) -> tuple[FileLogStore, RecoveredState]:
         return opened(self.disk.crash("none"))
 
-    def test_a_write_is_one_write_and_one_sync_of_its_segment(self) -> None:
-        """J-21, J-22, J-99: entries, truncation and hard state together, in the segment that was written."""
+    def test_write_takes_one_write_and_one_sync_of_its_segment(self) -> None:
+        """Entries, truncation and hard state are written together (J-21, J-22, J-99)."""
         append(self.log, 1, 5)
         self.disk.operations.clear()
         result(self.log.write(LogWrite(None, 3, entries(4, 12, term=2), HardState(2, 1, 3))))
@@ -85,24 +85,24 @@ class WriteTests(SynchronousTestCase):
         _, start = self.reopened()
         self.assertEqual((LogId(2, 12), HardState(2, 1, 3)), (start.last, start.hard_state))
 
-    def test_the_commit_never_exceeds_the_log(self) -> None:
-        """What is committed elsewhere is not durable here: the hint stops at the last entry."""
+    def test_stored_commit_index_never_exceeds_the_last_entry(self) -> None:
+        """Entries that are committed elsewhere may not be durable here."""
         result(self.log.write(LogWrite(entries=entries(1, 3), hard_state=HardState(1, 0, 50))))
         _, start = self.reopened()
         self.assertEqual(3, start.hard_state.commit)
         result(self.log.write(LogWrite(None, 3, (), HardState(1, 0, 50))))
         self.assertEqual(3, self.reopened()[1].hard_state.commit)
 
-    def test_removed_entries_do_not_come_back(self) -> None:
-        """J-63: after truncations across segments, and shorter replacements."""
+    def test_truncated_entries_stay_removed_after_a_restart(self) -> None:
+        """The truncation spans several segments, and the new entries are fewer than the old ones (J-63)."""
         append(self.log, 1, 200)
         result(self.log.write(LogWrite(None, 50, entries(51, 60, term=2))))
         log, start = self.reopened()
         self.assertEqual([*entries(1, 50), *entries(51, 60, term=2)], content(log, start))
         self.assertEqual(((1, 1), (51, 2)), start.terms)
 
-    def test_a_split_write_begins_with_its_term(self) -> None:
-        """S-18: whatever part of a write that needs several records survives, its entries' term is known."""
+    def test_write_of_several_records_stores_its_term_first(self) -> None:
+        """Whichever part of the write survives a crash, the term of its entries is durable (S-18)."""
         many = tuple(entry(index, 7, bytes(2000)) for index in range(1, 20))
         disks = []
         self.disk.before = lambda operation, path: disks.append(self.disk.crash("none"))
@@ -116,8 +116,8 @@ class WriteTests(SynchronousTestCase):
             seen.add(start.last.index)
         self.assertGreater(len(seen), 2)
 
-    def test_a_cancelled_write_is_written(self) -> None:
-        """Cancelling gives up waiting and nothing else."""
+    def test_cancelled_write_is_still_written(self) -> None:
+        """Cancelling only stops the waiting."""
         executor = HeldExecutor()
         log = store(self.disk.crash("all"), executor=executor)
         start = log.open()
@@ -150,8 +150,8 @@ class GroupCommitTests(SynchronousTestCase):
     def syncs(self) -> int:
         return sum(operation == "sync" for operation, _ in self.disk.operations)
 
-    def test_what_arrives_during_a_sync_shares_the_next(self) -> None:
-        """J-23: all are durable when they fire, and they fire in order."""
+    def test_writes_that_arrive_during_a_sync_share_the_next_sync(self) -> None:
+        """Their Deferreds fire in order, and only when they are durable (J-23)."""
         for index in range(1, 6):
             _ = self.write(index)
         self.executor.release()
@@ -165,15 +165,15 @@ class GroupCommitTests(SynchronousTestCase):
         _, start = opened(self.disk.crash("none"))
         self.assertEqual(7, start.last.index)
 
-    def test_nothing_fires_before_its_sync(self) -> None:
-        """J-21, J-22: and what has not fired may be lost."""
+    def test_write_does_not_complete_before_its_sync(self) -> None:
+        """A write that has not completed may be lost in a crash (J-21, J-22)."""
         _ = self.write(1)
         self.assertEqual([], self.fired)
         _, start = opened(self.disk.crash("all"))
         self.assertEqual(0, start.last.index)
 
     def test_writes_of_one_group_take_effect_in_order(self) -> None:
-        """J-24: an entry that was replaced within the group is not the one that survives."""
+        """An entry that is replaced within the group does not survive (J-24)."""
         _ = self.write(1)
         steps = [
             self.log.write(LogWrite(entries=entries(2, 9))),
@@ -192,8 +192,8 @@ class GroupCommitTests(SynchronousTestCase):
         self.assertEqual([*entries(3, 4), entry(5, 2), *entries(6, 12, term=3)], content(log, start))
         self.assertEqual((HardState(3, 0, 5), LogId(1, 2)), (start.hard_state, start.purged))
 
-    def test_no_write_goes_ahead_of_those_before_it(self) -> None:
-        """What a group needs several records for is written in order: the term of the last write comes last."""
+    def test_group_of_several_records_is_written_in_order(self) -> None:
+        """The term of the last write must not reach the disk before the earlier writes do."""
         _ = self.write(1)
         big = [Entry.make(index, 1, EntryKind.COMMAND, bytes(3000), 1000) for index in range(2, 6)]
         steps = [self.log.write(LogWrite(entries=(each,))) for each in big]
@@ -213,7 +213,7 @@ class GroupCommitTests(SynchronousTestCase):
         self.assertGreater(len(states), 2)
         self.assertEqual({0}, {term for _, term in states})
 
-    def test_a_write_from_a_callback_fires_after_those_before_it(self) -> None:
+    def test_write_can_be_issued_from_the_callback_of_another_write(self) -> None:
         log, _ = opened(SimulatedFileSystem())
         order: list[str] = []
         first = log.write(LogWrite(entries=entries(1, 1)))
@@ -223,7 +223,7 @@ class GroupCommitTests(SynchronousTestCase):
         _ = first.addCallback(lambda _: order.append("first"))
         self.assertEqual(["nested", "first"], order)
 
-    def test_closing_waits_for_what_was_written(self) -> None:
+    def test_closing_waits_for_pending_writes(self) -> None:
         for index in range(1, 4):
             _ = self.write(index)
         closed = self.log.close()
@@ -247,8 +247,8 @@ class ReadTests(SynchronousTestCase):
             self.assertEqual(list(entries(first, min(last, 399))), result(self.log.read(first, last, 1 << 40)))
         self.assertEqual(list(entries(10, 12)), result(self.log.read(10, 99, 3 * len(entry(10).raw) + 1)))
 
-    def test_memory_does_not_grow_with_the_entries(self) -> None:
-        """The index of a segment has a point per 64 KiB, however many entries there are."""
+    def test_segment_index_stays_small_with_many_entries(self) -> None:
+        """The index has one point for every 64 KiB, however many entries there are."""
         disk = SimulatedFileSystem()
         log, _ = opened(disk, segment_bytes=1 << 20)
         tiny = [Entry.make(index, 1, EntryKind.NOOP) for index in range(1, 10_001)]
@@ -259,8 +259,8 @@ class ReadTests(SynchronousTestCase):
         self.assertLess(len(segments[0]._point_indexes), 20)
         self.assertEqual(tiny[7777:7790], result(log.read(7778, 7790, 1 << 20)))
 
-    def test_a_failed_read_stops_the_store(self) -> None:
-        """S-13, J-27: nothing is sent that was made from a failed read."""
+    def test_failed_read_stops_the_store(self) -> None:
+        """No message may be built from a failed read (S-13, J-27)."""
         self.disk.fail("read")
         self.assertRaises(StorageFailed, result, self.log.read(1, 5, 1 << 20))
         self.assertRaises(StorageFailed, result, self.log.write(LogWrite(entries=entries(400, 400))))
@@ -275,8 +275,8 @@ class PurgeTests(SynchronousTestCase):
             append(self.log, first, first + 9)
         result(self.log.write(LogWrite(hard_state=HardState(4, 2, 300))))
 
-    def test_whole_segments_go_oldest_first_after_the_position_is_durable(self) -> None:
-        """S-26, J-96: first the record and its sync, then the files, then the sync of the directory."""
+    def test_purge_deletes_oldest_segments_after_its_position_is_durable(self) -> None:
+        """The record is written and synced, then the files are removed, and then the directory is synced (S-26, J-96)."""
         before = self.disk.list(WAL)
         self.disk.operations.clear()
         result(self.log.purge(LogId(1, 250)))
@@ -288,8 +288,8 @@ class PurgeTests(SynchronousTestCase):
         self.assertGreater(len(removed), 3)
         self.assertEqual(before[len(removed) :], self.disk.list(WAL))
 
-    def test_term_and_vote_outlive_the_segment_they_were_written_in(self) -> None:
-        """J-02: the header of a later segment repeats them, and the purge position."""
+    def test_term_and_vote_survive_the_purge_of_their_segment(self) -> None:
+        """The header of each later segment repeats them, together with the purge position (J-02)."""
         result(self.log.purge(LogId(1, 250)))
         for first in range(401, 600, 10):
             result(self.log.write(LogWrite(entries=entries(first, first + 9, term=4))))
@@ -301,8 +301,7 @@ class PurgeTests(SynchronousTestCase):
 
 
 class MemoryTests(SynchronousTestCase):
-    def test_the_store_in_memory_behaves_as_the_one_on_files(self) -> None:
-        """Random legal writes: after each of them both hold the same."""
+    def test_memory_store_and_file_store_agree_after_random_writes(self) -> None:
         rng, memory_log = random.Random(4), MemLogStore(1)
         result(memory_log.open())
         file_log, _ = opened(SimulatedFileSystem())

@@ -1,4 +1,4 @@
-"""The worked example of docs/internals/snapshot-format.rst: the shipped code makes those bytes, and reads them."""
+"""The code writes and reads exactly the bytes of the example in docs/internals/snapshot-format.rst."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ class ExampleTests(Case):
         self.save(self.made, SnapshotPoint(LogId(1, 3), members, 5000, 1000), chunks)
         self.machine = machine
 
-    def test_the_bytes_are_those_of_the_page(self) -> None:
-        """Whoever changes a format changes its version, and the example."""
+    def test_snapshot_files_match_the_documented_example(self) -> None:
+        """A change of the format needs a new version and a new example."""
         example = PAGE.read_text().split("\nAn example\n", 1)[1].split("\nAssumptions\n", 1)[0]
         for name, block in zip(("0", "manifest"), example.split(".. code-block:: text\n\n")[1:], strict=True):
             shown = bytes.fromhex("".join(HEX.findall(block)))
             self.assertEqual(self.files.read(f"/data/snap/3-1/{name}", 0, 10_000).hex(" "), shown.hex(" "), name)
 
-    def test_they_are_read(self) -> None:
+    def test_example_snapshot_restores_the_state_and_the_session(self) -> None:
         reader, loader, found = self.made.reader(), SessionLoader(), KeyValueMachine()
         rest = []
         for chunk in self.load(reader):

@@ -1,4 +1,4 @@
-"""Snapshots on a disk that crashes, fails and lies."""
+"""Snapshot files on a disk that crashes, fails or returns damaged data."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from zlayer_consensus.testing import SimulatedFileSystem
 
 
 class LayoutTests(Case):
-    def test_files_on_the_disk(self) -> None:
-        """The documented layout: directories by position, parts by number, a manifest."""
+    def test_snapshot_is_a_directory_of_numbered_parts_and_a_manifest(self) -> None:
+        """This is the documented layout."""
         files = self.make_disk()
         store = self.opened(files)
         manifest = self.save(store, point(5), NEW)
@@ -37,7 +37,7 @@ class LayoutTests(Case):
         self.assertEqual(files.list(f"{ROOT}/5-2"), ["0", "1", "2", "manifest"])
         self.assertEqual([files.size(f"{ROOT}/5-2/{part}") for part in range(3)], [size for size, _ in manifest.parts])
 
-    def test_parts_are_bounded(self) -> None:
+    def test_parts_do_not_exceed_the_configured_size(self) -> None:
         files = self.make_disk()
         store = self.opened(files, part_bytes=1000)
         manifest = self.save(store, point(5), (b"x" * 100,) * 50)
@@ -45,7 +45,7 @@ class LayoutTests(Case):
         self.assertLessEqual(max(size for size, _ in manifest.parts), 1000)
         self.assertEqual(self.load(store.reader()), (b"x" * 100,) * 50)
 
-    def test_so_much_is_gathered_before_it_is_written(self) -> None:
+    def test_chunks_are_buffered_up_to_the_configured_size(self) -> None:
         files = self.make_disk()
         store = FileStateMachine("/data", {}, ignore, executor=InlineExecutor(), file_system=files, buffer_bytes=250)
         self.done(store.open())
@@ -68,15 +68,14 @@ class LayoutTests(Case):
         self.failureResultOf(writer.write("text"), TypeError)  # type: ignore[arg-type]
         self.successResultOf(writer.abort())
 
-    def test_two_snapshots_are_kept(self) -> None:
+    def test_only_the_two_newest_snapshots_are_kept(self) -> None:
         files = self.make_disk()
         store = self.opened(files)
         for index in range(1, 6):
             self.save(store, point(index), (b"%d" % index,))
         self.assertEqual(files.list(ROOT), ["4-2", "5-2", "LOCK"])
 
-    def test_open_reader_holds_its_snapshot(self) -> None:
-        """An older snapshot goes when its last reader is closed, and not before."""
+    def test_snapshot_is_kept_until_its_last_reader_is_closed(self) -> None:
         files = self.make_disk()
         store = self.opened(files)
         self.save(store, point(1), OLD)
@@ -97,7 +96,7 @@ class LayoutTests(Case):
         self.successResultOf(store.close())
         self.opened(files)
 
-    def test_failed_opening_gives_the_lock_back(self) -> None:
+    def test_failed_open_releases_the_lock(self) -> None:
         files = self.make_disk()
         for operation in ("mkdir", "sync_dir", "lock", "list"):
             files.fail(operation)
@@ -106,8 +105,8 @@ class LayoutTests(Case):
             self.successResultOf(store.open())
             self.successResultOf(store.close())
 
-    def test_names_do_not_come_from_outside(self) -> None:
-        """A received snapshot is stored under its position; a manifest has no other name in it."""
+    def test_received_snapshot_is_named_after_its_validated_position(self) -> None:
+        """A peer must not be able to choose a file name."""
         source = MemStateMachine({}, ignore)
         self.successResultOf(source.open())
         manifest = self.save(source, point(5), NEW)
@@ -122,8 +121,8 @@ class LayoutTests(Case):
             self.assertRaises(ValueError, store.receiver, Manifest(at, ()))
             self.assertRaises(ValueError, store.writer, at)
 
-    def test_backends_understand_each_other(self) -> None:
-        """What one kind of store sends, the other takes: the parts are the wire format."""
+    def test_file_and_memory_stores_accept_snapshots_from_each_other(self) -> None:
+        """The parts are the wire format, so they must be the same for every kind of store."""
         stores = [self.opened(self.make_disk()), MemStateMachine({}, ignore), MemStateMachine({}, ignore)]
         self.successResultOf(stores[1].open())
         self.successResultOf(stores[2].open())
@@ -139,7 +138,7 @@ class LayoutTests(Case):
             self.assertEqual(self.load(target.reader()), NEW)
 
     def test_part_with_the_right_digest_and_wrong_frames_is_refused(self) -> None:
-        """A sender of another format cannot leave behind a snapshot that nobody can load."""
+        """A sender that uses another format must not leave a snapshot that cannot be loaded."""
         data = b"not framed at all"
         manifest = Manifest(point(5), ((len(data), hashlib.sha256(data).digest()),))
         memory = MemStateMachine({}, ignore)
@@ -149,7 +148,7 @@ class LayoutTests(Case):
             self.failureResultOf(receiver.write(0, 0, data), ValueError)
             self.assertEqual(receiver.position, (0, 0))
 
-    def test_old_snapshot_that_cannot_be_removed_is_no_reason_to_stop(self) -> None:
+    def test_failure_to_remove_an_old_snapshot_does_not_stop_the_store(self) -> None:
         files = self.make_disk()
         store = self.opened(files)
         self.save(store, point(1), OLD)
@@ -165,16 +164,16 @@ class LayoutTests(Case):
 
 
 class RemovalTests(Case):
-    def test_a_file_with_the_name_of_a_leftover_is_one(self) -> None:
-        """Somebody has put it there; a start must not fail because of it."""
+    def test_opening_removes_a_plain_file_with_a_temporary_name(self) -> None:
+        """The store only creates directories with such names, but a stray file must not prevent a start."""
         files = self.make_disk()
         self.successResultOf(self.opened(files).close())
         files.create(f"{ROOT}/x.tmp").close()
         self.opened(files)
         self.assertEqual(files.list(ROOT), ["LOCK"])
 
-    def test_half_removed_snapshot_is_a_leftover(self) -> None:
-        """J-90: a crash while an old snapshot is removed never leaves a name without its files."""
+    def test_crash_while_removing_a_snapshot_leaves_no_incomplete_snapshot(self) -> None:
+        """A directory that still has the name of a snapshot has all of its files (J-90)."""
         files = self.make_disk()
         store = self.opened(files)
         for index in (1, 2):
@@ -201,10 +200,10 @@ class RemovalTests(Case):
 
 
 class FaultTests(Case):
-    """Every operation can fail; what fails is reported, and the old snapshot stays."""
+    """Any file operation can fail. The failure is reported, and the old snapshot remains."""
 
-    def test_each_operation_fails_once(self) -> None:
-        """S-15."""
+    def test_failure_of_any_operation_keeps_the_previous_snapshot(self) -> None:
+        """Each call of each kind of operation fails in turn (S-15)."""
         for operation in ("mkdir", "create", "write", "sync", "sync_dir", "rename"):
             for nth in range(1, 100):
                 files = self.make_disk()
@@ -228,8 +227,8 @@ class FaultTests(Case):
             else:
                 self.fail("never succeeded")
 
-    def test_leftovers_that_cannot_be_removed_are_in_nobodys_way(self) -> None:
-        """The next snapshot can be taken, also if it is one of the same position; and an opening removes them."""
+    def test_temporary_files_that_cannot_be_removed_do_not_block_new_snapshots(self) -> None:
+        """This holds even for a snapshot at the same position."""
         files = self.make_disk()
         store = self.opened(files)
         for at in (1, 1, 2):
@@ -253,7 +252,10 @@ class FaultTests(Case):
 
 
 class DamageTests(Case):
-    """J-89, J-90, S-16: damage is named and refused; the store is never taken for empty, nor for an older one."""
+    """Damage is reported with its file.
+
+    The store never falls back to no snapshot or an older one (J-89, J-90, S-16).
+    """
 
     def setUp(self) -> None:
         self.files = self.make_disk()
@@ -263,13 +265,13 @@ class DamageTests(Case):
         self.successResultOf(store.close())
         self.directory = f"{ROOT}/2-2"
 
-    def refuse(self, files: SimulatedFileSystem, path: str) -> StorageCorrupt:
-        """Open and load; return the error, which must name the file. Nothing may have changed."""
+    def assert_refused(self, files: SimulatedFileSystem, path: str) -> StorageCorrupt:
+        """Assert that opening or loading fails with an error that names the file, and return the error."""
         store = self.store(files)
         files.operations.clear()
         result = self.settled(store.open())
         if isinstance(result, Manifest):
-            error = self.loading(store)
+            error = self.load_error(store)
         else:
             changes = {"create", "write", "rename", "remove"}
             self.assertEqual([each for each in files.operations if each[0] in changes], [])
@@ -278,7 +280,7 @@ class DamageTests(Case):
         self.assertEqual(error.path, path)
         return error
 
-    def loading(self, store: FileStateMachine) -> StorageCorrupt:
+    def load_error(self, store: FileStateMachine) -> StorageCorrupt:
         with self.assertRaises(StorageCorrupt) as caught:
             self.load(store.reader())
         transfer = store.reader()
@@ -291,7 +293,7 @@ class DamageTests(Case):
 
     @pytest.mark.slow
     def test_every_flipped_byte_is_refused(self) -> None:
-        """Each byte of manifest and parts, and each bit of some; a transfer refuses the same."""
+        """One bit is flipped in each byte of the manifest and the parts. Reading for a transfer fails too."""
         for name in self.files.list(self.directory):
             path = f"{self.directory}/{name}"
             size = self.files.size(path)
@@ -299,7 +301,7 @@ class DamageTests(Case):
                 files = self.files.crash("all")
                 [byte] = files.read(path, offset, 1)
                 files.corrupt(path, offset, bytes([byte ^ (1 << offset % 8)]))
-                error = self.refuse(files, path)
+                error = self.assert_refused(files, path)
                 self.assertTrue(0 <= error.offset <= size, f"{path}: {error.offset}")
 
     @pytest.mark.slow
@@ -309,7 +311,7 @@ class DamageTests(Case):
             for size in range(0, self.files.size(path), self.stride):
                 files = self.files.crash("all")
                 files.truncate(path, size)
-                self.refuse(files, path)
+                self.assert_refused(files, path)
 
     def test_appended_bytes_are_refused(self) -> None:
         for name in self.files.list(self.directory):
@@ -318,17 +320,17 @@ class DamageTests(Case):
             file = files.open(path)
             file.write(files.size(path), b"\x00")
             file.sync()
-            self.refuse(files, path)
+            self.assert_refused(files, path)
 
     def test_missing_file_is_refused(self) -> None:
-        """J-90: never passed over for the older snapshot, and never taken for a new node."""
+        """The store must neither fall back to the older snapshot nor start empty (J-90)."""
         for name in self.files.list(self.directory):
             files = self.files.crash("all")
             files.remove(f"{self.directory}/{name}")
-            self.refuse(files, f"{self.directory}/{name}")
+            self.assert_refused(files, f"{self.directory}/{name}")
 
     def test_swapped_parts_are_refused(self) -> None:
-        """S-05: a valid part in the place of another."""
+        """Each part is valid, but has the name of the other (S-05)."""
         chunks = (b"a" * 300, b"b" * 300)
         files = self.make_disk()
         store = self.opened(files)
@@ -343,17 +345,17 @@ class DamageTests(Case):
 
     def test_renamed_snapshot_is_refused(self) -> None:
         self.files.rename(self.directory, f"{ROOT}/7-2")
-        error = self.refuse(self.files, f"{ROOT}/7-2/manifest")
+        error = self.assert_refused(self.files, f"{ROOT}/7-2/manifest")
         self.assertIn("2-2", error.reason)
 
-    def test_strange_name_is_refused(self) -> None:
+    def test_directory_with_an_invalid_name_is_refused(self) -> None:
         for name in ("2-2.bak", "02-2", "2", "2-2-2", "-2-2", "0-0", "current"):
             files = self.files.crash("all")
             files.rename(self.directory, f"{ROOT}/{name}")
-            self.refuse(files, f"{ROOT}/{name}")
+            self.assert_refused(files, f"{ROOT}/{name}")
 
-    def test_newer_format_is_refused_as_such(self) -> None:
-        """S-25: a later release's snapshot is not damaged, and the error says so."""
+    def test_newer_format_is_reported_as_unsupported(self) -> None:
+        """The snapshot of a later release is not damaged, and the error says so (S-25)."""
         from zlayer_consensus.storage.snapshots import format as format_module
 
         path = f"{self.directory}/manifest"
@@ -363,10 +365,10 @@ class DamageTests(Case):
         sealed = format_module.seal_manifest(newest)
         self.patch(format_module, "_FORMAT", 1)
         self.files.corrupt(path, 0, sealed)
-        self.assertIn("format 2 is not supported", self.refuse(self.files, path).reason)
+        self.assertIn("format 2 is not supported", self.assert_refused(self.files, path).reason)
 
-    def test_an_older_snapshot_is_the_operators_choice(self) -> None:
-        """S-16: with the damaged directory moved away, the store offers the one before."""
+    def test_older_snapshot_is_used_after_the_operator_removes_the_newest(self) -> None:
+        """This is the only way to fall back from a damaged snapshot (S-16)."""
         for name in self.files.list(self.directory):
             self.files.remove(f"{self.directory}/{name}")
         self.files.remove(self.directory)
@@ -374,8 +376,8 @@ class DamageTests(Case):
         assert content is not None
         self.assertEqual((content[0].point, content[1]), (point(1), OLD))
 
-    def test_damage_under_an_open_reader(self) -> None:
-        """A part that rots after it was verified ends short, and is not sent as if it were whole."""
+    def test_reader_detects_a_part_truncated_after_verification(self) -> None:
+        """A short part must not be sent as if it were complete."""
         store = self.opened(self.files)
         reader = store.reader()
         size, _ = reader.manifest.parts[1]
@@ -383,36 +385,36 @@ class DamageTests(Case):
         self.files.truncate(f"{self.directory}/1", size - 5)
         self.failureResultOf(reader.read(1, 0, size), StorageCorrupt)
 
-    def test_failing_disk_is_not_damage(self) -> None:
+    def test_read_error_is_not_reported_as_corruption(self) -> None:
         store = self.opened(self.files)
         self.files.fail("read")
         self.failureResultOf(store.reader().next_chunk(), StorageFailed)
 
 
 class OnRealSnapshots(OnRealFiles):
-    """On the real file system only some of the places are damaged."""
+    """On the real file system, only a sample of the bytes is damaged."""
 
     stride = 53
 
 
 class RealLayoutTests(OnRealSnapshots, LayoutTests):
-    """S-20: the same on the real file system."""
+    """The same tests on the real file system (S-20)."""
 
 
 class RealFaultTests(OnRealSnapshots, FaultTests):
-    """S-12, S-15: the same on the real file system, whose operations fail."""
+    """The same tests on the real file system, with injected failures (S-12, S-15)."""
 
 
 class RealDamageTests(OnRealSnapshots, DamageTests):
-    """S-05, S-16, S-25, J-89, J-90: the same on the real file system."""
+    """The same tests on the real file system (S-05, S-16, S-25, J-89, J-90)."""
 
 
 class ManifestTests(SynchronousTestCase):
     def manifest(self) -> Manifest:
         return Manifest(point(5), ((400, b"d" * 32), (8, b"e" * 32)), installed=True)
 
-    def test_closed_schema(self) -> None:
-        """What a peer sends is taken only if every key is known, there, of its type and in its range (A-18)."""
+    def test_manifest_that_violates_the_schema_is_refused(self) -> None:
+        """Every key must be known and present, and every value must have the right type and range (A-18)."""
         good = _cbor.loads(encode_manifest(self.manifest()))
         changes: list[dict[str, Any]] = [{name: None} for name in good]
         changes += [{"more": 1}, {"format": 2}, {"format": True}, {"format": "1"}]
@@ -450,12 +452,12 @@ class ManifestTests(SynchronousTestCase):
 
     def test_error_names_the_key_or_the_later_format(self) -> None:
         good = _cbor.loads(encode_manifest(self.manifest()))
-        for change, said in (({"time_ms": -1}, "manifest.time_ms"), ({"format": 2, "new": 1}, "format 2 is not")):
-            self.assertIn(said, str(self.assertRaises(ValueError, decode_manifest, _cbor.dumps(good | change))))
+        for change, expected in (({"time_ms": -1}, "manifest.time_ms"), ({"format": 2, "new": 1}, "format 2 is not")):
+            self.assertIn(expected, str(self.assertRaises(ValueError, decode_manifest, _cbor.dumps(good | change))))
 
-    def test_one_encoding(self) -> None:
-        """A transfer is known by its manifest's digest: another encoding of the same is refused."""
+    def test_non_canonical_encoding_is_refused(self) -> None:
+        """A transfer is identified by the digest of its manifest, so each manifest must have one encoding."""
         good = _cbor.loads(encode_manifest(self.manifest()))
-        turned = _cbor.dumps(dict(reversed(good.items())), canonical=False)
-        self.assertNotEqual(turned, encode_manifest(self.manifest()))
-        self.assertRaises(ValueError, decode_manifest, turned)
+        reordered = _cbor.dumps(dict(reversed(good.items())), canonical=False)
+        self.assertNotEqual(reordered, encode_manifest(self.manifest()))
+        self.assertRaises(ValueError, decode_manifest, reordered)

@@ -9,7 +9,7 @@ from zlayer_consensus.testing import SimulatedFileSystem
 from ...kits.snapshots import ROOT, Case, point
 
 CHUNKS = tuple(bytes([n]) * 300 for n in range(10))
-PIECE = 130
+WRITE_SIZE = 130
 
 
 class InterruptedTransferTests(Case):
@@ -21,13 +21,13 @@ class InterruptedTransferTests(Case):
         self.files = SimulatedFileSystem()
 
     def receive(self, receiver: ISnapshotReceiver, upto: float = 1.0) -> None:
-        """Receive up to a share of the whole."""
+        """Receive this fraction of the snapshot."""
         parts = self.parts
         while not receiver.complete:
             part, offset = receiver.position
             if sum(map(len, parts[:part])) + offset >= upto * sum(map(len, parts)):
                 break
-            data = parts[part][offset : offset + PIECE]
+            data = parts[part][offset : offset + WRITE_SIZE]
             self.done(receiver.write(part, offset, data))
 
     def finish(self, store: FileStateMachine) -> None:
@@ -56,7 +56,7 @@ class InterruptedTransferTests(Case):
         self.finish(self.opened(self.files))
 
     def test_part_whose_sync_failed_is_not_used_by_the_next_process(self) -> None:
-        """The page cache has all of it, and the disk perhaps nothing."""
+        """The page cache has the whole part, but the disk may have none of it."""
         receiver = self.opened(self.files).receiver(self.manifest)
         self.receive(receiver, 0.5)
         part, offset = receiver.position

@@ -1,4 +1,4 @@
-"""Room that is held for the next snapshot (S-10)."""
+"""Disk space that is reserved for the next snapshot (S-10)."""
 
 from __future__ import annotations
 
@@ -13,86 +13,85 @@ KIB = 1024
 
 
 class ReserveTests(Case):
-    """S-10: what a store holds for its next snapshot."""
+    """A store reserves space in a file, and uses it when the disk is full (S-10)."""
 
     def setUp(self) -> None:
         self.files: SimulatedFileSystem = self.make_disk()
-        self.kept: FileStateMachine = self.opened(self.files)
+        self.machine_store: FileStateMachine = self.opened(self.files)
 
-    def hold(self, size: int, keep: int = 0) -> int:
-        self.successResultOf(self.kept.reserve_space(size, keep))
-        held = self.kept.reserved_bytes
+    def reserve(self, size: int, keep: int = 0) -> int:
+        self.successResultOf(self.machine_store.reserve_space(size, keep))
+        held = self.machine_store.reserved_bytes
         self.assertEqual(held, self.files.size(RESERVE) if self.files.exists(RESERVE) else 0)
         return held
 
-    def room(self, room: int) -> None:
-        """Let so much be free."""
-        self.files.capacity = self.files.used() + room
+    def leave_free(self, size: int) -> None:
+        """Limit the capacity of the disk so that this many bytes are free."""
+        self.files.capacity = self.files.used() + size
 
     def free(self) -> int:
         return self.files.free(ROOT)
 
-    def test_it_holds_what_it_can(self) -> None:
-        """It leaves what is to stay free; the first time it takes half of what is left, at the least."""
-        self.assertEqual(0, self.kept.reserved_bytes)
-        self.assertEqual(100, self.hold(100))
-        self.assertEqual(50, self.hold(50))
-        self.room(1000)
-        self.assertEqual(50 + 700, self.hold(5000, keep=300))
+    def test_reserve_grows_as_far_as_free_space_allows(self) -> None:
+        """It leaves ``keep`` bytes free, except that a new reserve takes at least half of the free space."""
+        self.assertEqual(0, self.machine_store.reserved_bytes)
+        self.assertEqual(100, self.reserve(100))
+        self.assertEqual(50, self.reserve(50))
+        self.leave_free(1000)
+        self.assertEqual(50 + 700, self.reserve(5000, keep=300))
         self.assertEqual(300, self.free())
-        self.assertEqual(750, self.hold(5000, keep=300))
-        self.assertEqual(0, self.hold(0))
-        self.room(200)
-        self.assertEqual(100, self.hold(5000, keep=300))
-        self.assertEqual(100, self.hold(5000, keep=300))
+        self.assertEqual(750, self.reserve(5000, keep=300))
+        self.assertEqual(0, self.reserve(0))
+        self.leave_free(200)
+        self.assertEqual(100, self.reserve(5000, keep=300))
+        self.assertEqual(100, self.reserve(5000, keep=300))
 
-    def test_a_snapshot_is_written_into_it(self) -> None:
-        """On a disk without a free byte. What the one before took is held again."""
-        pieces = (b"x" * 1000,) * 40
-        self.save(self.kept, point(5), pieces)
-        self.hold(60 * KIB)
-        self.room(0)
+    def test_snapshot_uses_the_reserve_on_a_full_disk(self) -> None:
+        """The space of a deleted snapshot is reserved again."""
+        chunks = (b"x" * 1000,) * 40
+        self.save(self.machine_store, point(5), chunks)
+        self.reserve(60 * KIB)
+        self.leave_free(0)
         for index in (6, 7, 8, 9, 10):  # two are kept
-            self.save(self.kept, point(index), pieces)
-            self.assertLess(self.kept.reserved_bytes, 60 * KIB)
-            self.successResultOf(self.kept.reclaim())
-        self.assertGreater(self.hold(60 * KIB), 50 * KIB)
-        self.assertEqual(pieces, self.load(self.kept.reader()))
+            self.save(self.machine_store, point(index), chunks)
+            self.assertLess(self.machine_store.reserved_bytes, 60 * KIB)
+            self.successResultOf(self.machine_store.reclaim())
+        self.assertGreater(self.reserve(60 * KIB), 50 * KIB)
+        self.assertEqual(chunks, self.load(self.machine_store.reader()))
 
-    def test_it_is_left_alone_while_there_is_space(self) -> None:
-        self.hold(60 * KIB, keep=10 * KIB)
-        self.save(self.kept, point(5), (b"x" * 1000,) * 40)
-        self.assertEqual(60 * KIB, self.kept.reserved_bytes)
+    def test_reserve_is_not_used_while_there_is_free_space(self) -> None:
+        self.reserve(60 * KIB, keep=10 * KIB)
+        self.save(self.machine_store, point(5), (b"x" * 1000,) * 40)
+        self.assertEqual(60 * KIB, self.machine_store.reserved_bytes)
 
-    def test_it_is_there_at_the_next_start(self) -> None:
-        """A start on a full disk must not give away what it will need."""
-        self.hold(60 * KIB)
-        self.room(0)
-        self.successResultOf(self.kept.close())
-        self.kept = self.opened(self.files)
-        self.assertEqual(60 * KIB, self.kept.reserved_bytes)
-        self.save(self.kept, point(5), (b"x" * 1000,) * 40)
+    def test_reserve_survives_a_restart(self) -> None:
+        """A node that starts on a full disk must not give up the space that it will need."""
+        self.reserve(60 * KIB)
+        self.leave_free(0)
+        self.successResultOf(self.machine_store.close())
+        self.machine_store = self.opened(self.files)
+        self.assertEqual(60 * KIB, self.machine_store.reserved_bytes)
+        self.save(self.machine_store, point(5), (b"x" * 1000,) * 40)
 
-    def test_somebody_removed_it(self) -> None:
-        """Nothing depends on it."""
-        self.hold(60 * KIB)
+    def test_store_works_after_its_reserve_file_is_deleted(self) -> None:
+        self.reserve(60 * KIB)
         self.files.remove(RESERVE)
-        self.room(1000)
-        self.save(self.kept, point(5), (b"x" * 100,))
-        self.assertEqual((0, False), (self.kept.reserved_bytes, self.files.exists(RESERVE)))
+        self.leave_free(1000)
+        self.save(self.machine_store, point(5), (b"x" * 100,))
+        self.assertEqual((0, False), (self.machine_store.reserved_bytes, self.files.exists(RESERVE)))
         self.files.capacity = None
-        self.hold(70 * KIB)
+        self.reserve(70 * KIB)
         self.assertEqual(70 * KIB, self.files.size(RESERVE))
 
-    def test_whatever_a_crash_leaves_of_it(self) -> None:
-        """S-24: it is found in some size, and the snapshots are as they were."""
-        self.save(self.kept, point(5), (b"old",))
+    def test_store_opens_after_a_crash_at_any_change_of_the_reserve(self) -> None:
+        """The reserve may have any size, and the snapshots are intact (S-24)."""
+        self.save(self.machine_store, point(5), (b"old",))
         crashes: list[Any] = []
         self.files.before = lambda *_: crashes.extend(self.files.crash(keep) for keep in ("none", "all", "prefix"))
-        self.hold(60 * KIB)
-        self.room(0)
-        self.save(self.kept, point(6), (b"x" * 1000,) * 40)
-        self.hold(10)
+        self.reserve(60 * KIB)
+        self.leave_free(0)
+        self.save(self.machine_store, point(6), (b"x" * 1000,) * 40)
+        self.reserve(10)
         self.files.before = None
         self.assertGreater(len(crashes), 50)
         for files in crashes:
@@ -100,7 +99,7 @@ class ReserveTests(Case):
             self.assertLessEqual(store.reserved_bytes, 60 * KIB)
             self.assertIn(self.load(store.reader())[0][:3], (b"old", b"xxx"))
 
-    def test_memory_holds_nothing(self) -> None:
+    def test_memory_store_reserves_nothing(self) -> None:
         store = MemStateMachine({}, lambda state, command: None)
         self.successResultOf(store.open())
         self.successResultOf(store.reserve_space(1000, 0))
