@@ -1,4 +1,4 @@
-"""Our own backends under the public contract suites."""
+"""The built-in stores and state machines pass the public contract suites, and broken ones fail them."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ class OwnLogStoreContract(LogStoreContract):
     """What our own stores promise beyond the public contract."""
 
     @contract_test
-    async def test_recovered_state(self) -> None:
-        """J-01: all of it, exactly."""
+    async def test_reopened_store_recovers_its_exact_state(self) -> None:
+        """Every field of the recovered state is compared (J-01)."""
         config = Entry.make(4, 2, EntryKind.CONFIG, elapsed_ms=9)
         log = (*entries(1, 1, 1, 1), config, *entries(5, 2, 2, elapsed_ms=9))
         store = await self.holding(log, hard_state=HardState(2, 3, 4))
@@ -60,10 +60,9 @@ class OwnLogStoreContract(LogStoreContract):
         self.assertEqual(start, expected)
 
     @contract_test
-    async def test_what_no_correct_log_has_is_refused(self) -> None:
-        """H-25: nothing has changed, and nothing more is written.
-
-        Gaps, falling terms, two votes in a term, a truncation or purge of what is not there or is committed.
+    async def test_invalid_write_or_purge_stops_the_store_and_changes_nothing(self) -> None:
+        """The cases are gaps, decreasing terms, a second vote in a term, and removing missing or committed entries
+        (H-25).
         """
         for broken in (
             LogWrite(entries=entries(8, 2, 2)),
@@ -85,15 +84,14 @@ class OwnLogStoreContract(LogStoreContract):
             self.assertEqual((LogId(2, 6), HardState(2, 1, 2)), (start.last, start.hard_state))
 
     @contract_test
-    async def test_what_is_not_there_cannot_be_read(self) -> None:
-        """The store goes on."""
+    async def test_reading_a_missing_entry_fails_without_stopping_the_store(self) -> None:
         store = await self.holding(entries(1, 1, 1))
         await refused(self, ValueError, store.read(3, 3, 1))
         await self.assert_log(store, entries(1, 1, 1))
 
     @contract_test
-    async def test_the_cluster_is_adopted_once(self) -> None:
-        """H-30: before the first write; later only the same again."""
+    async def test_cluster_id_can_be_set_only_once_and_before_the_first_write(self) -> None:
+        """Later calls succeed only with the same id (H-30)."""
         for wanted, error in ((b"c" * 16, None), (b"d" * 16, WrongIdentity)):
             store = await self.opened()
             await store.adopt(Identity(99, b"ignored", b"c" * 16, b"members"))
@@ -105,7 +103,7 @@ class OwnLogStoreContract(LogStoreContract):
         await refused(self, InvariantBroken, store.adopt(Identity(1, b"", b"c" * 16)))
 
     @contract_test
-    async def test_it_is_opened_once_and_used_while_it_is_open(self) -> None:
+    async def test_store_can_be_used_only_while_open_and_opened_only_once(self) -> None:
         store = self.make_store()
         for use in (lambda: store.write(LogWrite()), lambda: store.read(1, 1, 1), lambda: store.purge(NO_LOG)):
             await refused(self, StorageFailed, use())
@@ -126,52 +124,52 @@ class MemLogStoreContract(OwnLogStoreContract, SynchronousTestCase):
     crash = reopen
 
 
-class InPlaces:
-    """Makes each store in a place of its own, and opens it again there."""
+class AtLocations:
+    """Creates each store at its own location, and reopens it there."""
 
     def setUp(self) -> None:
-        self.places: dict[Any, Any] = {}
+        self.locations: dict[Any, Any] = {}
 
-    def make(self, place: Any) -> Any:
+    def make(self, location: Any) -> Any:
         raise NotImplementedError
 
-    def at(self, place: Any) -> Any:
-        store = self.make(place)
-        self.places[store] = place
+    def at(self, location: Any) -> Any:
+        store = self.make(location)
+        self.locations[store] = location
         return store
 
 
-class OnSimulatedDisks(InPlaces):
-    """With a disk that forgets, at every reopening, whatever was not synced."""
+class OnSimulatedDisks(AtLocations):
+    """Uses a simulated disk that loses all unsynced data whenever the store is reopened."""
 
     def make_store(self) -> Any:
         return self.at(SimulatedFileSystem())
 
     def reopen(self, store: Any) -> Any:
-        return self.at(self.places[store].crash())
+        return self.at(self.locations[store].crash())
 
     crash = reopen
 
 
-class OnRealFiles(InPlaces):
-    """With the real file system and a thread."""
+class OnRealFiles(AtLocations):
+    """Uses the real file system and a thread."""
 
     def make_store(self: Any) -> Any:
         return self.at(self.mktemp())
 
     def reopen(self, store: Any) -> Any:
-        return self.at(self.places[store])
+        return self.at(self.locations[store])
 
 
 class SimulatedFileLogStoreContract(OnSimulatedDisks, OwnLogStoreContract, SynchronousTestCase):
-    def make(self, place: Any) -> ILogStore:
+    def make(self, location: Any) -> ILogStore:
         executor = InlineExecutor()
-        return FileLogStore("/data", self.node_id, executor=executor, file_system=place, segment_bytes=16 << 10)
+        return FileLogStore("/data", self.node_id, executor=executor, file_system=location, segment_bytes=16 << 10)
 
 
 class FileLogStoreContract(OnRealFiles, OwnLogStoreContract, TestCase):
-    def make(self, place: Any) -> ILogStore:
-        return FileLogStore(place, self.node_id, reactor=reactor, segment_bytes=64 << 10)
+    def make(self, location: Any) -> ILogStore:
+        return FileLogStore(location, self.node_id, reactor=reactor, segment_bytes=64 << 10)
 
 
 class MemStateMachineContract(StateMachineStoreContract, SynchronousTestCase):
@@ -184,13 +182,13 @@ class MemStateMachineContract(StateMachineStoreContract, SynchronousTestCase):
 
 
 class SimulatedFileStateMachineContract(OnSimulatedDisks, StateMachineStoreContract, SynchronousTestCase):
-    def make(self, place: Any) -> IStateMachineStore:
-        return FileStateMachine("/data", {}, count, executor=InlineExecutor(), file_system=place)
+    def make(self, location: Any) -> IStateMachineStore:
+        return FileStateMachine("/data", {}, count, executor=InlineExecutor(), file_system=location)
 
 
 class FileStateMachineContract(OnRealFiles, StateMachineStoreContract, TestCase):
-    def make(self, place: Any) -> IStateMachineStore:
-        return FileStateMachine(place, {}, count, reactor=reactor)
+    def make(self, location: Any) -> IStateMachineStore:
+        return FileStateMachine(location, {}, count, reactor=reactor)
 
 
 class FunctionStateMachineContract(StateMachineContract, SynchronousTestCase):
@@ -201,7 +199,7 @@ class FunctionStateMachineContract(StateMachineContract, SynchronousTestCase):
         return ["b", "a", {"x": [1, b"\x00"]}, 5, "c", None]
 
 
-class PromisingMachineContract(StateMachineContract, SynchronousTestCase):
+class ExceptionsAsResultsContract(StateMachineContract, SynchronousTestCase):
     """A machine that promises that ``apply`` changes nothing when it raises."""
 
     def make_machine(self) -> IStateMachine:
@@ -237,8 +235,8 @@ def failing(contract: type, *bases: type, **members: Any) -> set[str]:
     return {test.id().rpartition(".")[2] for test, _ in (*result.failures, *result.errors)}
 
 
-class SuitesFindTests(SynchronousTestCase):
-    """A suite that passes everything is worth nothing: each of these stores and machines is broken in one way."""
+class BrokenImplementationTests(SynchronousTestCase):
+    """Each of these stores and machines is broken in one way, which the contract suites must detect."""
 
     def log_store(self, broken: type[MemLogStore]) -> set[str]:
         return failing(
@@ -248,7 +246,7 @@ class SuitesFindTests(SynchronousTestCase):
             crash=lambda case, store: store.reopened(),
         )
 
-    def test_log_that_forgets_at_a_restart(self) -> None:
+    def test_contract_detects_a_log_that_loses_data_on_restart(self) -> None:
         class Broken(MemLogStore):
             def reopened(self) -> MemLogStore:
                 return MemLogStore(self.identity.node_id)
@@ -257,22 +255,21 @@ class SuitesFindTests(SynchronousTestCase):
             {"test_identity_stays", "test_vote", "test_acknowledged_writes_survive_a_crash"} <= self.log_store(Broken)
         )
 
-    def test_log_that_does_not_truncate(self) -> None:
+    def test_contract_detects_a_log_that_does_not_truncate(self) -> None:
         class Broken(MemLogStore):
             def write(self, write: LogWrite) -> Deferred[None]:
                 return super().write(dataclasses.replace(write, truncate_after=None))
 
         self.assertIn("test_truncate_without_appending", self.log_store(Broken))
 
-    def test_log_that_gives_an_empty_answer(self) -> None:
+    def test_contract_detects_a_log_that_returns_an_empty_read(self) -> None:
         class Broken(MemLogStore):
             def read(self, first: int, last: int, max_bytes: int) -> Deferred[list[Entry]]:
                 return succeed([]) if max_bytes == 1 else super().read(first, last, max_bytes)
 
         self.assertIn("test_read_is_bounded_in_bytes", self.log_store(Broken))
 
-    def test_log_that_forgets_its_end_when_purged(self) -> None:
-        """What the original did: an empty log reported no last position."""
+    def test_contract_detects_a_log_that_forgets_its_last_position_when_purged(self) -> None:
 
         class Broken(MemLogStore):
             def open(self) -> Deferred[RecoveredState]:
@@ -296,15 +293,15 @@ class SuitesFindTests(SynchronousTestCase):
 
         return failing(StateMachineStoreContract, make_store=lambda case: broken({}, count), reopen=reopen)
 
-    def test_store_that_goes_back(self) -> None:
+    def test_contract_detects_a_store_that_accepts_an_older_snapshot(self) -> None:
         class Broken(MemStateMachine):
             def _check_newer(self, point: SnapshotPoint) -> None:
                 pass
 
         self.assertIn("test_older_is_refused", self.state_machine_store(Broken))
 
-    def test_store_that_keeps_no_built_snapshot(self) -> None:
-        """What the original did: only an installed snapshot was ever found again."""
+    def test_contract_detects_a_store_that_forgets_its_own_snapshots(self) -> None:
+        """The broken store finds only snapshots that it has received from a leader."""
 
         class Broken(MemStateMachine):
             def newest(self) -> Manifest | None:
@@ -313,7 +310,7 @@ class SuitesFindTests(SynchronousTestCase):
 
         self.assertIn("test_publish", self.state_machine_store(Broken))
 
-    def test_store_that_does_not_resume(self) -> None:
+    def test_contract_detects_a_store_that_does_not_resume_transfers(self) -> None:
         class Broken(MemStateMachine):
             def receiver(self, manifest: Manifest) -> ISnapshotReceiver:
                 self._receiver = None
@@ -321,9 +318,9 @@ class SuitesFindTests(SynchronousTestCase):
 
         self.assertIn("test_receiver_resumes", self.state_machine_store(Broken))
 
-    def test_machine_that_breaks_its_promise(self) -> None:
+    def test_contract_detects_a_machine_that_changes_its_state_before_raising(self) -> None:
         found = failing(
-            PromisingMachineContract,
+            ExceptionsAsResultsContract,
             make_machine=lambda case: FunctionStateMachine({}, divide_half, exceptions_are_results=True),
         )
         self.assertEqual(found, {"test_refused_commands_change_nothing"})
@@ -333,14 +330,14 @@ class SuitesFindTests(SynchronousTestCase):
             FunctionStateMachineContract, make_machine=lambda case: broken({"log": [], "seen": set()}, remember)
         )
 
-    def test_machine_whose_snapshot_is_taken_late(self) -> None:
+    def test_contract_detects_a_machine_that_captures_its_snapshot_late(self) -> None:
         class Broken(FunctionStateMachine):
             def snapshot(self, version: int = 1) -> Iterator[bytes]:
                 yield from super().snapshot()
 
         self.assertEqual(self.machine(Broken), {"test_snapshot_is_of_its_moment"})
 
-    def test_machine_that_restores_early(self) -> None:
+    def test_contract_detects_a_machine_that_clears_its_state_before_restoring(self) -> None:
         class Broken(FunctionStateMachine):
             async def restore(self, chunks: AsyncIterator[bytes]) -> None:
                 self.state = {"log": [], "seen": set()}
@@ -350,8 +347,7 @@ class SuitesFindTests(SynchronousTestCase):
             self.machine(Broken), {"test_unfinished_restore_changes_nothing", "test_damaged_snapshot_is_refused"}
         )
 
-    def test_machine_that_takes_damage_for_an_empty_state(self) -> None:
-        """What the original did."""
+    def test_contract_detects_a_machine_that_treats_damage_as_an_empty_state(self) -> None:
 
         class Broken(FunctionStateMachine):
             async def restore(self, chunks: AsyncIterator[bytes]) -> None:
@@ -362,15 +358,15 @@ class SuitesFindTests(SynchronousTestCase):
 
         self.assertEqual(self.machine(Broken), {"test_damaged_snapshot_is_refused"})
 
-    def test_machine_with_randomness(self) -> None:
+    def test_contract_detects_a_nondeterministic_machine(self) -> None:
         class Broken(FunctionStateMachine):
             def apply(self, command: Any, context: ApplyContext) -> Any:
                 return super().apply(command, context), id(self)
 
         self.assertIn("test_replay_is_deterministic", self.machine(Broken))
 
-    def test_machine_whose_digest_is_not_of_the_state(self) -> None:
-        """Of what was applied since the start, of the same state in two ways, or of nothing at all."""
+    def test_contract_detects_a_digest_that_does_not_reflect_the_state(self) -> None:
+        """The broken digests depend on history or object identity, are constant, or are too long."""
 
         @implementer(IStateDigest)
         class Broken(FunctionStateMachine):
@@ -391,8 +387,8 @@ class SuitesFindTests(SynchronousTestCase):
         self.patch(Broken, "state_digest", lambda self: sha256(repr(self.state["log"]).encode()).digest())
         self.assertEqual(self.machine(Broken), set())
 
-    def test_store_that_does_not_complete_at_once(self) -> None:
-        """In a case without a reactor the suite says what to do, and does not pass."""
+    def test_contract_fails_for_an_asynchronous_store_in_a_synchronous_test_case(self) -> None:
+        """Without a reactor, a Deferred that never fires must not count as a pass."""
 
         class Broken(MemLogStore):
             def open(self) -> Deferred[RecoveredState]:

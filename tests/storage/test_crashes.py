@@ -1,4 +1,4 @@
-"""Our file backends under crashes at every operation, and the exploration itself, which has to find what is wrong."""
+"""The file stores survive a crash at every operation, and the crash explorer detects broken stores."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ from zlayer_consensus.testing.crashes._survivors import survivors
 
 
 class FileLogCrashTests(LogStoreCrashContract, SynchronousTestCase):
-    """S-01, S-24, S-26, J-95, J-96, J-97, J-101, H-35: of the log store on files."""
+    """The file log store survives a crash at any operation (S-01, S-24, S-26, J-95, J-96, J-97, J-101, H-35)."""
 
     def make_log(self, files: SimulatedFileSystem, executor: IExecutor) -> FileLogStore:
         return make_log(files, executor)
 
-    def test_long_scripts_without_a_crash(self) -> None:
-        """J-02, J-63: term, vote, truncations and purges are as they were after every segment was replaced."""
+    def test_log_recovers_its_state_after_long_random_scripts(self) -> None:
+        """Term, vote, truncations and purges are intact after every segment has been replaced (J-02, J-63)."""
         subject = LogSubject(self.make_log)
         for seed in range(20):
             files = SimulatedFileSystem()
@@ -65,7 +65,7 @@ class TidySnapshotSubject(SnapshotSubject):
 
 @pytest.mark.slow
 class FileSnapshotCrashTests(StateMachineStoreCrashContract, SynchronousTestCase):
-    """S-15, S-24, J-82, J-87, J-90, J-96, H-66: of the snapshots on files."""
+    """The snapshot files survive a crash at any operation (S-15, S-24, J-82, J-87, J-90, J-96, H-66)."""
 
     def make_machine_store(self, files: SimulatedFileSystem, executor: IExecutor) -> FileStateMachine:
         return make_machine_store(files, executor)
@@ -76,9 +76,10 @@ class FileSnapshotCrashTests(StateMachineStoreCrashContract, SynchronousTestCase
 
 @pytest.mark.slow
 class FileNodeCrashTests(NodeCrashContract, SynchronousTestCase):
-    """
-    S-17, S-24, J-81, J-82, J-84, J-85, J-87, J-88, J-91, H-66: of log and snapshots together, as a node opens them. A
-    leader's snapshot comes twice, right behind another, or contradicts the log; term and vote never fall.
+    """The log and the snapshots stay consistent with each other across crashes.
+
+    A leader's snapshot may arrive twice, directly after another, or in conflict with the log. The term and the vote
+    never go back (S-17, S-24, J-81, J-82, J-84, J-85, J-87, J-88, J-91, H-66).
     """
 
     def make_log(self, files: SimulatedFileSystem, executor: IExecutor) -> FileLogStore:
@@ -90,7 +91,7 @@ class FileNodeCrashTests(NodeCrashContract, SynchronousTestCase):
 
 @pytest.mark.slow
 class RewritingLogCrashTests(LogStoreCrashContract, SynchronousTestCase):
-    """The contract asks for nothing that another store could not do in another way."""
+    """The crash contract can also be met by a store with a different design."""
 
     depth = Depth(exhaustive=2, samples=1, subsets=1, further=1)
 
@@ -99,7 +100,7 @@ class RewritingLogCrashTests(LogStoreCrashContract, SynchronousTestCase):
 
 
 class ForgetfulFileSystem(SimulatedFileSystem):
-    """Does not do one of the things that it is asked for, and says that it did."""
+    """A file system that silently skips the sync of one directory."""
 
     forgets = ""
 
@@ -115,8 +116,8 @@ class ForgetfulFileSystem(SimulatedFileSystem):
         return other
 
 
-class FindingTests(SynchronousTestCase):
-    """What the exploration has to find: each with a step left out."""
+class DetectionTests(SynchronousTestCase):
+    """Each store omits one step that durability needs, which the crash explorer must detect."""
 
     def explore_rewriting(self, without: str, script: str = "conflict") -> str:
         def make(files: SimulatedFileSystem, executor: IExecutor) -> RewritingLogStore:
@@ -126,19 +127,19 @@ class FindingTests(SynchronousTestCase):
         error: CrashViolation = self.assertRaises(CrashViolation, explore_crashes, LogSubject(make), story)
         return str(error)
 
-    def test_a_file_that_is_not_synced(self) -> None:
+    def test_explorer_detects_a_missing_file_sync(self) -> None:
         self.assertIn("it does not open", self.explore_rewriting("sync"))
 
-    def test_a_name_that_is_not_synced(self) -> None:
+    def test_explorer_detects_a_missing_directory_sync(self) -> None:
         self.assertIn("what is found is not what was left", self.explore_rewriting("sync_dir"))
 
-    def test_a_file_that_is_overwritten_in_place(self) -> None:
+    def test_explorer_detects_a_file_overwritten_in_place(self) -> None:
         self.assertIn("it does not open", self.explore_rewriting("replace"))
 
-    def test_truncated_entries_that_come_back(self) -> None:
+    def test_explorer_detects_truncated_entries_that_come_back(self) -> None:
         self.assertIn("what is found is not what was left", self.explore_rewriting("truncate"))
 
-    def test_a_write_that_is_called_durable_too_early(self) -> None:
+    def test_explorer_detects_a_write_acknowledged_too_early(self) -> None:
         self.assertIn("what is found is not what was left", self.explore_rewriting("wait", "groups"))
 
     def explore_log(self, script: str, forgets: str = "") -> str:
@@ -153,17 +154,17 @@ class FindingTests(SynchronousTestCase):
         )
         return str(error)
 
-    def test_names_of_segments_that_are_not_synced(self) -> None:
-        """J-96."""
+    def test_explorer_detects_unsynced_segment_names(self) -> None:
+        """A new segment can disappear in a crash if its directory is not synced (J-96)."""
         self.assertIn("it does not open", self.explore_log("rotate", "sync_dir /data/wal"))
 
-    def test_an_opening_that_reports_what_is_in_the_cache_alone(self) -> None:
-        """Design, "Stores": a killed process leaves pages that are not on the disk."""
+    def test_explorer_detects_recovery_that_trusts_the_page_cache(self) -> None:
+        """A killed process leaves pages that are not yet on the disk."""
         with mock.patch.object(_Recovery, "_rewrite", lambda *_: None):
             self.assertIn("the process alone dies; then", self.explore_log("append"))
 
-    def test_an_opening_that_cannot_be_cut_off(self) -> None:
-        """S-24: zeros first, and the copy afterwards."""
+    def test_explorer_detects_recovery_that_is_not_crash_safe(self) -> None:
+        """The broken recovery overwrites a torn record with garbage before it zeroes it (S-24)."""
 
         def set_aside(recovery: _Recovery, segment: Any, end: int) -> None:
             data = recovery._file_system.read(segment.path, segment.end, end - segment.end)
@@ -173,8 +174,8 @@ class FindingTests(SynchronousTestCase):
         with mock.patch.object(_Recovery, "_set_aside", set_aside):
             self.assertIn("then, in the opening, ", self.explore_log("large"))
 
-    def test_a_failure_that_is_hidden(self) -> None:
-        """S-12: the write is called durable though its sync has failed."""
+    def test_explorer_detects_a_hidden_write_failure(self) -> None:
+        """The store reports a write as durable although its sync has failed (S-12)."""
 
         class Hiding(RewritingLogStore):
             def _save(self) -> None:
@@ -202,8 +203,8 @@ class ExplorationTests(SynchronousTestCase):
         files.rename("/a", "/c")
         return files
 
-    def test_every_subset_of_a_few(self) -> None:
-        """J-97."""
+    def test_every_subset_of_a_few_unsynced_sectors_is_tried(self) -> None:
+        """Sectors can reach the disk in any order (J-97)."""
         files = SimulatedFileSystem()
         file = files.create("/a")
         file.zero(0, 4 * 512)
@@ -214,8 +215,8 @@ class ExplorationTests(SynchronousTestCase):
         self.assertEqual((16, 16), (len(kept), len(set(kept))))
         self.assertEqual(16, len({files.crash(each).read("/a", 0, 9999)[::512] for each in kept}))
 
-    def test_every_class_of_many(self) -> None:
-        """Sectors, sizes and names survive apart from each other, in order and out of it, one by one and by pages."""
+    def test_every_kind_of_loss_is_sampled_when_many_changes_are_unsynced(self) -> None:
+        """Sectors, sizes and names survive independently, in or out of order, singly or by page."""
         found = dict(survivors(self.dirty(), Depth(samples=2, subsets=3), random.Random(1)))
         names = " / ".join(found)
         for each in (
@@ -235,8 +236,8 @@ class ExplorationTests(SynchronousTestCase):
         self.assertEqual(len(set(found.values())), len(found))
         self.assertEqual({0, 24}, {len(found["nothing survives"]), len(found["everything survives"])})
 
-    def test_every_moment_once(self) -> None:
-        """A moment is before an operation that follows a change, or between two steps. Each disk is opened once."""
+    def test_each_crash_point_and_each_disk_image_is_tried_once(self) -> None:
+        """A crash point is before an operation that follows a change, or between two steps."""
         opened: list[bytes] = []
         disks: set[Hashable] = set()
 
@@ -274,12 +275,12 @@ class ExplorationTests(SynchronousTestCase):
         self.assertEqual(len(opened), seen.openings)
         self.assertEqual(len(disks), seen.openings)
 
-    def test_a_run_can_be_repeated(self) -> None:
+    def test_exploration_with_the_same_seed_gives_the_same_result(self) -> None:
         story = log_story(RewritingLogStore, SCRIPTS["append"]().steps)
         runs = [explore_crashes(LogSubject(RewritingLogStore), story, seed="x") for _ in range(2)]
         self.assertEqual(runs[0], runs[1])
 
-    def test_calls_wait_while_the_gate_is_closed(self) -> None:
+    def test_gated_executor_holds_calls_while_it_is_closed(self) -> None:
         executor = GatedExecutor()
         done: list[int] = []
         executor.close()

@@ -1,4 +1,4 @@
-"""The real file system behind the seam, and the simulated one that stands in for it."""
+"""The real and the simulated file system, and the executors that run their blocking calls."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from .. import ROOT
 
 
 class FileSystemContract:
-    """What holds on every file system behind the seam."""
+    """Tests that every ``IFileSystem`` must pass."""
 
     files: IFileSystem
     root: str
@@ -48,7 +48,7 @@ class FileSystemContract:
         file.close()
         file.close()
 
-    def test_it_provides_the_contract(self: Any) -> None:
+    def test_file_system_files_and_locks_provide_their_interfaces(self: Any) -> None:
         verifyObject(IFileSystem, self.files)
         file = self.files.create(self.path("a"))
         verifyObject(IFile, file)
@@ -56,7 +56,7 @@ class FileSystemContract:
         file.close()
         verifyObject(IFileLock, self.files.lock(self.path("LOCK")))
 
-    def test_what_is_written_can_be_read(self: Any) -> None:
+    def test_written_data_can_be_read_back(self: Any) -> None:
         self.write("a", b"0123456789")
         file = self.files.open(self.path("a"))
         file.write(3, b"xyz")
@@ -69,7 +69,7 @@ class FileSystemContract:
         self.assertEqual(b"", self.files.read(self.path("a"), 99, 3))
         self.assertEqual(25, self.files.size(self.path("a")))
 
-    def test_a_file_can_have_another_size(self: Any) -> None:
+    def test_resize_truncates_or_extends_with_zeros(self: Any) -> None:
         self.write("a", b"0123456789")
         file = self.files.open(self.path("a"))
         self.addCleanup(file.close)
@@ -82,7 +82,7 @@ class FileSystemContract:
         file.sync()
         self.assertEqual(b"0123\0\0", self.files.read(self.path("a"), 0, 100))
 
-    def test_names(self: Any) -> None:
+    def test_files_and_directories_can_be_listed_renamed_and_removed(self: Any) -> None:
         self.files.mkdir(self.path("d"))
         self.files.mkdir(self.path("d"))
         self.write("d/b", b"b")
@@ -96,12 +96,12 @@ class FileSystemContract:
         self.files.remove(self.path("d"))
         self.assertFalse(self.files.exists(self.path("d")))
 
-    def test_free_space_is_told(self: Any) -> None:
+    def test_free_space_is_reported_for_an_existing_path(self: Any) -> None:
         self.assertGreater(self.files.free(self.root), 0)
         error = self.assertRaises(StorageFailed, self.files.free, self.path("b"))
         self.assertEqual(("free", self.path("b")), (error.operation, error.path))
 
-    def test_what_is_missing_or_in_the_way_is_named(self: Any) -> None:
+    def test_errors_name_the_operation_and_the_path(self: Any) -> None:
         self.write("a", b"")
         for operation, call, name in (
             ("create", self.files.create, "a"),
@@ -114,8 +114,8 @@ class FileSystemContract:
             error = self.assertRaises(StorageFailed, call, self.path(name))
             self.assertEqual((operation, self.path(name)), (error.operation, error.path))
 
-    def test_a_lock_has_one_holder(self: Any) -> None:
-        """S-20."""
+    def test_lock_has_only_one_holder_at_a_time(self: Any) -> None:
+        """Two nodes must not use the same directory (S-20)."""
         lock = self.files.lock(self.path("LOCK"))
         error = self.assertRaises(StorageLocked, self.files.lock, self.path("LOCK"))
         self.assertEqual(self.path("LOCK"), error.path)
@@ -130,21 +130,20 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.root = self.mktemp()
         os.makedirs(self.root)
 
-    def test_files_are_the_owners_alone(self) -> None:
-        """Hazards §3.4: 0600 and 0700."""
+    def test_files_and_directories_are_private_to_their_owner(self) -> None:
         self.files.mkdir(self.path("d"))
         self.write("d/a", b"")
         self.files.lock(self.path("LOCK")).release()
         modes = [stat.S_IMODE(os.stat(self.path(name)).st_mode) for name in ("d", "d/a", "LOCK")]
         self.assertEqual([0o700, 0o600, 0o600], modes)
 
-    def test_a_directory_that_others_may_write_to_is_refused(self) -> None:
-        """S-20."""
+    def test_world_writable_directory_is_refused(self) -> None:
+        """Another user could replace the files in it (S-20)."""
         os.mkdir(self.path("d"))
         os.chmod(self.path("d"), 0o777)
         self.assertRaises(StorageFailed, self.files.mkdir, self.path("d"))
 
-    def test_links_are_not_followed(self) -> None:
+    def test_symbolic_links_are_not_followed(self) -> None:
         self.write("a", b"secret")
         os.symlink("a", self.path("link"))
         for call in (self.files.open, self.files.lock, lambda path: self.files.read(path, 0, 1)):
@@ -155,8 +154,8 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         os.symlink("d", self.path("link"))
         self.assertIn("symbolic link", str(self.assertRaises(StorageFailed, self.files.list, self.path("link"))))
 
-    def test_a_pipe_in_the_place_of_a_file_is_refused(self) -> None:
-        """To open it would wait for ever. In another process, since this one could not be stopped then."""
+    def test_named_pipe_instead_of_a_file_is_refused(self) -> None:
+        """Opening a pipe would block forever, so the test runs in a subprocess with a timeout."""
         os.mkfifo(self.path("pipe"))
         program = (
             "import sys; from zlayer_consensus.storage import RealFileSystem\n"
@@ -169,8 +168,8 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, cwd=ROOT)
         self.assertEqual(3, done.stdout.count("it is not a regular file"), done)
 
-    def test_the_holder_of_a_lock_is_named(self) -> None:
-        """S-20: another process holds it; when that dies, it is free."""
+    def test_lock_error_names_the_process_that_holds_it(self) -> None:
+        """The lock is free again when that process dies (S-20)."""
         program = (
             "import sys; from zlayer_consensus.storage import RealFileSystem\n"
             "held = RealFileSystem().lock(sys.argv[1]); print('held', flush=True); sys.stdin.read()\n"
@@ -191,8 +190,8 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
             holder.communicate()
         self.files.lock(self.path("LOCK")).release()
 
-    def test_a_short_write_goes_on(self) -> None:
-        """S-14: and one that takes nothing is an error."""
+    def test_short_write_is_continued(self) -> None:
+        """A write that makes no progress is an error (S-14)."""
         real = os.pwrite
         with mock.patch("os.pwrite", lambda fd, data, offset: real(fd, bytes(data)[:3], offset)):
             self.write("a", b"0123456789")
@@ -200,23 +199,23 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
         with mock.patch("os.pwrite", lambda fd, data, offset: 0):
             self.assertRaises(StorageFailed, self.write, "b", b"x")
 
-    def test_a_short_read_goes_on(self) -> None:
-        """S-14."""
+    def test_short_read_is_continued(self) -> None:
+        """The operating system may return fewer bytes than were requested (S-14)."""
         self.write("a", b"0123456789")
         real = os.pread
         with mock.patch("os.pread", lambda fd, size, offset: real(fd, min(size, 4), offset)):
             self.assertEqual(b"123456789", self.files.read(self.path("a"), 1, 99))
 
-    def test_a_full_disk_has_an_error_of_its_own(self) -> None:
-        """S-10."""
+    def test_full_disk_raises_storage_full(self) -> None:
+        """An exceeded quota counts as a full disk, but other errors do not (S-10)."""
         for number, kind in ((errno.ENOSPC, StorageFull), (errno.EDQUOT, StorageFull), (errno.EIO, StorageFailed)):
             with mock.patch("os.pwrite", side_effect=OSError(number, os.strerror(number))):
                 error = self.assertRaises(StorageFailed, self.write, f"file-{number}", b"x")
             self.assertIs(kind, type(error))
             self.assertEqual(("write", os.strerror(number)), (error.operation, error.cause))
 
-    def test_a_file_that_cannot_grow_stays_as_it_is(self) -> None:
-        """S-10: whether the file system can reserve space, or has to write zeros."""
+    def test_failed_resize_leaves_the_file_unchanged(self) -> None:
+        """This holds whether the file system allocates the space, or zeros have to be written (S-10)."""
         self.write("a", b"0123456789")
         file = self.files.open(self.path("a"))
         self.addCleanup(file.close)
@@ -244,8 +243,8 @@ class RealFileSystemTests(FileSystemContract, SynchronousTestCase):
                 file.resize(10)
         self.assertEqual(b"0123456789", self.files.read(self.path("a"), 0, 99))
 
-    def test_a_failed_sync_is_reported(self) -> None:
-        """S-12."""
+    def test_failed_sync_raises_storage_failed(self) -> None:
+        """The error names the operation and the file (S-12)."""
         file = self.files.create(self.path("a"))
         self.addCleanup(file.close)
         with mock.patch("zlayer_consensus.storage.files.sync_data", side_effect=OSError(errno.EIO, "bad")):
@@ -266,7 +265,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.disk.sync_dir("/")
         return file
 
-    def test_what_was_not_synced_is_lost(self) -> None:
+    def test_unsynced_data_survives_a_crash_only_as_requested(self) -> None:
         file = self.synced()
         file.write(512, b"2" * 1024)
         self.assertEqual(b"1" * 2048, self.disk.crash("none").read("/a", 0, 9999))
@@ -274,7 +273,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertEqual(b"1" * 512 + b"2" * 512 + b"1" * 1024, self.disk.crash("prefix").read("/a", 0, 9999))
 
     def test_any_subset_of_sectors_may_survive(self) -> None:
-        """J-97: sectors reach the disk in any order."""
+        """Sectors reach the disk in any order (J-97)."""
         self.synced().write(0, b"2" * 2048)
         seen = {self.disk.crash(random.Random(seed)).read("/a", 0, 9999)[::512] for seed in range(200)}
         self.assertEqual(16, len(seen))
@@ -285,7 +284,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertIn(bytes(512) + b"2" * 512, seen)
         self.assertIn(b"", seen)
 
-    def test_another_size_may_be_lost(self) -> None:
+    def test_unsynced_resize_may_be_lost(self) -> None:
         self.synced().resize(700)
         self.assertEqual(b"1" * 2048, self.disk.crash("none").read("/a", 0, 9999))
         self.assertEqual(b"1" * 700, self.disk.crash("all").read("/a", 0, 9999))
@@ -297,8 +296,8 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         file.sync()
         self.assertEqual(b"1" * 600 + b"2" * 100, self.disk.crash("none").read("/a", 0, 9999))
 
-    def test_names_survive_if_their_directory_was_synced(self) -> None:
-        """J-96."""
+    def test_names_are_durable_only_after_their_directory_is_synced(self) -> None:
+        """This applies to creating, renaming and removing files (J-96)."""
         self.disk.create("/a").sync()
         self.assertFalse(self.disk.crash("none").exists("/a"))
         self.assertTrue(self.disk.crash("all").exists("/a"))
@@ -309,7 +308,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertEqual(["a"], self.disk.crash("none").list("/"))
         self.assertEqual([], self.disk.crash("all").list("/"))
 
-    def test_renames_that_are_lost_are_counted(self) -> None:
+    def test_lost_renames_are_counted(self) -> None:
         system = SimulatedFileSystem()
         system.create("/old")
         system.sync_dir("/")
@@ -318,7 +317,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertEqual([system.crash(keep).lost_renames for keep in ("none", "all")], [1, 0])
         self.assertEqual(system.crash("none").list("/"), ["old"])
 
-    def test_a_killed_process_loses_nothing_but_it_is_not_durable(self) -> None:
+    def test_killed_process_leaves_its_unsynced_data_in_the_page_cache(self) -> None:
         self.synced().write(0, b"2")
         self.disk.lock("/LOCK")
         killed = self.disk.crash(process_only=True)
@@ -326,8 +325,8 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertEqual(b"1", killed.crash("none").read("/a", 0, 1))
         killed.lock("/LOCK")
 
-    def test_a_sync_that_a_crash_cuts_off_is_no_failed_one(self) -> None:
-        """What it was to make durable still may be, or can be by the next process; a failed one's pages are clean."""
+    def test_interrupted_sync_keeps_pages_dirty_but_failed_sync_does_not(self) -> None:
+        """The next process can still sync the pages of an interrupted sync. Those of a failed sync are lost."""
 
         def die(operation: str, path: str) -> None:
             if operation == "sync":
@@ -350,7 +349,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertRaises(StorageFailed, file.sync)
         self.assertEqual(b"1" * 2048, self.disk.crash("all").read("/a", 0, 9999))
 
-    def test_a_crash_leaves_the_original_alone(self) -> None:
+    def test_crash_returns_an_independent_copy(self) -> None:
         file = self.synced()
         file.write(0, b"2")
         crashed = self.disk.crash("all")
@@ -358,8 +357,8 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         file.write(1, b"4")
         self.assertEqual((b"24", b"31"), (self.disk.read("/a", 0, 2), crashed.read("/a", 0, 2)))
 
-    def test_what_is_not_synced_can_be_lost_one_by_one(self) -> None:
-        """Sectors that differ, sizes and names, oldest first; a sector that is the same as before does not count."""
+    def test_unsynced_changes_are_listed_and_can_survive_individually(self) -> None:
+        """Changed sectors, sizes and names are listed oldest first. A sector rewritten unchanged is not listed."""
         file = self.synced()
         file.write(0, b"1" * 512 + b"2" * 512)
         self.disk.create("/b").write(0, bytes(1024) + b"3")
@@ -378,8 +377,8 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         file.sync()
         self.assertEqual(shown[1:], [str(each) for each in self.disk.unsynced()])
 
-    def test_changes_are_counted(self) -> None:
-        """Equal counts mean that nothing has changed, neither what programs see nor what is on the disk."""
+    def test_change_counter_grows_with_each_change_and_only_then(self) -> None:
+        """An unchanged count means that neither the visible nor the durable data has changed."""
         file = self.synced()
         counts = [self.disk.changes]
         for change in (
@@ -399,8 +398,8 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.disk.list("/")
         self.assertEqual(counts[-1], self.disk.changes)
 
-    def test_faults_come_when_they_are_due(self) -> None:
-        """Hazards §3.1: what a failed sync had to make durable never will be, though the next one succeeds."""
+    def test_injected_fault_fails_the_chosen_sync_and_loses_its_data(self) -> None:
+        """The data of a failed sync never becomes durable, even though the next sync succeeds (§3.1)."""
         file = self.synced()
         self.disk.fail("sync", 2)
         file.write(0, b"2")
@@ -413,7 +412,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
         self.assertEqual(b"3", self.disk.read("/a", 0, 1))
         self.assertEqual(b"2", self.disk.crash("all").read("/a", 0, 1))
 
-    def test_the_capacity_bounds_all_files(self) -> None:
+    def test_capacity_limits_the_total_size_of_all_files(self) -> None:
         self.synced()
         self.disk.capacity = 3000
         file = self.disk.create("/b")
@@ -431,7 +430,7 @@ class SimulatedFileSystemTests(FileSystemContract, SynchronousTestCase):
 
 
 class InlineExecutorTests(SynchronousTestCase):
-    def test_calls_have_ended_when_run_returns(self) -> None:
+    def test_inline_executor_completes_calls_immediately(self) -> None:
         executor = InlineExecutor()
         verifyObject(IExecutor, executor)
         self.assertEqual(3, self.successResultOf(executor.run(max, 1, 3)))
@@ -444,7 +443,7 @@ class ThreadExecutorTests(TestCase):
         self.executor = ThreadExecutor(reactor, "test")
         self.addCleanup(self.executor.stop)
 
-    def test_it_provides_the_contract(self) -> None:
+    def test_thread_executor_provides_the_interface(self) -> None:
         verifyObject(IExecutor, self.executor)
 
     async def test_calls_run_in_order_on_one_thread(self) -> None:
@@ -454,11 +453,11 @@ class ThreadExecutorTests(TestCase):
             await call
         self.assertEqual(list(range(200)), ran)
 
-    async def test_an_exception_comes_back(self) -> None:
+    async def test_exception_is_passed_to_the_caller(self) -> None:
         with self.assertRaises(ValueError):
             await self.executor.run(int, "x")
 
-    async def test_stop_waits_for_what_was_handed_over(self) -> None:
+    async def test_stop_waits_for_submitted_calls(self) -> None:
         ran: list[int] = []
         last: Deferred[None] = self.executor.run(ran.append, 1)
         await self.executor.stop()
@@ -466,7 +465,7 @@ class ThreadExecutorTests(TestCase):
         self.assertEqual([1], ran)
         self.assertRaises(RuntimeError, self.executor.run, ran.append, 2)
 
-    def test_a_disk_that_hangs_does_not_keep_the_process_alive(self) -> None:
+    def test_hung_call_does_not_keep_the_process_alive(self) -> None:
         program = """
 from threading import Event
 from twisted.internet import reactor

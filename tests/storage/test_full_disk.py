@@ -1,4 +1,4 @@
-"""Full disks, simulated and real: what was acknowledged is there, and a start needs no space (S-10, S-11)."""
+"""On a full disk, simulated or real, acknowledged data survives and opening needs no space (S-10, S-11)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KIB = 1 << 10
 
 
 class FullDiskSubject(LogSubject):
-    """A log that is opened while the disk is full; it goes on when there is space again."""
+    """A log that is opened while the disk is full, and is written to when there is space again."""
 
     def go_on(self, files: SimulatedFileSystem) -> LogContent:
         files.capacity = None
@@ -30,7 +30,7 @@ class FullDiskSubject(LogSubject):
 
 
 def until_full(script: Script) -> Story:
-    """A story that goes on until there is no space, neither on the disk nor in the reserve."""
+    """Return a story that runs until both the disk and the reserve are full."""
     story = log_story(make_log, script.steps)
 
     def play(files: SimulatedFileSystem) -> Iterator[Sequence[LogContent]]:
@@ -55,21 +55,21 @@ def filling() -> Script:
 
 
 class FullDiskCrashTests(SynchronousTestCase):
-    def test_crashes_on_a_disk_that_fills_up(self) -> None:
-        """S-10, S-11, S-24: at every operation until the reserve is used up; each opening has to do without space."""
+    def test_log_survives_a_crash_at_any_operation_while_the_disk_fills(self) -> None:
+        """The writes continue until the reserve is used up, and each recovery has no free space (S-10, S-11, S-24)."""
         seen = Explored()
-        for room in range(0, 60 * KIB, 15 * KIB + 500):
+        for free in range(0, 60 * KIB, 15 * KIB + 500):
             files = SimulatedFileSystem()
             log = make_log(files, GatedExecutor())
             self.successResultOf(log.open())
             self.successResultOf(log.close())
-            files.capacity = files.used() + room
+            files.capacity = files.used() + free
             subject, story = FullDiskSubject(make_log), until_full(filling())
-            seen += explore_crashes(subject, story, files=files.crash("all"), seed=room)
+            seen += explore_crashes(subject, story, files=files.crash("all"), seed=free)
         self.assertGreater(seen.torn, 100)
 
-    def test_a_torn_record_on_a_full_disk(self) -> None:
-        """S-01, S-10: neither the reserve nor the start is given up for a copy of what was never acknowledged."""
+    def test_torn_record_is_discarded_without_quarantine_on_a_full_disk(self) -> None:
+        """A copy of unacknowledged data is not worth using the reserve or failing to start (S-01, S-10)."""
         for reserved in (True, False):
             files = SimulatedFileSystem()
             log = make_log(files, GatedExecutor())
@@ -94,28 +94,28 @@ class FullDiskCrashTests(SynchronousTestCase):
 
 @pytest.mark.slow
 class RealFullDiskTests(SynchronousTestCase):
-    """S-10, S-11: on a small file system in memory."""
+    """These tests fill a small tmpfs (S-10, S-11)."""
 
     def disk(self, size: int) -> RealDisk:
-        """Mount one; without the right to, the test is skipped."""
-        place = mount(self, size)
-        disk = RealDisk.make(place)
+        """Mount a tmpfs of this size, or skip the test if that is not permitted."""
+        mount_point = mount(self, size)
+        disk = RealDisk.make(mount_point)
         self.addCleanup(disk.die)
-        # What is not the log's takes the rest, and can be removed.
+        # Removing this file later frees some space.
         with open(f"{place}/ballast", "wb") as ballast:
             ballast.write(bytes(64 * KIB))
         return disk
 
     def fill(self, disk: RealDisk) -> LogContent:
-        """Write until there is no space; return what was acknowledged."""
+        """Write until the disk is full, and return what was acknowledged."""
         content: list[LogContent] = [LogContent()]
         for possible in until_full(filling())(disk):
             if len(possible) == 1:
                 content = [*possible]
         return content[0]
 
-    def test_a_log_on_a_disk_that_is_full(self) -> None:
-        """What was acknowledged is there, a start needs no space, and the log goes on when there is some."""
+    def test_log_keeps_acknowledged_entries_on_a_full_disk(self) -> None:
+        """It also opens without free space, and accepts writes when there is space again."""
         disk = self.disk(260 * KIB)
         acknowledged = self.fill(disk)
         self.assertGreater(acknowledged.last.index, 20)
@@ -130,8 +130,8 @@ class RealFullDiskTests(SynchronousTestCase):
         disk.die()
         self.assertEqual(wanted, subject.recover(disk))
 
-    def test_a_snapshot_on_a_disk_that_is_full(self) -> None:
-        """It is given up without a trace, the one before stays, and the next one succeeds when there is space."""
+    def test_snapshot_fails_cleanly_on_a_full_disk(self) -> None:
+        """No files are left, the previous snapshot remains, and the next one succeeds when there is space."""
         disk = self.disk(160 * KIB)
         store = make_machine_store(disk, GatedExecutor())
         self.successResultOf(store.open())

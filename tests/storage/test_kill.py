@@ -30,13 +30,13 @@ class KillTests(SynchronousTestCase):
         self.place = tempfile.mkdtemp()
         self.addCleanup(shutil.rmtree, self.place)
 
-    def test_killed_processes_lose_nothing_that_they_acknowledged(self) -> None:
+    def test_killed_processes_lose_no_acknowledged_writes(self) -> None:
+        """Stores and a node are killed while they append, truncate, purge, handle snapshots or start.
+
+        The node restarts on the same directory each time (J-80, J-81, J-82, J-83, J-84, J-88, J-91, J-101, S-15, S-17,
+        S-24, S-26).
         """
-        J-80, J-81, J-82, J-83, J-84, J-88, J-91, J-101, S-15, S-17, S-24, S-26: at any time, while they append,
-        truncate, purge, take and install snapshots, or start; stores by themselves, and a node on one directory again
-        and again.
-        """
-        # In a process of its own, because this one may have a reactor, with which it must not fork.
+        # This process may have a reactor and must not fork, so the test runs in a subprocess.
         done = subprocess.run(
             [sys.executable, "-m", "tests.acceptance.kill_writer", "--rounds", "12", "--directory", self.place],
             cwd=ROOT,
@@ -51,8 +51,8 @@ class KillTests(SynchronousTestCase):
         self.assertIn("12 nodes killed", done.stdout)
         self.assertEqual([], os.listdir(self.place))
 
-    def test_what_is_missing_is_noticed(self) -> None:
-        """Of the stores: a state that the story did not allow; of a node: fewer commands than were acknowledged."""
+    def test_kill_checks_detect_lost_or_unexpected_data(self) -> None:
+        """They reject a store state that the story does not allow, and a node that lacks acknowledged commands."""
         disk = RealDisk.make(self.place)
         self.addCleanup(disk.die)
         subject = LogSubject(make_log)
@@ -61,7 +61,7 @@ class KillTests(SynchronousTestCase):
         stores = StoreKiller(self.place, 1)
         stores._judge(subject, disk, [LogContent(), found], "nothing was written")
         with self.assertRaises(CrashViolation):
-            stores._judge(subject, disk, [LogContent()], "one entry was written by the look before")
+            stores._judge(subject, disk, [LogContent()], "one entry was written by the earlier recovery")
         node = NodeKiller(self.place, 1)
         node._judge({"count": 0, "hash": ""})
         node._told = 1

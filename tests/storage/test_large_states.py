@@ -78,8 +78,8 @@ def jobs(count: int = MANY, kind: type[Job] = Job) -> list[Job]:
     return [kind(str(number)) for number in range(count)]
 
 
-class DividingTests(SynchronousTestCase):
-    """With very short steps, small values are divided in every possible place."""
+class SplittingTests(SynchronousTestCase):
+    """With very short steps, small values are split at every possible position."""
 
     def check(self, value: Any, kind: Any) -> None:
         machine = machine_with(value, kind)
@@ -92,30 +92,30 @@ class DividingTests(SynchronousTestCase):
 
     @settings(max_examples=50)
     @given(states, st.integers(1, 12))
-    def test_plain_values(self, value: Any, most: int) -> None:
-        with steps_of(most):
+    def test_plain_values_round_trip_with_any_step_size(self, value: Any, step_size: int) -> None:
+        with steps_of(step_size):
             self.check(value, Any)
 
-    def test_declared_types(self) -> None:
+    def test_declared_types_round_trip_with_any_step_size(self) -> None:
         further = [
             (Any, [deque([1, [2, 3]], 7), Counter("abca"), {("a", "b", "c"): [1, 2, 3]}, "x" * 1000]),
             (Team | Job | None, Team({2: Job("b", ["x", "y"]), 1: Job("a")})),
             (tuple[Team | None, str], (Team({1: Job("a")}), "x" * 1000)),
             (Indexed, Indexed(jobs(3))),
         ]
-        for most in (1, 2, 3, 5, 8):
+        for step_size in (1, 2, 3, 5, 8):
             for kind, value in KINDS_AND_VALUES + further:
-                with steps_of(most):
+                with steps_of(step_size):
                     self.check(value, kind)
                     outer = holder(kind)
                     self.check(outer(value), outer)
 
-    def test_floats_in_a_set(self) -> None:
+    def test_floats_in_a_set_round_trip(self) -> None:
         """Canonical CBOR would shorten some of them."""
         with steps_of(1):
             self.check({None, 0.5, 0.1, 7}, Any)
 
-    def test_the_deepest_value(self) -> None:
+    def test_deepest_allowed_value_round_trips_and_a_deeper_one_is_refused(self) -> None:
         deep: Any = (1, 2, 3)
         for _ in range(62):
             deep = (deep,)
@@ -124,8 +124,8 @@ class DividingTests(SynchronousTestCase):
             self.assertRaises(ConversionError, machine_with((deep,)).snapshot)
 
     @pytest.mark.slow
-    def test_damage_is_refused_or_harmless(self) -> None:
-        """Checksums find damage before; but no input may raise anything else, or leave half a state."""
+    def test_damaged_snapshot_is_refused_or_loads_completely(self) -> None:
+        """Checksums normally detect damage first, but no input may raise another error or leave a partial state."""
         value = Team({1: Job("a", ["x", "y"]), 2: Job("b")})
         for machine in (machine_with(value, Team | Job), machine_with({1: ({2, 3}, deque("ab", 2))})):
             with steps_of(1):
@@ -147,8 +147,8 @@ class DividingTests(SynchronousTestCase):
 
 class LargeTests(SynchronousTestCase):
     @pytest.mark.slow
-    def test_no_step_handles_much_of_a_large_container(self) -> None:
-        """Wherever it is. Every value takes at least one byte, so the bytes that CBOR gets bound the work."""
+    def test_large_container_is_processed_in_small_steps_wherever_it_is_nested(self) -> None:
+        """Every value takes at least one byte, so the bytes of CBOR in a step are a bound on its work."""
         numbers = list(range(10 * MANY))
         for kind, value in (
             (Any, {"a": [({"b": numbers},)]}),
@@ -190,7 +190,7 @@ class LargeTests(SynchronousTestCase):
     def refused(self, value: Any, kind: Any = Any) -> str:
         return str(self.assertRaises(ConversionError, machine_with(value, kind).snapshot))
 
-    def test_a_wrong_value_is_named(self) -> None:
+    def test_error_gives_the_path_of_an_invalid_value(self) -> None:
         self.assertIn(
             f"state[0]['a'][{MANY}][0]: a value of type object", self.refused({"a": [*range(MANY), [object()]]})
         )
@@ -198,7 +198,7 @@ class LargeTests(SynchronousTestCase):
         team.jobs[MANY - 5].tags = [*map(str, range(MANY)), 5]  # type: ignore[list-item]
         self.assertIn(f"state[0].jobs[{MANY - 5}].tags[{MANY}]: expected str, got int", self.refused(team, Team))
 
-    def test_an_object_in_two_distant_places_is_named(self) -> None:
+    def test_error_gives_both_paths_of_a_shared_object(self) -> None:
         team = Team(dict(enumerate(jobs())))
         team.jobs[MANY - 1].tags = team.jobs[3].tags
         problem = f"state[0].jobs[{MANY - 1}].tags is the same object as state[0].jobs[3].tags"
@@ -213,7 +213,7 @@ class LargeTests(SynchronousTestCase):
         machine = machine_with([large, large])
         self.assertEqual(restored(machine.fresh(), machine.snapshot()).state, machine.state)
 
-    def test_what_a_constructor_would_not_restore_is_named(self) -> None:
+    def test_error_names_a_field_that_the_constructor_would_not_restore(self) -> None:
         indexed = Indexed(jobs())
         indexed.by_name["7"] = Job("other")
         self.assertIn("state[0].by_name['7'].name: 'other' would come back as '7'", self.refused(indexed, Indexed))
@@ -221,7 +221,7 @@ class LargeTests(SynchronousTestCase):
         many[-1].by_name.clear()
         self.assertIn(f"state[0][{len(many) - 1}].by_name: 0 items", self.refused(many, list[Indexed]))
 
-    def test_an_attribute_that_is_not_a_field_is_named(self) -> None:
+    def test_error_names_an_attribute_that_is_not_a_field(self) -> None:
         for count in (1, MANY):
             team: Any = Team(dict(enumerate(jobs(count))))
             team.next_id = 7
@@ -229,28 +229,28 @@ class LargeTests(SynchronousTestCase):
 
 
 class DigestTests(SynchronousTestCase):
-    def test_new_fields_with_their_defaults_do_not_change_it(self) -> None:
-        """They make the objects larger, so that the state is divided in other places."""
+    def test_new_fields_with_default_values_do_not_change_the_digest(self) -> None:
+        """They make the objects larger, so the state is split at other positions."""
         old, new = machine_with(jobs(), list[Job]), machine_with(jobs(kind=NewJob), list[NewJob])
         self.assertNotEqual(list(old.snapshot()), list(new.snapshot()))
         self.assertEqual(digest(old), digest(new))
         new.state[0][MANY // 2].tries = 1
         self.assertNotEqual(digest(old), digest(new))
 
-    def test_the_order_of_a_set_does_not_change_it(self) -> None:
+    def test_order_of_a_set_does_not_change_the_digest(self) -> None:
         for count in (10, MANY):
             colliding = [number << 32 for number in range(count)]
             one, other = set(colliding), set(colliding[::-1])  # noqa: C415
             self.assertNotEqual(list(one), list(other))
             self.assertEqual(digest(machine_with(one)), digest(machine_with(other)))
 
-    def test_whatever_apply_can_tell_apart_changes_it(self) -> None:
+    def test_values_that_apply_can_distinguish_have_different_digests(self) -> None:
         values = [1, 1.0, True, [1], (1,), {1}, {"a": 1, "b": 1}, {"b": 1, "a": 1}, deque(), deque(maxlen=1)]
         self.assertEqual(len({digest(machine_with(value)) for value in values}), len(values))
 
 
 class VersionTests(SynchronousTestCase):
-    def test_a_snapshot_must_fit_the_shape_of_the_cluster(self) -> None:
+    def test_snapshot_refuses_values_too_new_for_the_cluster_version(self) -> None:
         for count in (3, MANY):
             old, new = machine_with([], list[Job]), machine_with(jobs(count, NewJob), list[NewJob])
             new.cluster_shape = old.state_shape
@@ -263,7 +263,7 @@ class VersionTests(SynchronousTestCase):
                 new.cluster_shape = shape
                 self.assertEqual(restored(new.fresh(), new.snapshot()).state, new.state)
 
-    def test_a_large_value_that_is_too_new(self) -> None:
+    def test_large_value_of_a_type_too_new_for_the_cluster_is_refused(self) -> None:
         other = record("Other")
         machine = machine_with(Team(dict(enumerate(jobs()))), Team | Job | other)
         machine.cluster_shape = machine_with(None, Job | other).state_shape

@@ -1,4 +1,4 @@
-"""State machines made of a function, and what stores take and refuse."""
+"""``FunctionStateMachine``, and the arguments, cancellation and full-disk behavior of state machine stores."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def ignore(state: Any, command: Any) -> None:
     pass
 
 
-def around(machine: FunctionStateMachine) -> FunctionStateMachine:
-    """Return a new machine with a machine's snapshot in it."""
+def round_trip(machine: FunctionStateMachine) -> FunctionStateMachine:
+    """Return a new machine that is restored from this machine's snapshot."""
     other = FunctionStateMachine([], ignore)
     return restored(other, machine.snapshot())
 
@@ -90,7 +90,7 @@ class FunctionTests(SynchronousTestCase):
         self.assertEqual(machine.state, {"a": 1, "b": 2})
 
     def test_apply_may_take_the_context(self) -> None:
-        """Index and leader's time are all that apply may know (H-80)."""
+        """The context is the only information that ``apply`` may use besides the command (H-80)."""
         seen: list[Any] = []
 
         def apply(state: Any, command: Any, context: ApplyContext) -> None:
@@ -100,7 +100,7 @@ class FunctionTests(SynchronousTestCase):
         self.assertEqual(seen, [("x", ApplyContext(7, 99, 99))])
 
     def test_initial_state_is_not_shared(self) -> None:
-        """Replicas in one process that were given the same object have a state each."""
+        """Replicas in one process each have their own state, even if they were given the same object."""
         initial: dict[str, Any] = {"list": []}
         one, other = FunctionStateMachine(initial, put), FunctionStateMachine(initial, put)
         one.apply({"a": 1}, ApplyContext(1, 0, 0))
@@ -108,34 +108,34 @@ class FunctionTests(SynchronousTestCase):
         self.assertEqual((initial, other.state), ({"list": []}, {"list": []}))
 
     @given(states)
-    def test_every_plain_state_comes_back(self, value: Any) -> None:
-        """Types of containers and the order of dicts included (H-80)."""
+    def test_any_plain_state_survives_a_snapshot_round_trip(self, value: Any) -> None:
+        """The types of containers and the order of dictionaries are preserved (H-80)."""
         machine = FunctionStateMachine([], ignore)
         machine.state = [value]
-        self.assertEqual(describe(around(machine).state), describe([value]))
+        self.assertEqual(describe(round_trip(machine).state), describe([value]))
 
-    def test_state_of_classes_comes_back(self) -> None:
+    def test_dataclass_state_survives_a_snapshot_round_trip(self) -> None:
         machine = FunctionStateMachine(Board(), ignore)
         machine.state = Board({9: Job("b", 2), 1: Job("a")}, [1, 9], "me")
         again = restored(FunctionStateMachine(Board(), ignore), machine.snapshot())
         self.assertEqual(again.state, machine.state)
         self.assertEqual(list(again.state.jobs), [9, 1])
 
-    def test_order_of_typed_text_keys_comes_back(self) -> None:
+    def test_typed_dictionary_keeps_its_order_in_a_snapshot(self) -> None:
         machine = FunctionStateMachine({}, ignore, state_type=dict[str, Job])
         machine.state = {"z": Job("z"), "a": Job("a")}
         again = restored(FunctionStateMachine({}, ignore, state_type=dict[str, Job]), machine.snapshot())
         self.assertEqual(list(again.state.items()), [("z", Job("z")), ("a", Job("a"))])
 
-    def test_large_state_comes_in_small_pieces(self) -> None:
+    def test_large_state_is_split_into_small_chunks(self) -> None:
         machine = FunctionStateMachine({"blob": b"x" * 3_000_000}, put)
         chunks = list(machine.snapshot())
         self.assertLessEqual(max(map(len, chunks)), 256 << 10)
         self.assertEqual(restored(FunctionStateMachine({}, put), iter(chunks)).state, machine.state)
 
-    def test_state_that_does_not_come_back_is_refused(self) -> None:
-        """A snapshot that nobody can load is lost data: it is not written, and the error names the place."""
-        for value, place in (
+    def test_snapshot_of_a_state_that_cannot_be_restored_is_refused(self) -> None:
+        """Such a snapshot would lose data, so it is not written, and the error gives the path of the value."""
+        for value, path in (
             ({"jobs": [Job("x")]}, "state['jobs'][0]: a value of type Job"),
             ({"d": {1: defaultdict(int)}}, "state['d'][1]"),
             ({"t": (1, object())}, "state['t'][1]"),
@@ -143,14 +143,14 @@ class FunctionTests(SynchronousTestCase):
             machine = FunctionStateMachine({}, put)
             machine.state = value
             error = self.assertRaises(ConversionError, machine.snapshot)
-            self.assertIn(place, str(error))
+            self.assertIn(path, str(error))
         machine = FunctionStateMachine(Board(), ignore)
         machine.state.jobs["text"] = Job("x")
         error = self.assertRaises(ConversionError, machine.snapshot)
         self.assertIn("state.jobs", str(error))
 
-    def test_one_object_in_two_places_is_refused(self) -> None:
-        """It would come back as two, and only nodes that loaded a snapshot would change one without the other."""
+    def test_snapshot_of_a_shared_mutable_object_is_refused(self) -> None:
+        """It would be restored as two objects, so nodes that loaded the snapshot would diverge from the others."""
         job = {"done": False}
         machine = FunctionStateMachine({"jobs": {"a": job}, "queue": []}, ignore)
         again = restored(FunctionStateMachine({}, ignore), machine.snapshot())
@@ -165,13 +165,13 @@ class FunctionTests(SynchronousTestCase):
         self.assertIn("state.jobs[2] is the same", str(self.assertRaises(ConversionError, board.snapshot)))
         self.assertRaises(ConversionError, FunctionStateMachine, [job, job], ignore)
 
-    def test_state_in_itself_is_refused(self) -> None:
+    def test_snapshot_of_a_state_that_contains_itself_is_refused(self) -> None:
         machine = FunctionStateMachine([], ignore)
         machine.state.append(machine.state)
         self.assertIn("in itself", str(self.assertRaises(ConversionError, machine.snapshot)))
 
     def test_damaged_snapshot_leaves_the_old_state(self) -> None:
-        """Never an empty or a half state (J-89)."""
+        """A failed restore must never leave an empty or partial state (J-89)."""
         good = b"".join(FunctionStateMachine({"a": [1, 2, (3,)], 5: {6}}, put).snapshot())
         machine = FunctionStateMachine({"old": 1}, put)
         for damaged in [b"", good[:7], b"x" + good, *(good[:end] for end in range(8, len(good))), good + b"\x00"] + [
@@ -180,7 +180,7 @@ class FunctionTests(SynchronousTestCase):
             self.assertRaises(ConversionError, restored, machine, iter([damaged]))
             self.assertEqual(machine.state, {"old": 1})
 
-    def test_what_cannot_work_is_refused_at_once(self) -> None:
+    def test_constructor_refuses_an_invalid_state_or_apply_function(self) -> None:
         async def coroutine(state: Any, command: Any) -> None:
             pass
 
@@ -243,12 +243,12 @@ def file_store(*application: Any, **named: Any) -> FileStateMachine:
     return FileStateMachine("/data", *application, executor=executor, file_system=files, **named)
 
 
-class GivingAMachineTests(SynchronousTestCase):
-    """Both stores take both forms."""
+class StoreArgumentTests(SynchronousTestCase):
+    """The memory and file stores accept either a state machine, or an initial state and a function."""
 
     makers: tuple[Callable[..., Any], ...] = (MemStateMachine, file_store)
 
-    def test_both_forms(self) -> None:
+    def test_store_accepts_a_machine_or_a_state_with_a_function(self) -> None:
         machine = Counter()
         for make in self.makers:
             self.assertIs(make(machine).machine, machine)
@@ -259,7 +259,7 @@ class GivingAMachineTests(SynchronousTestCase):
             typed.machine.state["x"] = 1
             self.assertRaises(ConversionError, typed.machine.snapshot)
 
-    def test_what_is_no_machine_is_refused_by_name(self) -> None:
+    def test_invalid_machine_arguments_are_refused_with_an_explanation(self) -> None:
         for make in self.makers:
             for arguments, named, text in (
                 ((Undeclared(),), {}, "Undeclared does not provide IStateMachine"),
@@ -275,14 +275,14 @@ class GivingAMachineTests(SynchronousTestCase):
                 error = self.assertRaises(TypeError, make, *arguments, **named)
                 self.assertIn(text, str(error))
 
-    def test_settings_are_checked(self) -> None:
+    def test_invalid_settings_are_refused(self) -> None:
         self.assertRaises(ConfigError, MemStateMachine, Counter(), keep=0)
         self.assertRaises(ConfigError, file_store, Counter(), keep=0)
         self.assertRaises(ConfigError, file_store, Counter(), part_bytes=0)
         self.assertRaises(ConfigError, FileStateMachine, "/data", Counter())
 
-    def test_reopening_in_memory(self) -> None:
-        """The snapshots are there, the state is the initial one until a snapshot is loaded."""
+    def test_reopened_memory_store_keeps_snapshots_but_resets_the_state(self) -> None:
+        """The state is the initial one until a snapshot is loaded."""
         store = MemStateMachine({"a": 1}, put)
         self.successResultOf(store.open())
         store.machine.apply({"b": 2}, ApplyContext(1, 0, 0))
@@ -298,7 +298,7 @@ class GivingAMachineTests(SynchronousTestCase):
 
 
 class CancellingTests(SynchronousTestCase):
-    """Cancelling gives up waiting, and nothing else."""
+    """Cancelling an operation only stops the waiting. The operation itself completes."""
 
     def setUp(self) -> None:
         self.executor = HeldExecutor()
@@ -308,7 +308,7 @@ class CancellingTests(SynchronousTestCase):
         self.executor.release_all()
         self.assertIsNone(self.successResultOf(opened))
 
-    def test_publishing_goes_on(self) -> None:
+    def test_cancelled_publish_still_publishes_the_snapshot(self) -> None:
         writer = self.store.writer(POINT)
         self.successResultOf(writer.write(b"state"))
         published = writer.publish()
@@ -320,7 +320,7 @@ class CancellingTests(SynchronousTestCase):
         self.assertEqual(newest.point, POINT)
         self.store.writer(SnapshotPoint(LogId(1, 6), Membership()))
 
-    def test_writing_and_aborting_go_on(self) -> None:
+    def test_cancelled_write_and_abort_still_complete(self) -> None:
         writer = self.store.writer(POINT)
         for waiting in (writer.write(b"x" * (1 << 20)), writer.abort()):
             waiting.cancel()
@@ -329,15 +329,15 @@ class CancellingTests(SynchronousTestCase):
         self.assertEqual(self.files.list("/data/snap"), ["LOCK"])
         self.store.writer(POINT)
 
-    def test_writer_lets_the_caller_wait_for_the_disk(self) -> None:
-        """What waits in memory is bounded: a writer that ran ahead of the disk would hold the whole state."""
+    def test_large_write_waits_for_the_disk(self) -> None:
+        """A writer that ran ahead of the disk would hold the whole state in memory."""
         writer = self.store.writer(POINT)
         waiting = writer.write(b"x" * (1 << 20))
         self.assertNoResult(waiting)
         self.executor.release_all()
         self.successResultOf(waiting)
 
-    def test_close_ends_what_is_under_way(self) -> None:
+    def test_close_waits_for_a_pending_write_and_discards_its_snapshot(self) -> None:
         writer = self.store.writer(POINT)
         writing = writer.write(b"x" * (1 << 20))
         closed = self.store.close()
@@ -348,7 +348,7 @@ class CancellingTests(SynchronousTestCase):
         self.assertEqual(self.files.list("/data/snap"), ["LOCK"])
         self.failureResultOf(writer.publish(), RuntimeError)
 
-    def test_close_while_opening(self) -> None:
+    def test_close_during_open_leaves_the_store_closed(self) -> None:
         store = file_store({}, put, executor=self.executor, file_system=SimulatedFileSystem())
         opened, closed = store.open(), store.close()
         self.executor.release_all()
@@ -357,7 +357,7 @@ class CancellingTests(SynchronousTestCase):
         self.assertRaises(RuntimeError, store.writer, POINT)
 
     def test_receiver_takes_one_write_at_a_time(self) -> None:
-        """A retry that meets its own first attempt is refused, and does not write twice."""
+        """A retry that arrives during its first attempt is refused, so that the data is not written twice."""
         source = MemStateMachine({}, put)
         self.successResultOf(source.open())
         manifest = save(source, POINT, [b"state"])
@@ -371,7 +371,7 @@ class CancellingTests(SynchronousTestCase):
 
 
 class FullDiskTests(SynchronousTestCase):
-    """S-11: no space costs the new snapshot, and nothing else."""
+    """On a full disk, the new snapshot fails and nothing else is affected (S-11)."""
 
     def setUp(self) -> None:
         self.files = SimulatedFileSystem()
@@ -388,7 +388,7 @@ class FullDiskTests(SynchronousTestCase):
         self.assertEqual(newest.point, POINT)
         self.assertEqual(self.successResultOf(self.store.reader().next_chunk()), b"state")
 
-    def test_writer(self) -> None:
+    def test_full_disk_fails_a_new_snapshot_and_keeps_the_previous_one(self) -> None:
         for size in (990, 2000, 1 << 20):
             writer = self.store.writer(SnapshotPoint(LogId(1, 6), Membership()))
             written = writer.write(b"x" * size)
@@ -403,7 +403,7 @@ class FullDiskTests(SynchronousTestCase):
         self.files.capacity = None
         save(self.store, SnapshotPoint(LogId(1, 6), Membership()), [])
 
-    def test_receiver(self) -> None:
+    def test_full_disk_fails_a_received_snapshot_and_keeps_the_previous_one(self) -> None:
         source = MemStateMachine({}, put)
         self.successResultOf(source.open())
         manifest = save(source, SnapshotPoint(LogId(1, 6), Membership()), [b"x" * 5000])

@@ -1,6 +1,6 @@
-"""
-S-02, S-16, J-89, J-98: every byte of a data directory is damaged once. A node starts on it as if nothing had happened,
-or it refuses, and says what is damaged; it never starts with less.
+"""Each byte of a data directory is damaged in turn (S-02, S-16, J-89, J-98).
+
+The node either starts with the same state, or refuses to start and reports the damage. It never starts with less data.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ SECTOR = 512
 
 
 class DirectoryTests(SynchronousTestCase):
-    def test_it_holds_all_that_a_directory_can_hold(self) -> None:
-        """Sealed segments, one that is written to, two snapshots, a purged part, truncated entries, configurations."""
+    def test_sample_directory_contains_every_kind_of_data(self) -> None:
+        """It has sealed and open segments, two snapshots, purged entries, and several kinds of entries."""
         directory = Directory()
         files = directory.stopped()
         paths = [path for path, _ in files.files()]
@@ -35,10 +35,10 @@ class DirectoryTests(SynchronousTestCase):
 
 @pytest.mark.slow
 class SweepTests(SynchronousTestCase):
-    """S-02, S-16, J-89, J-98."""
+    """A node is started on each damaged copy of the directory (S-02, S-16, J-89, J-98)."""
 
     def check(self, sweep: Sweep) -> None:
-        """Of each kind of file, damage was refused; where it was not, nothing had changed."""
+        """Assert that the sweep damaged every kind of file, and that enough of the damage was refused."""
         self.assertEqual({"identity", "segment", "manifest", "part"}, set(sweep.tried))
         for kind, tried in sweep.tried.items():
             self.assertGreater(sweep.refused[kind], tried // 5, kind)
@@ -46,9 +46,10 @@ class SweepTests(SynchronousTestCase):
             self.assertEqual(sweep.tried[kind], sweep.refused[kind], kind)
         self.assertGreater(sweep.unread, 16 << 10)
 
-    def test_bytes_after_a_clean_stop(self) -> None:
-        """Every byte of the small files, and every 29th of the segments, so that each field is hit in some record. All
-        bits of it are flipped, or a single one. ``python -m tests.acceptance.sweep`` damages every byte.
+    def test_damaged_byte_after_a_clean_stop_is_detected_or_harmless(self) -> None:
+        """Every byte of the small files is damaged, and every 29th of the segments, so that each field is hit.
+
+        ``python -m tests.acceptance.sweep`` damages every byte.
         """
         directory = Directory()
         sweep = Sweep(directory, directory.stopped())
@@ -57,8 +58,8 @@ class SweepTests(SynchronousTestCase):
                 sweep.flip(path, offset, flips(offset, value, 1 if number % 2 else None))
         self.check(sweep)
 
-    def test_every_byte_of_the_last_record_of_a_busy_node(self) -> None:
-        """The power failed, and no empty record follows; a flipped bit does not pass for a write that was cut short."""
+    def test_damaged_byte_in_the_last_record_is_not_taken_for_a_torn_write(self) -> None:
+        """The power has failed, so no empty record follows the last one."""
         directory = Directory()
         files = directory.busy()
         sweep = Sweep(directory, files)
@@ -70,10 +71,8 @@ class SweepTests(SynchronousTestCase):
             sweep.flip(path, offset, flips(offset, value, 1 if offset % 2 else None))
         self.assertGreater(sweep.refused["segment"], 9 * SECTOR)
 
-    def test_the_window_of_a_busy_node(self) -> None:
-        """A sector of its last record that turns to zeros as a whole passes for one that was never written. The
-        documentation says so; nothing else does.
-        """
+    def test_only_a_zeroed_sector_of_the_last_record_can_go_unnoticed(self) -> None:
+        """Such a sector looks as if it was never written. This is a documented limit, and only after a crash."""
         directory = Directory()
         files = directory.busy()
         pristine = directory.subject.recover(files.crash("all"))
@@ -84,21 +83,21 @@ class SweepTests(SynchronousTestCase):
                 if any(data[at : at + SECTOR]):
                     damaged = files.crash("all")
                     damaged.corrupt(path, at, bytes(SECTOR))
-                    if self.fewer(directory, damaged, pristine.log.last.index):
+                    if self.starts_with_fewer_entries(directory, damaged, pristine.log.last.index):
                         lost.append((path, at))
         newest = max(path for path, _ in files.files() if path.endswith(".seg"))
         data = files.read(newest, 0, 1 << 20)
         end = -(-len(data.rstrip(b"\0")) // SECTOR) * SECTOR
         self.assertEqual([(newest, at) for at in range(lost[0][1], end, SECTOR)], lost)
         self.assertGreater(len(lost), 5)
-        # The same after a clean stop: there is no such sector.
+        # After a clean stop, the loss of the same sectors does not go unnoticed.
         files = directory.stopped()
         for path, at in lost:
             files.corrupt(path, at, bytes(SECTOR))
-            self.assertFalse(self.fewer(directory, files.crash("all"), pristine.log.last.index))
+            self.assertFalse(self.starts_with_fewer_entries(directory, files.crash("all"), pristine.log.last.index))
 
-    def fewer(self, directory: Directory, files: SimulatedFileSystem, last: int) -> bool:
-        """Whether a start succeeds with a shorter log."""
+    def starts_with_fewer_entries(self, directory: Directory, files: SimulatedFileSystem, last: int) -> bool:
+        """Return whether the node starts, but with a shorter log."""
         try:
             return directory.subject.recover(files).log.last.index < last
         except StorageCorrupt:
@@ -107,9 +106,9 @@ class SweepTests(SynchronousTestCase):
 
 @pytest.mark.slow
 class VerifierTests(SynchronousTestCase):
-    """S-02, S-16: the tool reads what a start does not, older snapshots and full segments, and misses nothing."""
+    """``log verify`` also reads what a start does not: older snapshots and sealed segments (S-02, S-16)."""
 
-    def test_a_byte_here_and_there(self) -> None:
+    def test_verify_reports_damage_in_every_kind_of_file(self) -> None:
         files = Directory().stopped()
         verifier = Verifier(files)
         self.assertEqual(ExitCode.OK, verifier.verdict_on(files))
@@ -120,8 +119,8 @@ class VerifierTests(SynchronousTestCase):
             self.assertIn(code, (ExitCode.HARMLESS, ExitCode.DATA_DAMAGED), f"{path}, byte {offset}")
         self.assertEqual({"identity", "segment", "manifest", "part"}, kinds)
 
-    def test_behind_a_seal(self) -> None:
-        """What nobody wrote is zeros."""
+    def test_verify_reports_nonzero_bytes_after_a_seal(self) -> None:
+        """Space that was never written must contain zeros."""
         files = Directory().stopped()
         path = sorted(path for path, _ in files.files() if path.endswith(".seg"))[0]
         used = len(files.read(path, 0, 1 << 20).rstrip(b"\0"))

@@ -10,9 +10,11 @@ from . import MUTANTS, SCENARIOS, WIDE, explore, mutated
 
 
 def main() -> int:
-    """Explore what the command line names; return 1 if an invariant broke, 3 if a limit cut an exploration short."""
+    """Explore the named scenarios, and return 1 if an invariant was violated or 3 if a limit was reached."""
     parser = argparse.ArgumentParser(prog="python -m tests.raft.exhaustive", description=__doc__)
-    parser.add_argument("--scenario", action="append", choices=[*SCENARIOS], help="which; repeatable (default: all)")
+    parser.add_argument(
+        "--scenario", action="append", choices=[*SCENARIOS], help="a scenario to explore; repeatable (default: all)"
+    )
     parser.add_argument("--wide", action="store_true", help="within wider bounds, which takes minutes to hours")
     parser.add_argument("--depth", type=int, metavar="N", help="stop after paths of N actions")
     parser.add_argument("--limit-states", type=int, metavar="N", help="stop at N states (about 1 kB of memory each)")

@@ -1,7 +1,7 @@
-"""Copies of a core, and a value that two cores share only if they behave alike from now on.
+"""Copy a core, and compute a key that two cores share only if they will behave the same.
 
-Both walk everything that a core holds, by type, so that a field that is added later is copied and compared too; a type
-that is not known here is an error. What is left out of the comparison is in ``_LEFT_OUT`` and ``_state_key``, and why.
+Both walk everything that a core holds, by type, so that a field that is added later is copied and compared too. An
+unknown type is an error. ``_LEFT_OUT`` and ``_state_key`` say what the key omits, and why.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from zlayer_consensus.raft._state import State
 __all__ = ["NOW", "core_key", "fork"]
 
 NOW = 0.0
-"""The only time there is: that a timer is due is said by setting it to this moment."""
+"""The clock never advances. A timer is made due by setting it to this time."""
 
 _SCALARS = frozenset({type, type(None), bool, int, float, str, bytes, Entry, EntryKind, HardState, LogId})
 _SHAREABLE: set[type] = {*_SCALARS, frozenset}
-"""Types of which the values never change; frozen dataclasses join when they are met."""
+"""Immutable types. Frozen dataclasses are added when they are first seen."""
 _SHARED = {"config", "random", "out"}
 _LEFT_OUT: dict[type, set[str]] = {
-    # The same in all states, or between two inputs a function of the rest; the last three are compared by themselves.
+    # These are the same in all states, or can be derived from the rest. The last three are compared separately.
     State: {*_SHARED, "now", "_reported", "_next_seq", "_issued", "_gated"},
-    # Counts of bytes, which matter to snapshots and to the trimming of a memory that is never full here.
+    # Byte counts matter only to snapshots and to trimming the cache, which is never full here.
     LogView: {"_appended_bytes", "_marks", "_tail_bytes", "_cache_bytes"},
 }
 
@@ -84,7 +84,7 @@ def _copy(value: Any, state: State) -> Any:
 
 
 def _is_frozen(value: Any) -> bool:
-    """Return whether it is a value; so are the named tuples that a core holds, tokens included."""
+    """Return whether a value is immutable, as all named tuples in a core are."""
     return isinstance(value, enum.Enum | tuple | Message) or (
         dataclasses.is_dataclass(value) and bool(value.__dataclass_params__.frozen)  # type: ignore[union-attr]
     )
@@ -92,19 +92,19 @@ def _is_frozen(value: Any) -> bool:
 
 @cache
 def _parts(kind: type) -> Callable[[Any], tuple[Any, ...]]:
-    """Return what takes a dataclass apart, into its type and its fields."""
+    """Return a function that splits a dataclass into its type and its fields."""
     return attrgetter("__class__", *(field.name for field in dataclasses.fields(kind)))
 
 
 def core_key(core: RaftCore) -> Any:
-    """Return a hashable value that stands for everything that decides how ``core`` goes on."""
+    """Return a hashable key of everything that determines the future behavior of ``core``."""
     return _state_key(core._s)
 
 
 def _state_key(s: State) -> Any:
-    """Return the fields of a state, with what cannot matter made equal.
+    """Return the fields of a state, normalized where differences cannot matter.
 
-    Numbers of writes are only compared with each other, so they are counted back from the next one.
+    Sequence numbers of writes are only compared with each other, so they are made relative to the next one.
     """
     if s.now != NOW:
         raise ValueError(f"time has passed in a core: {s.now}")

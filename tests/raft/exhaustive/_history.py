@@ -1,4 +1,4 @@
-"""What must be true of all members together. Knows nothing of how the core works."""
+"""The invariants that hold across all members, checked without knowledge of how the core works."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ _Log = tuple[Entry, ...]
 
 
 class History:
-    """Logs and committed logs by number, and the checks of them, each made once.
+    """Interns logs and committed logs as numbers, and checks each combination once.
 
-    A committed log is the entries, and for each the term of the leader that committed it first.
+    A committed log consists of the entries and, for each, the term of the leader that first committed it.
 
-    :param direct: whether a commit must be on the disks of a quorum at that very moment.
+    :param direct: whether an entry must be durable on a quorum at the moment of its commit.
     """
 
     def __init__(self, *, direct: bool = True) -> None:

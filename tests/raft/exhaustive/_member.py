@@ -1,4 +1,4 @@
-"""One member: a core, its disk, and what it once promised. One input makes a new member of it; the old one stays."""
+"""One member: a core, its disk, and its past votes. Each input creates a new member and leaves the old unchanged."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ from zlayer_consensus.raft import (
 
 from ._fork import NOW, core_key, fork
 
-__all__ = ["NOBODY", "Committed", "Disk", "Envelope", "Member", "Violation", "latest_config"]
+__all__ = ["NO_REQUESTER", "Committed", "Disk", "Envelope", "Member", "Violation", "latest_config"]
 
-NOBODY = -1
-"""The epoch of who does not wait for a reply any more."""
+NO_REQUESTER = -1
+"""The epoch of a request whose sender no longer waits for the reply."""
 _LONG_AGO = float("-inf")
 
 
@@ -46,9 +46,9 @@ class Violation(AssertionError):
 
 
 class Envelope(NamedTuple):
-    """A message under way; a reply (``reply`` is set) goes to the source of its request.
+    """A message in flight. A reply (``reply`` is set) goes to the source of its request.
 
-    :param epoch: how often the requester had crashed when it asked; NOBODY if nobody waits for the reply.
+    :param epoch: how often the requester had crashed before the request, or ``NO_REQUESTER``.
     """
 
     source: int
@@ -98,7 +98,7 @@ class Disk(NamedTuple):
         return Disk(write.hard_state or hard, log)
 
     def start(self) -> RecoveredState:
-        """Return what a core finds that starts from here."""
+        """Return the state that a core recovers from this disk."""
         return recovered_state(self.hard, self.log, tail=self.log)
 
 
@@ -127,13 +127,13 @@ class Committed(NamedTuple):
 
 @dataclass
 class Member:
-    """See the module. Made by :meth:`start`; each input is a method of :meth:`forked`.
+    """A member, created by :meth:`start`. Inputs are applied to the copy that :meth:`forked` returns.
 
-    :ivar votes: whom it voted for in public, by term; survives crashes, unlike the member's own memory.
-    :ivar led: the terms in which it led.
-    :ivar sent: messages that left with this input.
-    :ivar commits: moves of the commit index with this input.
-    :ivar seen: what else happened with this input, by name, for the statistics.
+    :ivar votes: the votes that it has sent, by term. Unlike the core's memory, this survives crashes.
+    :ivar led: the terms in which it was the leader.
+    :ivar sent: the messages that this input sent.
+    :ivar commits: the changes of the commit index that this input caused.
+    :ivar seen: the names of other events that this input caused, for the statistics.
     """
 
     node_id: int
@@ -155,7 +155,7 @@ class Member:
         """Return a member that starts from a disk.
 
         :param sync: whether its writes are durable before anything else happens.
-        :param direct: whether to see that what it sends is backed by its disk.
+        :param direct: whether to check that each message is backed by its disk.
         """
         return cls(node_id, config, sync, direct, _core(node_id, config, disk), disk)
 
@@ -182,7 +182,7 @@ class Member:
 
     @property
     def log(self) -> tuple[Entry, ...]:
-        """The log as the member sees it: with the writes under way."""
+        """The log as the member sees it, including pending writes."""
         disk = self.disk
         for persist in self.pending:
             disk = disk.after(persist.write)
@@ -191,7 +191,7 @@ class Member:
     # -- inputs
 
     def time_out(self) -> None:
-        """The election timer of a follower or candidate rings; a leader finds that nobody has answered for long."""
+        """Fire the election timer of a follower or candidate, or fail the quorum check of a leader."""
         s = self.core._s
         if s.leader is not None:
             s.leader.heartbeat_due = NOW
@@ -202,27 +202,27 @@ class Member:
         self._call("tick", NOW)
 
     def beat(self) -> None:
-        """The leader's heartbeat timer rings."""
+        """Fire the leader's heartbeat timer."""
         leader = self.core._s.leader
         if leader is not None:
             leader.heartbeat_due = NOW
             self._call("tick", NOW)
 
     def release(self) -> None:
-        """Appends that came too early have waited long enough."""
+        """Expire the wait of appends that arrived out of order."""
         self.core._s.inbox.deadline = NOW
         self._call("tick", NOW)
 
-    def take_request(self, envelope: Envelope, *, answered: bool, late: bool) -> None:
+    def take_request(self, envelope: Envelope, *, awaited: bool, late: bool) -> None:
         """Take a request.
 
-        :param answered: whether the requester still waits for the reply.
+        :param awaited: whether the requester still waits for the reply.
         :param late: whether an election timeout has passed here since the leader was last heard.
         """
         if late:
             self.core._s.leader_contact = _LONG_AGO
-        token = envelope if answered else envelope._replace(epoch=NOBODY)
-        with suppress(InvalidMessage):  # refused, as from a node that is no member: the requester gives up
+        token = envelope if awaited else envelope._replace(epoch=NO_REQUESTER)
+        with suppress(InvalidMessage):  # as for a non-member; the requester gets no reply
             self._call("request", token, envelope.source, envelope.request, NOW)
 
     def take_reply(self, envelope: Envelope) -> None:
@@ -230,7 +230,7 @@ class Member:
         self._call("response", envelope.target, envelope.request, envelope.reply, NOW)
 
     def give_up(self, envelope: Envelope) -> None:
-        """A request was not answered in time."""
+        """Report that a request has timed out."""
         self._call("send_failed", envelope.target, envelope.request, NOW)
 
     def complete(self) -> None:
@@ -271,12 +271,12 @@ class Member:
         for send in effects.send:
             self._check_send(send.message)
             self.sent.append(Envelope(self.node_id, send.peer, self.epoch, send.message))
-        for answer in effects.replies:
-            asked = answer.token
-            assert isinstance(asked, Envelope)
-            if isinstance(answer.message, VoteReply) and answer.message.granted and not answer.message.pre_vote:
-                self._vote(answer.message.term, asked.source)
-            self.sent.append(asked._replace(reply=answer.message))
+        for reply in effects.replies:
+            request = reply.token
+            assert isinstance(request, Envelope)
+            if isinstance(reply.message, VoteReply) and reply.message.granted and not reply.message.pre_vote:
+                self._vote(reply.message.term, request.source)
+            self.sent.append(request._replace(reply=reply.message))
         if self.core.commit_index < before:
             raise Violation(f"node {self.node_id} took its commit index back from {before} to {self.core.commit_index}")
         if self.core.commit_index > before:
@@ -303,7 +303,7 @@ class Member:
                 self.seen.append("joint configuration appended")
 
     def log_before(self, persist: Persist) -> tuple[Entry, ...]:
-        """Return the log as it was before a write under way."""
+        """Return the log as it was before a pending write."""
         disk = self.disk
         for earlier in self.pending:
             if earlier.seq == persist.seq:
@@ -324,7 +324,7 @@ class Member:
             self.seen.append("leader stepped down")
 
     def _check_send(self, message: Request) -> None:
-        """Nothing leaves in a term that a crash would forget (H-01)."""
+        """Check that no request is sent before its term is durable (H-01)."""
         if isinstance(message, VoteRequest) and message.pre_vote:
             return
         if isinstance(message, VoteRequest):
@@ -341,8 +341,8 @@ class Member:
 
 
 def _core(node_id: int, config: ConsensusConfig, disk: Disk) -> RaftCore:
-    return RaftCore(node_id=node_id, config=config, start=disk.start(), random=_no_chance, now=NOW)
+    return RaftCore(node_id=node_id, config=config, start=disk.start(), random=_not_random, now=NOW)
 
 
-def _no_chance() -> float:
+def _not_random() -> float:
     return 0.0

@@ -1,4 +1,4 @@
-"""The words of the exploration: what a scenario is, what a state is, and what is known of a member in it."""
+"""The data types of the exploration: scenarios, states, and summaries of members."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Budget(NamedTuple):
     losses: int = 0
     beats: int = 0
     campaigns: int = -1
-    """Negative: as many as the terms allow. With pre-vote that is no bound."""
+    """If negative, only ``max_term`` limits campaigns, which it does not do with pre-vote."""
 
     def less(self, name: str) -> Budget:
         """Return what is left after one more of these."""
@@ -50,8 +50,8 @@ class Scenario:
     :param settings: of the core; without pre-vote by default, since a pre-vote can only prevent campaigns.
     :param campaigners: who may campaign, by the term campaigned for; anybody for terms that are not there.
     :param changes: the membership changes that each leader may ask for, by node.
-    :param sync: writes are durable at once; else each completion is an action, and a crash loses what is under way.
-    :param whole_elections: a campaign happens at once, also at a leader, with any least set of voters that wins it.
+    :param sync: writes are durable at once; else each completion is an action, and a crash loses pending writes.
+    :param whole_elections: a campaign happens at once, also at a leader, with any minimal set of voters that wins it.
     :param calls: a request and its reply are delivered at once.
     :param lost_replies: with ``calls``, a reply may also get lost.
     :param late: messages of a leader may also arrive after it stepped down.
@@ -61,7 +61,7 @@ class Scenario:
     :param heartbeats: heartbeats are delivered; else they all get lost, after the prologue.
     :param resign: a leader may find that it has lost its quorum.
     :param prologue: what happens first, always: actions by node, and ``("settle",)``.
-    :param direct: quorums and disks are looked at directly; without, a fault only shows in what follows from it.
+    :param direct: quorums and disks are checked directly; otherwise a fault shows only in its consequences.
     :param wanted: what must have been seen for the exploration to mean something.
     """
 
@@ -88,7 +88,7 @@ class Scenario:
 
 
 class Facts(NamedTuple):
-    """What the others have to know of a member."""
+    """The summary of a member that the search and the checks need."""
 
     node_id: int
     role: Role
@@ -118,7 +118,7 @@ class Outcome(NamedTuple):
 
 @dataclass
 class Work:
-    """A state in the making."""
+    """A mutable state, while an action is being applied."""
 
     members: list[int]
     net: list[int]

@@ -1,4 +1,4 @@
-"""Cores that are wrong on purpose, in one rule each: the exploration has to find out. They change nothing for good."""
+"""Cores that each break one rule on purpose, which the exploration must detect. The patches are temporary."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Patch = tuple[Any, str, Any]
 
 
 def _without_joint(self: Membership, change: ChangeVoters) -> Membership:
-    """The other way to change voters, one by one, which is where H-40 comes from."""
+    """Change voters one at a time, without a joint configuration (H-40)."""
     if len(self.voters ^ change.voters) != 1:
         raise MembershipRefused("invalid", "one voter at a time")
     gone = self.voters - change.voters
@@ -150,12 +150,12 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
         (_log.LogView, "truncate", _keep_configs),
     ),
 }
-"""By name, what is replaced."""
+"""The patches of each mutant, by name."""
 
 
 @contextmanager
 def mutated(name: str) -> Iterator[None]:
-    """Make every core wrong in one way, for a while."""
+    """Apply a mutant to all cores for the duration of the block."""
     with ExitStack() as stack:
         for target, attribute, value in MUTANTS[name]:
             stack.enter_context(mock.patch.object(target, attribute, value, create=True))

@@ -47,7 +47,7 @@ def _crossed(name: str, change: ChangeVoters, other: ChangeVoters, learners: tup
     """Node 1 begins a change in term 1, node 2 another in term 2, and node 1 comes back in term 3 (H-40)."""
     return Scenario(
         name,
-        "H-40: two leaders change the voters 1 to 4 without knowing of each other; the first comes back.",
+        "Two leaders change the voters 1 to 4 without knowing of each other; the first comes back (H-40).",
         _disks(_membership((1, 2, 3, 4), learners)),
         max_term=3,
         budget=Budget(changes=2),
@@ -89,7 +89,7 @@ _INHERITED = (
 _SMALL = (
     Scenario(
         "votes",
-        "H-02, J-05: two candidates of one term, message by message and write by write, with a crash.",
+        "Two candidates of one term, message by message and write by write, with a crash (H-02, J-05).",
         _disks(_membership((1, 2, 3))),
         max_term=1,
         budget=Budget(crashes=1),
@@ -100,7 +100,7 @@ _SMALL = (
     ),
     Scenario(
         "repeats",
-        "H-02, J-05: two candidates of one term, and a request that arrives twice.",
+        "Two candidates of one term, and a request that arrives twice (H-02, J-05).",
         _disks(_membership((1, 2, 3))),
         max_term=1,
         budget=Budget(repeats=1),
@@ -111,7 +111,7 @@ _SMALL = (
     ),
     Scenario(
         "prevote",
-        "H-09, J-05: two campaigns with pre-vote, message by message, also to who has just heard the leader.",
+        "Two campaigns with pre-vote, whose requests may reach a node that has just heard the leader (H-09, J-05).",
         _disks(_membership((1, 2, 3))),
         max_term=1,
         budget=Budget(campaigns=2),
@@ -122,7 +122,7 @@ _SMALL = (
     ),
     Scenario(
         "election",
-        "J-05: leaders of two terms, message by message.",
+        "Leaders of two terms, message by message (J-05).",
         _disks(_membership((1, 2, 3))),
         max_term=2,
         campaigners={1: {1}, 2: {2}},
@@ -130,7 +130,7 @@ _SMALL = (
     ),
     Scenario(
         "retries",
-        "J-05: an append that is given up and sent again, and heartbeats; then another leader.",
+        "An append that times out and is sent again, with heartbeats, and then another leader (J-05).",
         _disks(_membership((1, 2, 3))),
         max_term=2,
         budget=Budget(proposals=1, losses=1, beats=1),
@@ -145,7 +145,7 @@ _SMALL = (
     ),
     Scenario(
         "durability",
-        "J-05: leaders of two terms, write by write, with a crash.",
+        "Leaders of two terms, write by write, with a crash (J-05).",
         _disks(_membership((1, 2, 3))),
         max_term=2,
         budget=Budget(crashes=1),
@@ -157,7 +157,7 @@ _SMALL = (
     ),
     Scenario(
         "figure8",
-        "H-20: entries of old terms, each on one node, and two terms in which they may be overwritten.",
+        "Entries of old terms, each on one node, and two terms in which they may be overwritten (H-20).",
         _disks(_membership((1, 2, 3)), {1: [1], 2: [2]}, term=2),
         max_term=4,
         settings={"max_payload_entries": 1, "_max_inflight_appends": 8},
@@ -171,7 +171,7 @@ _SMALL = (
     _crossed("add-add", _to(1, 2, 3, 4, 5), _to(1, 2, 3, 4, 6), (5, 6), links={1: {2, 5}, 2: {1, 3, 6}}),
     _one_change(
         "grow",
-        "J-70: three voters become five, and a second leader is elected at any moment of it.",
+        "Three voters become five, and another leader is elected at any point of the change (J-70).",
         budget=Budget(changes=1),
         changes={1: (_to(1, 2, 3, 4, 5),)},
         campaigners={2: {1, 2}},
@@ -180,7 +180,7 @@ _SMALL = (
     ),
     _one_change(
         "queue",
-        "J-60: a leader is asked for the next change before the last is committed.",
+        "A leader is asked for the next change before the previous one is committed (J-60).",
         budget=Budget(changes=2),
         changes={1: (_to(1, 2, 3, 4), _to(1, 2, 3, 4, 5))},
         campaigners={2: {2}},
@@ -189,7 +189,7 @@ _SMALL = (
     ),
     _one_change(
         "replace",
-        "H-43, J-67: most voters are replaced; whoever is elected meanwhile finishes the change, or it is rolled back.",
+        "Most voters are replaced. A leader elected meanwhile finishes the change or rolls it back (H-43, J-67).",
         budget=Budget(changes=1),
         changes={1: (_to(1, 4, 5),)},
         campaigners={2: {2, 4}},

@@ -16,9 +16,9 @@ __all__ = ["Result", "explore"]
 
 @dataclass
 class Result:
-    """What came of an exploration.
+    """The result of an exploration.
 
-    :param finished: whether every state within the scenario's bounds was looked at.
+    :param finished: whether every state within the scenario's bounds was visited.
     :param depth: actions on the longest of the shortest paths.
     :param seen: what happened, and on how many transitions to new states.
     :param violation: what did not hold; empty if everything did.
@@ -45,7 +45,7 @@ class Result:
 
 
 def explore(scenario: Scenario, *, depth: int | None = None, limit_states: int | None = None) -> Result:
-    """Look at every state of a scenario, or at those within the limits, until an invariant breaks."""
+    """Visit every state of a scenario, or those within the limits, until an invariant is violated."""
     began = time.perf_counter()
     result = Result(scenario.name)
     world = World(scenario)

@@ -1,4 +1,4 @@
-"""All members and the messages under way: one immutable state, the actions that are possible in it, where each leads.
+"""All members and the messages in flight as one immutable state, and the state that each action leads to.
 
 A state is ``(members, net, committed, budget)``, all by number. Members are interned, and what an input does to one is
 computed once, whatever the others are doing; that is what makes the exploration fast.
@@ -26,7 +26,7 @@ from zlayer_consensus.raft import (
 
 from ._fork import NOW
 from ._history import History
-from ._member import NOBODY, Envelope, Member
+from ._member import NO_REQUESTER, Envelope, Member
 from ._model import Action, Facts, Outcome, Scenario, State, Work
 
 __all__ = ["World"]
@@ -36,7 +36,7 @@ _CAMPAIGNING = (Role.CANDIDATE, Role.PRE_CANDIDATE)
 
 
 def _majorities(node_id: int, config: Membership) -> tuple[tuple[int, ...], ...]:
-    """Return the least sets of others that make a quorum with a node."""
+    """Return the minimal sets of other voters that form a quorum with a node."""
     others = sorted((config.voters | config.outgoing) - {node_id})
     found: list[tuple[int, ...]] = []
     for some in chain.from_iterable(combinations(others, count) for count in range(len(others) + 1)):
@@ -46,7 +46,7 @@ def _majorities(node_id: int, config: Membership) -> tuple[tuple[int, ...], ...]
 
 
 class World:
-    """The members of a scenario, and everything that was found out about them."""
+    """The members of a scenario, with a cache of the outcomes of their inputs."""
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
@@ -54,7 +54,7 @@ class World:
         # Several appends in flight multiply the states, so only scenarios that are about them ask for more.
         self.config = ConsensusConfig(**{"enable_prevote": False, "_max_inflight_appends": 1, **scenario.settings})
         self.ids = sorted(scenario.disks)
-        self._place = {node_id: at for at, node_id in enumerate(self.ids)}
+        self._position = {node_id: at for at, node_id in enumerate(self.ids)}
         self._members: list[Member] = []
         self.facts: list[Facts] = []
         self._numbers: dict[Any, int] = {}
@@ -91,10 +91,10 @@ class World:
             number = self._numbers[key] = len(self._members)
             member.sent, member.commits, member.seen = [], [], []
             self._members.append(member)
-            self.facts.append(self._look(member))
+            self.facts.append(self._summarize(member))
         return number
 
-    def _look(self, member: Member) -> Facts:
+    def _summarize(self, member: Member) -> Facts:
         core = member.core
         s = core._s
         following = core.role in _FOLLOWING
@@ -138,9 +138,9 @@ class World:
 
     def of(self, state: State | Work, node_id: int) -> Facts:
         """Return what is known of a member in a state."""
-        return self.facts[state.members[self._place[node_id]]]
+        return self.facts[state.members[self._position[node_id]]]
 
-    # -- what they lead to
+    # -- applying actions
 
     def apply(self, state: State, action: Action) -> tuple[State, list[str]]:
         """Return where an action leads (to ``state`` itself, if to nothing new), and what was seen on the way.
@@ -161,7 +161,7 @@ class World:
 
     def _input(self, work: Work, node_id: int, name: str, *args: Any) -> tuple[int, ...]:
         """Give an input to a member; return the messages that left."""
-        at = self._place[node_id]
+        at = self._position[node_id]
         outcome = self._outcome(work.members[at], name, *args)
         work.members[at] = outcome.member
         work.seen += outcome.seen
@@ -179,8 +179,8 @@ class World:
         if isinstance(envelope.request, HeartbeatRequest) and not self._heartbeats:
             return False
         if isinstance(envelope.request, AppendRequest | HeartbeatRequest):
-            return envelope.target in self._links.get(envelope.source, self._place)
-        return envelope.target in self._place
+            return envelope.target in self._links.get(envelope.source, self._position)
+        return envelope.target in self._position
 
     def _is_dead(self, work: Work, envelope: Envelope) -> bool:
         """Return whether a message can do nothing any more, because of terms and campaigns, which only grow."""
@@ -242,7 +242,7 @@ class World:
         for at, number in enumerate(work.net):
             envelope = self.envelopes[number]
             if envelope.reply is None and envelope.source == node_id:
-                work.net[at] = self._envelope(envelope._replace(epoch=NOBODY))
+                work.net[at] = self._envelope(envelope._replace(epoch=NO_REQUESTER))
 
     def _propose(self, work: Work, node_id: int) -> None:
         work.budget = work.budget.less("proposals")
@@ -266,9 +266,9 @@ class World:
         return self._take(work, number, envelope, late=late)
 
     def _take(self, work: Work, number: int, envelope: Envelope, *, late: bool) -> tuple[int, ...]:
-        answered = envelope.epoch == self.of(work, envelope.source).epoch
+        awaited = envelope.epoch == self.of(work, envelope.source).epoch
         late = late and isinstance(envelope.request, VoteRequest) and self.of(work, envelope.target).sticky
-        return self._input(work, envelope.target, "request", number, answered, late)
+        return self._input(work, envelope.target, "request", number, awaited, late)
 
     def _refuse(self, work: Work, number: int) -> None:
         self._deliver(work, number, late=False)
@@ -280,19 +280,19 @@ class World:
 
     def _execute(self, work: Work, number: int) -> None:
         work.net.remove(number)
-        self._take(work, number, self.envelopes[number]._replace(epoch=NOBODY), late=True)
+        self._take(work, number, self.envelopes[number]._replace(epoch=NO_REQUESTER), late=True)
 
     def _repeat(self, work: Work, number: int) -> None:
         work.budget = work.budget.less("repeats")
-        self._take(work, number, self.envelopes[number]._replace(epoch=NOBODY), late=True)
+        self._take(work, number, self.envelopes[number]._replace(epoch=NO_REQUESTER), late=True)
 
     def _give_up(self, work: Work, number: int) -> None:
         work.budget = work.budget.less("losses")
         envelope = self.envelopes[number]
-        work.net[work.net.index(number)] = self._envelope(envelope._replace(epoch=NOBODY))
+        work.net[work.net.index(number)] = self._envelope(envelope._replace(epoch=NO_REQUESTER))
         self._input(work, envelope.source, "give up", number)
 
-    # -- looking
+    # -- inspection
 
     def describe(self, action: Action) -> str:
         """Return an action as a line of text."""
@@ -309,7 +309,7 @@ class World:
         return len(terms) != len(set(terms))
 
     def member(self, number: int) -> Member:
-        """Return a member, to be looked at only."""
+        """Return a member, which the caller must not change."""
         return self._members[number]
 
 
@@ -340,8 +340,8 @@ _INPUTS: dict[str, Callable[..., None]] = {
     "change": lambda world, member, at: member.change(world.scenario.changes[member.node_id][at]),
     "beat": lambda world, member: member.beat(),
     "reply": lambda world, member, number: member.take_reply(world.envelopes[number]),
-    "request": lambda world, member, number, answered, late: member.take_request(
-        world.envelopes[number], answered=answered, late=late
+    "request": lambda world, member, number, awaited, late: member.take_request(
+        world.envelopes[number], awaited=awaited, late=late
     ),
     "give up": lambda world, member, number: member.give_up(world.envelopes[number]),
 }
